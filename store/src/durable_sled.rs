@@ -93,17 +93,17 @@ impl DurableSled {
         fs::create_dir_all(folder).map_err(unusable_error)?;
         let lock = lock_folder(folder)?;
         make_room();
-        let fresh = is_fresh(folder)?;
-        let OpenStore { db, log, stamp, journal } = open_check::open(folder, node, fresh)?;
+        let is_new = is_fresh(folder)?;
+        let OpenStore { db, log, stamp, journal } = open_check::open(folder, node, is_new)?;
 
-        let (work, waiting) = mpsc::channel(limits::COMMITS_WAITING);
+        let (work, requests) = mpsc::channel(limits::COMMITS_WAITING);
         let (health_in, health) = watch::channel(Health::Good);
         let flushes = Arc::new(AtomicU64::new(0));
         let watchdog = FlushWatchdog::start(db.clone(), flushes.clone()).map_err(unusable_error)?;
         let folder = folder.to_owned();
         let writer = Writer { db: db.clone(), log, stamp, journal, folder, sync, flushes, health: health_in };
         let thread =
-            thread::Builder::new().name("store".into()).spawn(move || writer.run(waiting)).map_err(unusable_error)?;
+            thread::Builder::new().name("store".into()).spawn(move || writer.run(requests)).map_err(unusable_error)?;
         let (thread, watchdog) = (Mutex::new(Some(thread)), Mutex::new(Some(watchdog)));
         Ok(Self { db: Some(db), work: Some(work), health, thread, watchdog, _lock: lock })
     }
@@ -149,14 +149,14 @@ impl FlushWatchdog {
     fn start(db: sled::Db, flushes: Arc<AtomicU64>) -> io::Result<Self> {
         let (stop, stopped) = threads::channel::<()>();
         let thread = thread::Builder::new().name("store-nudger".into()).spawn(move || {
-            let mut seen = 0;
+            let mut previous_count = 0;
             while stopped.recv_timeout(WATCHDOG_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let now = flushes.load(Ordering::SeqCst);
-                if now == seen && now % 2 == 1 {
+                let flush_count = flushes.load(Ordering::SeqCst);
+                if flush_count == previous_count && flush_count % 2 == 1 {
                     // The hung flush reports the same error.
                     drop(db.flush());
                 }
-                seen = now;
+                previous_count = flush_count;
             }
         })?;
         Ok(Self { stop, thread })
@@ -183,8 +183,8 @@ fn is_fresh(folder: &Path) -> Result<bool, OpenError> {
     if DurableSled::is_in(folder) {
         return Ok(false);
     }
-    let others = fs::read_dir(folder).map(|entries| entries.flatten().any(|entry| entry.file_name() != LOCK_FILE));
-    if matches!(others, Ok(false)) { Ok(true) } else { Err(OpenError::NotAStore { folder: folder.to_owned() }) }
+    let has_files = fs::read_dir(folder).map(|entries| entries.flatten().any(|entry| entry.file_name() != LOCK_FILE));
+    if matches!(has_files, Ok(false)) { Ok(true) } else { Err(OpenError::NotAStore { folder: folder.to_owned() }) }
 }
 
 /// A thread that writes the journal while sled writes its log, so that the two syncs overlap.
@@ -199,8 +199,8 @@ impl JournalWriter {
         let (outcome, written) = threads::channel();
         scope.spawn(move || {
             for (mut file, record) in to_write {
-                let done = file.write_all(&record).and_then(|()| make_durable(&sync, &file));
-                if outcome.send(done).is_err() {
+                let result = file.write_all(&record).and_then(|()| make_durable(&sync, &file));
+                if outcome.send(result).is_err() {
                     return;
                 }
             }
@@ -244,13 +244,13 @@ impl Drop for Writer {
 }
 
 impl Writer {
-    fn run(mut self, mut waiting: mpsc::Receiver<CommitRequest>) {
+    fn run(mut self, mut requests: mpsc::Receiver<CommitRequest>) {
         let sync = Arc::clone(&self.sync);
         thread::scope(|scope| {
             let journal_writer = JournalWriter::start(scope, sync);
             let mut failure: Option<KvError> = None;
             let mut answers = Vec::new();
-            while let Some(first) = waiting.blocking_recv() {
+            while let Some(first) = requests.blocking_recv() {
                 let (mut next, mut changes) = (Some(first), Changes::new());
                 while let Some(work) = next {
                     changes.extend(work.batch.into_changes().into_iter().map(|change| match change {
@@ -258,7 +258,7 @@ impl Writer {
                         Change::Delete(key) => (key, None),
                     }));
                     answers.push(work.done);
-                    next = if answers.len() < limits::COMMITS_TOGETHER { waiting.try_recv().ok() } else { None };
+                    next = if answers.len() < limits::COMMITS_TOGETHER { requests.try_recv().ok() } else { None };
                 }
                 if failure.is_none() {
                     failure = self.commit(&changes, &journal_writer).err().map(|why| self.poison(&why));

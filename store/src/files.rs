@@ -71,8 +71,8 @@ fn read_bounded(path: &Path, bound: u64) -> io::Result<Option<(Vec<u8>, fs::Meta
 
 fn validate_name(name: &str) -> io::Result<&Path> {
     let path = Path::new(name);
-    let plain = path.components().all(|part| matches!(part, Component::Normal(_)));
-    if name.is_empty() || !plain || name.ends_with('/') || is_reserved_name(name) {
+    let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
+    if name.is_empty() || !is_plain || name.ends_with('/') || is_reserved_name(name) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!("'{}' is not a plain name", name.escape_debug()),
@@ -114,18 +114,18 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// Replaces `path` durably. `before` gets the new file's metadata before the rename.
+/// Replaces `path` durably. `before_rename` gets the new file's metadata before the rename.
 fn replace_file(
     path: &Path,
     content: &[u8],
     mode: u32,
-    before: impl Fn(&fs::Metadata) -> io::Result<()>,
+    before_rename: impl Fn(&fs::Metadata) -> io::Result<()>,
 ) -> io::Result<()> {
-    let unfinished = with_suffix(path, TEMP_SUFFIX);
-    atomic_file::replace([path, &unfinished], content, mode, AfterPowerCut::New, |step| match step {
+    let temp_path = with_suffix(path, TEMP_SUFFIX);
+    atomic_file::replace([path, &temp_path], content, mode, AfterPowerCut::New, |step| match step {
         // Set the mode explicitly to override the umask.
-        Step::Write => fs::set_permissions(&unfinished, fs::Permissions::from_mode(mode)),
-        Step::Rename => before(&fs::metadata(&unfinished)?),
+        Step::Write => fs::set_permissions(&temp_path, fs::Permissions::from_mode(mode)),
+        Step::Rename => before_rename(&fs::metadata(&temp_path)?),
         _ => Ok(()),
     })
 }
@@ -238,8 +238,8 @@ impl Files for MemoryFiles {
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
         let prefix = if folder.is_empty() { String::new() } else { format!("{}/", validate_name(folder)?.display()) };
         let files = self.files.lock();
-        let below = files.keys().filter_map(|name| name.strip_prefix(&prefix));
-        Ok(below.filter(|rest| !rest.contains('/')).map(str::to_owned).collect())
+        let relative_names = files.keys().filter_map(|name| name.strip_prefix(&prefix));
+        Ok(relative_names.filter(|rest| !rest.contains('/')).map(str::to_owned).collect())
     }
 }
 

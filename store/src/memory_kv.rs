@@ -128,7 +128,7 @@ impl Inner {
                 self.poisoned = Some("sync failed: Input/output error".to_owned());
                 self.check_health()?;
             }
-            Some(left) => *left -= 1,
+            Some(remaining_syncs) => *remaining_syncs -= 1,
             None => {}
         }
         while let Some((ticket, batch)) = self.unsynced.pop_front() {
@@ -175,7 +175,7 @@ impl Kv for MemoryKv {
     }
 
     async fn commit(&self, batch: Batch) -> Result<(), KvError> {
-        let (cuts, own_ticket, latency) = {
+        let (failures_at_start, own_ticket, latency) = {
             let mut inner = self.inner.lock();
             inner.check_health()?;
             let own_ticket = inner.next_ticket;
@@ -194,7 +194,7 @@ impl Kv for MemoryKv {
             return Err(KvError::Closed);
         }
         let mut inner = self.inner.lock();
-        if inner.power_failures != cuts {
+        if inner.power_failures != failures_at_start {
             return Err(KvError::Closed);
         }
         let result = inner.complete_sync(own_ticket);

@@ -43,9 +43,9 @@ pub(crate) fn encode(identity: FileIdentity, content: &[u8]) -> Vec<u8> {
 /// Returns the backed-up content, or `None` if `bytes` is damaged or belongs to another file.
 pub(crate) fn decode(mut bytes: Vec<u8>, identity: FileIdentity) -> Option<Vec<u8>> {
     let sum = bytes.get_mut(MAGIC.len()..)?.get_mut(..CHECKSUM_BYTES)?;
-    let found = sum.to_vec();
+    let stored_sum = sum.to_vec();
     sum.fill(0);
-    let is_intact = bytes.len() >= HEAD_BYTES && bytes.starts_with(&MAGIC) && checksum(&bytes)[..] == found[..];
+    let is_intact = bytes.len() >= HEAD_BYTES && bytes.starts_with(&MAGIC) && checksum(&bytes)[..] == stored_sum[..];
     let is_same_file = is_intact && bytes[HEAD_BYTES - IDENTITY_BYTES..HEAD_BYTES] == identity.0;
     is_same_file.then(|| bytes.split_off(HEAD_BYTES))
 }

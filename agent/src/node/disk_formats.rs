@@ -72,21 +72,21 @@ fn plan_updates(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus)
     for report in status.vms.iter_mut().filter(|report| report.role == VmRole::Primary) {
         let id = report.vm.id;
         let primary = state.primaries.get(&id);
-        let known = primary.map(committed_images).unwrap_or_default();
+        let committed = primary.map(committed_images).unwrap_or_default();
         let is_trusted = match retained.images.get_mut(&id) {
-            Some((before, reported)) if *before == known => std::mem::replace(reported, true),
-            None if known.is_empty() => true,
+            Some((accepted, has_reported)) if *accepted == committed => std::mem::replace(has_reported, true),
+            None if committed.is_empty() => true,
             _ => {
-                updates.to_send.push((id, known.clone()));
+                updates.to_send.push((id, committed.clone()));
                 false
             }
         };
-        if !is_trusted && has_format_mismatch(report, &known) {
+        if !is_trusted && has_format_mismatch(report, &committed) {
             report.fault.get_or_insert_with(unchecked_images_error);
         }
-        let sent = primary
+        let local_primary = primary
             .filter(|primary| is_trusted && primary.sender == Some(node.me) && state.level >= feature::IMAGE_FORMATS);
-        let formats = sent.map(|primary| uncommitted_formats(primary, report)).filter(|formats| !formats.is_empty());
+        let formats = local_primary.map(|primary| uncommitted_formats(primary, report)).filter(|formats| !formats.is_empty());
         updates.to_commit.extend(formats.map(|formats| (id, formats)));
     }
     updates

@@ -26,7 +26,7 @@ pub fn random_seed(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
 pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
     let state = node.state();
     let view = node.view.borrow().clone();
-    let (unseen, quarantined) = (MemberStatus::default(), node.quarantines.snapshot());
+    let (unknown_status, quarantined) = (MemberStatus::default(), node.quarantines.snapshot());
     // Gossip takes about 3 s to detect a failure. A failed leader shows sooner: it never responds to its successor.
     let followers = node.consensus.status().followers;
     let has_answered = |member| followers.get(member).is_none_or(|progress| progress.matched.is_some());
@@ -34,8 +34,8 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
         .members
         .values()
         .map(|member| {
-            let seen = view.get(&member.id).unwrap_or(&unseen);
-            let facts = seen.facts.clone().unwrap_or_default();
+            let status = view.get(&member.id).unwrap_or(&unknown_status);
+            let facts = status.facts.clone().unwrap_or_default();
             let service_error = match facts.vm_service.state.as_str() {
                 "running" => None,
                 "" => Some("has not reported yet".to_owned()),
@@ -44,7 +44,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                     None => format!("is {other}"),
                 }),
             };
-            let is_up = seen.live && !seen.is_stopping && has_answered(&member.id);
+            let is_up = status.live && !status.is_stopping && has_answered(&member.id);
             Candidate {
                 member: member.id,
                 node: member.node.clone(),
@@ -81,7 +81,7 @@ pub fn liveness(node: &Node) -> BTreeMap<MemberId, bool> {
     node.state()
         .members
         .keys()
-        .map(|member| (*member, *member == node.me || view.get(member).is_some_and(|seen| seen.live)))
+        .map(|member| (*member, *member == node.me || view.get(member).is_some_and(|status| status.live)))
         .collect()
 }
 
@@ -96,5 +96,5 @@ pub fn capacity_offers(node: &Node) -> NodeCapacities {
 
 /// Returns the time since which each unresponsive member has sent nothing, even if gossip still considers it live.
 pub fn unresponsive_since(node: &Node) -> BTreeMap<MemberId, Time> {
-    node.view.borrow().iter().filter_map(|(member, seen)| Some((*member, seen.unreachable_since?))).collect()
+    node.view.borrow().iter().filter_map(|(member, status)| Some((*member, status.unreachable_since?))).collect()
 }

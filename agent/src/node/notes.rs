@@ -15,7 +15,7 @@ pub async fn fetch_from_member(node: &Node, member: MemberId, vm: Option<VmId>, 
     if member == node.me {
         return timeout(deadline, collect_local(node, vm)).await.unwrap_or_default();
     }
-    if node.view.borrow().get(&member).is_some_and(|seen| !seen.live) {
+    if node.view.borrow().get(&member).is_some_and(|status| !status.live) {
         return Vec::new();
     }
     rpc::notes(vm).try_ask_member(node, member, deadline).await.unwrap_or_default()

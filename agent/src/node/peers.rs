@@ -45,7 +45,7 @@ pub async fn handle_exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnsw
         false => Err(Refusal::invalid("cap", news.list.cap.as_str(), "a site may send only its own member list")),
     };
     match applied.and_then(|()| local_update(&node.state(), cap)) {
-        Ok(own) => ControlAnswer::Members(Box::new(own)),
+        Ok(update) => ControlAnswer::Members(Box::new(update)),
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }
@@ -107,13 +107,13 @@ pub async fn update_member_list(node: &Node, list: MemberList) -> Result<(), Ref
     let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
     let list = with_manual_addresses(list.known_at(state.level), &peer.list);
     let age = node.outside.clock.wall().0.saturating_sub(peer.confirmed_at.0);
-    let stale = u128::from(age) >= REFRESH_INTERVAL.as_millis() / 2;
+    let is_stale = u128::from(age) >= REFRESH_INTERVAL.as_millis() / 2;
     if list.position > peer.list.position
-        || (list.position == peer.list.position && (stale || list.level > peer.list.level))
+        || (list.position == peer.list.position && (is_stale || list.level > peer.list.level))
     {
-        let (cap, position, before) = (list.cap.clone(), list.position, peer.list.position);
+        let (cap, position, old_position) = (list.cap.clone(), list.position, peer.list.position);
         node.proposer.commit(Command::Relist(list)).await?;
-        if position.incarnation() > before.incarnation() {
+        if position.incarnation() > old_position.incarnation() {
             let message = format!(
                 "{cap} was rebuilt with `cluster recover` (generation {}); its latest configuration changes may \
                  be lost, and its former hosts are no longer accepted",
@@ -157,13 +157,13 @@ async fn sync_peers(node: &Node, sync_state: &mut SyncState) {
         let now = node.outside.clock.now();
         // The list is downgraded to the peer's compatibility level, so resend it when that level changes.
         let version = (state.members_changed, state.ca.line.changed, peer.list.level.0);
-        let fresh = sent
+        let is_up_to_date = sent
             .get(cap)
             .is_some_and(|(sent_version, at)| *sent_version == version && now.since(*at) < REFRESH_INTERVAL);
         let awaits_ca_ack = state.waits_for_peer(cap);
         // If the peer's list has expired, keep requesting it regardless of earlier exchanges.
         let is_list_valid = !peer_list::is_expired(peer, node.outside.clock.wall());
-        if fresh && is_list_valid && !awaits_ca_ack {
+        if is_up_to_date && is_list_valid && !awaits_ca_ack {
             continue;
         }
         match sync_with_peer(node, peer).await {
@@ -203,13 +203,13 @@ impl UnreachablePeers {
 
 /// Exchanges members and CAs with one peer, through the first of its nodes that answers.
 pub async fn sync_with_peer(node: &Node, peer: &Peer) -> Result<(), Refusal> {
-    let mut own = local_update(&node.state(), &peer.list.cap)?;
-    own.list = own.list.known_at(peer.list.level.0);
-    let theirs = ask_peer(node, peer, &rpc::members(own)).await??;
-    if theirs.list.cap != peer.list.cap {
+    let mut our_update = local_update(&node.state(), &peer.list.cap)?;
+    our_update.list = our_update.list.known_at(peer.list.level.0);
+    let peer_update = ask_peer(node, peer, &rpc::members(our_update)).await??;
+    if peer_update.list.cap != peer.list.cap {
         return Err(unexpected_response_error("the other site"));
     }
-    apply_peer_update(node, theirs).await
+    apply_peer_update(node, peer_update).await
 }
 
 /// Refreshes the member list of `cap` to look for an unknown `key`. Returns true if the key is now listed.
@@ -236,8 +236,8 @@ pub async fn notify_primary(node: &Node, state: &State, primary: &Fqdn, notice: 
 pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     let state = node.state();
     let Some(primary) = state.replicas.get(&vm).map(|replica| replica.primary.clone()) else { return };
-    let from = node.clone();
-    node.tasks.spawn(async move { notify_primary(&from, &state, &primary, rpc::resumed(vm)).await });
+    let task_node = node.clone();
+    node.tasks.spawn(async move { notify_primary(&task_node, &state, &primary, rpc::resumed(vm)).await });
 }
 
 /// A request is also sent to a peer's next node after the deadline divided by this value.

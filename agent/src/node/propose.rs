@@ -185,13 +185,13 @@ impl Proposer {
             // A retry would be refused again, so this is the final answer.
             Err(error @ ProposeError::OldMembers { needs, .. }) => {
                 let state = self.consensus.state();
-                let old = levels::describe_outdated(&member_versions(&state, &self.view.borrow()), needs);
+                let outdated_hosts = levels::describe_outdated(&member_versions(&state, &self.view.borrow()), needs);
                 let mut refusal = error.refusal().remedy(
                     "run `landfall cluster status` to find the hosts with an older version of Landfall, and \
                          upgrade them",
                 );
-                if !old.is_empty() {
-                    refusal.message = format!("{old}, but this operation needs level {needs} on every host");
+                if !outdated_hosts.is_empty() {
+                    refusal.message = format!("{outdated_hosts}, but this operation needs level {needs} on every host");
                 }
                 Ok((Err(refusal), state.applied))
             }
@@ -211,15 +211,15 @@ impl Proposer {
         if leaving == self.me || !voters.contains(&leaving) {
             return Ok(Ok(()));
         }
-        let rest: BTreeSet<MemberId> = voters.iter().copied().filter(|voter| *voter != leaving).collect();
-        let live = {
+        let remaining_voters: BTreeSet<MemberId> = voters.iter().copied().filter(|voter| *voter != leaving).collect();
+        let live_count = {
             let down = self.down.borrow();
-            rest.iter().filter(|voter| !down.contains_key(voter)).count()
+            remaining_voters.iter().filter(|voter| !down.contains_key(voter)).count()
         };
-        if live * 2 > voters.len() {
+        if live_count * 2 > voters.len() {
             return Ok(Ok(()));
         }
-        if live * 2 <= rest.len() {
+        if live_count * 2 <= remaining_voters.len() {
             return Ok(Err(Refusal::new(
                 Class::Refused,
                 codes::VOTE_NEEDED,
@@ -229,7 +229,7 @@ impl Proposer {
             .remedy("first start or remove the hosts that `landfall node list` shows as down")));
         }
         self.consensus
-            .change_voters(rest)
+            .change_voters(remaining_voters)
             .await
             .map_err(|error| Refusal::new(Class::Unreachable, codes::VOTERS_UNCHANGED, error.to_string()))?;
         Ok(Ok(()))
@@ -253,8 +253,8 @@ impl Proposer {
 
     async fn acquire_session(&self) -> tokio::sync::MutexGuard<'_, RequestId> {
         for session in self.sessions.iter() {
-            if let Ok(free) = session.try_lock() {
-                return free;
+            if let Ok(guard) = session.try_lock() {
+                return guard;
             }
         }
         self.sessions[0].lock().await

@@ -62,10 +62,10 @@ struct HostsSinceRun {
 
 /// Returns the live hosts whose VM service is running, according to gossip.
 pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
-    let is_reporting = |seen: &MemberStatus| {
-        seen.live && !seen.is_stopping && seen.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
+    let is_reporting = |status: &MemberStatus| {
+        status.live && !status.is_stopping && status.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
     };
-    node.view.borrow().iter().filter(|(_, seen)| is_reporting(seen)).map(|(host, _)| *host).collect()
+    node.view.borrow().iter().filter(|(_, status)| is_reporting(status)).map(|(host, _)| *host).collect()
 }
 
 /// Returns when a host last started or stopped reporting its VMs, as seen since this agent started.
@@ -117,8 +117,8 @@ async fn survey_hosts(node: &Node) -> HostSurvey {
     for (host, vms) in join_all(hosts.map(list_vms).collect::<Vec<_>>()).await {
         survey.unreachable.extend(vms.is_none().then_some(host));
         for local in vms.into_iter().flatten().filter(|local| !local.replica) {
-            let sighting = survey.vms.entry(local.vm.id).or_default();
-            if local.running { &mut sighting.runs_on } else { &mut sighting.off_on }.push(host);
+            let vm_hosts = survey.vms.entry(local.vm.id).or_default();
+            if local.running { &mut vm_hosts.runs_on } else { &mut vm_hosts.off_on }.push(host);
         }
     }
     survey
@@ -165,10 +165,10 @@ pub async fn refuse_migrated(node: &Node, vm: VmId, max_age: Duration) -> Result
 pub async fn refuse_second_definition(node: &Node, vm: VmId, max_age: Duration) -> Result<(), Refusal> {
     let state = node.state();
     let observed = node.vm_lists.since_run.lock().get(&vm).cloned().unwrap_or_default();
-    let is_unseen =
+    let may_have_run_vm =
         |member: &&Member| !member.witness && member.id != node.me && !observed.ruled_out.contains(&member.id);
-    let unseen: Vec<&Member> = state.members.values().filter(is_unseen).collect();
-    if unseen.is_empty() {
+    let suspects: Vec<&Member> = state.members.values().filter(may_have_run_vm).collect();
+    if suspects.is_empty() {
         return Ok(());
     }
     let survey = recent_survey(node, max_age).await;
@@ -176,7 +176,7 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, max_age: Duration) 
         survey.locate(vm).off_on.contains(&host)
             || (observed.suspect == Some(host) && survey.unreachable.contains(&host))
     };
-    let other = unseen.into_iter().find(|member| defines_vm(member.id));
+    let other = suspects.into_iter().find(|member| defines_vm(member.id));
     node.vm_lists.since_run.lock().entry(vm).or_default().suspect = other.map(|member| member.id);
     let Some(other) = other else { return Ok(()) };
     let message = format!(

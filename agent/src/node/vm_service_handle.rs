@@ -109,11 +109,11 @@ pub struct VmServiceHandle {
 impl VmServiceHandle {
     /// Creates a handle with no report yet. `service` is `None` on a witness.
     pub fn new(service: Option<Arc<dyn VmService>>, clock: Arc<dyn Clock>) -> Self {
-        let (reported, retained) = (watch::Sender::new(Arc::default()), RetainedFormats::default());
+        let (last_report, retained) = (watch::Sender::new(Arc::default()), RetainedFormats::default());
         Self {
             service,
             clock,
-            last_report: reported,
+            last_report,
             retained_formats: retained,
             offer: Arc::default(),
             bar_notes: Arc::default(),
@@ -128,8 +128,8 @@ impl VmServiceHandle {
 
     /// Sets the directory of the hook scripts.
     #[must_use]
-    pub fn with_hooks_dir(self, steps: Option<std::path::PathBuf>) -> Self {
-        Self { hooks_dir: steps, ..self }
+    pub fn with_hooks_dir(self, hooks_dir: Option<std::path::PathBuf>) -> Self {
+        Self { hooks_dir, ..self }
     }
 
     /// Returns the VM service. Fails on a witness.
@@ -211,35 +211,35 @@ impl VmServiceHandle {
 
     async fn wait_for_report(&self, is_expected: impl Fn(&[VmReport]) -> bool) {
         let mut reports = self.watch();
-        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|reported| is_expected(&reported.vms))).await;
+        _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|report| is_expected(&report.vms))).await;
     }
 
     /// Stores a new report from the service.
     pub fn record_report(&self, status: VmServiceStatus) {
         let now = self.clock.now();
-        self.last_report.send_modify(|reported| {
+        self.last_report.send_modify(|report| {
             let first_seen = status
                 .vms
                 .iter()
-                .map(|vm| (vm.vm.id, reported.first_seen.get(&vm.vm.id).copied().unwrap_or(now)))
+                .map(|vm| (vm.vm.id, report.first_seen.get(&vm.vm.id).copied().unwrap_or(now)))
                 .collect();
-            *reported = Arc::new(ServiceReport {
+            *report = Arc::new(ServiceReport {
                 received_at: Some(now),
                 degraded: (status.state == Condition::Degraded)
                     .then(|| status.reason.unwrap_or_else(|| "no reason was reported".to_owned())),
                 vms: status.vms.into(),
                 storage: status.storage,
                 first_seen,
-                applied: reported.applied,
+                applied: report.applied,
             });
         });
     }
 
     /// Records that the service has applied the settings at `revision`.
     pub fn record_applied(&self, revision: Revision) {
-        self.last_report.send_modify(|reported| {
-            if reported.applied < revision {
-                Arc::make_mut(reported).applied = revision;
+        self.last_report.send_modify(|report| {
+            if report.applied < revision {
+                Arc::make_mut(report).applied = revision;
             }
         });
     }
@@ -254,12 +254,12 @@ impl VmServiceHandle {
         if self.service.is_none() {
             return VmServiceState::Absent;
         }
-        let reported = self.last_report.borrow();
-        match reported.received_at {
+        let report = self.last_report.borrow();
+        match report.received_at {
             None => VmServiceState::Stopped("it has not reported to this agent yet".to_owned()),
             Some(at) => {
                 let age = self.clock.now().since(at);
-                match &reported.degraded {
+                match &report.degraded {
                     _ if age >= STATUS_LIFETIME => {
                         VmServiceState::Stopped(format!("no report for {} s", age.as_secs()))
                     }
@@ -272,7 +272,7 @@ impl VmServiceHandle {
 
     /// Returns this host's VMs, or `None` if there is no valid report.
     pub fn vms(&self) -> Option<Arc<[VmReport]>> {
-        self.valid_report().map(|reported| Arc::clone(&reported.vms))
+        self.valid_report().map(|report| Arc::clone(&report.vms))
     }
 
     /// Returns this host's VMs in the form sent to other nodes. Empty if there is no valid report.
@@ -283,14 +283,14 @@ impl VmServiceHandle {
     /// Queries the service for this host's VMs, since one may have arrived after the last report. Returns `None` if the
     /// service is unavailable.
     pub async fn query_local_vms(&self) -> Option<Vec<LocalVm>> {
-        let reported = self.vms()?;
+        let reported_vms = self.vms()?;
         // Only a hypervisor's VMs can appear at any moment. A new directory is not a VM until it has been reported.
         if !self.abilities.get().is_some_and(|abilities| abilities.defines_vms) {
-            return Some(reported.iter().map(local).collect());
+            return Some(reported_vms.iter().map(local).collect());
         }
         match tokio::time::timeout(LIST_TIMEOUT, self.service.as_ref()?.list()).await {
             Ok(listed) => Some(listed.ok()?.iter().map(local).collect()),
-            Err(_) => (self.state() == VmServiceState::Running).then(|| reported.iter().map(local).collect()),
+            Err(_) => (self.state() == VmServiceState::Running).then(|| reported_vms.iter().map(local).collect()),
         }
     }
 
@@ -301,15 +301,15 @@ impl VmServiceHandle {
 
     /// Returns the VM's presence on this host for sender selection: `Some(None)` if absent, `None` if unknown.
     pub fn presence(&self, vm: VmId) -> Option<Option<VmPresence>> {
-        let reported = self.valid_report()?;
-        let found = reported.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let service_report = self.valid_report()?;
+        let vm_report = service_report.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         let is_definition = self.abilities.get().is_some_and(|abilities| abilities.defines_vms);
-        if found.is_none() && is_definition && reported.degraded.is_some() {
+        if vm_report.is_none() && is_definition && service_report.degraded.is_some() {
             // A service that cannot reach its hypervisor lists no VMs, although they may still be running.
             return None;
         }
-        Some(found.map(|report| VmPresence {
-            since: reported.first_seen.get(&vm).copied().unwrap_or_default(),
+        Some(vm_report.map(|report| VmPresence {
+            since: service_report.first_seen.get(&vm).copied().unwrap_or_default(),
             running: report.state == VmState::Running,
             is_definition,
         }))
@@ -322,15 +322,15 @@ impl VmServiceHandle {
 
     /// Returns each unusable storage location with its error. Empty if there is no valid report.
     pub fn storage_errors(&self) -> Vec<(StorageName, String)> {
-        let reported = self.valid_report();
-        let storage = reported.iter().flat_map(|reported| &reported.storage);
+        let report = self.valid_report();
+        let storage = report.iter().flat_map(|report| &report.storage);
         storage.filter_map(|location| Some((location.name.clone(), location.fault.clone()?))).collect()
     }
 
     fn valid_report(&self) -> Option<Arc<ServiceReport>> {
-        let reported = Arc::clone(&self.last_report.borrow());
-        let at = reported.received_at?;
-        (self.clock.now().since(at) < STATUS_LIFETIME).then_some(reported)
+        let report = Arc::clone(&self.last_report.borrow());
+        let at = report.received_at?;
+        (self.clock.now().since(at) < STATUS_LIFETIME).then_some(report)
     }
 }
 

@@ -39,8 +39,8 @@ pub async fn await_registered(
 
 /// Waits until this node's VM service has acknowledged the settings at `revision`.
 pub async fn await_settings(node: &Node, revision: Revision) -> Result<(), Refusal> {
-    let mut reported = node.vms.watch();
-    let done = reported.wait_for(|reported| reported.applied >= revision);
+    let mut reports = node.vms.watch();
+    let done = reports.wait_for(|report| report.applied >= revision);
     match timeout(WAIT_TIMEOUT, done).await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(Refusal::new(

@@ -43,27 +43,27 @@ struct CoverageState {
 impl Coverage {
     /// Returns the covered disk size, or `None` while an error prevents the table from growing.
     pub fn bytes(&self) -> Option<u64> {
-        let covered = self.0.lock();
-        covered.error.is_none().then_some(covered.bytes)
+        let state = self.0.lock();
+        state.error.is_none().then_some(state.bytes)
     }
 }
 
 /// Fails while this node's zero table is far from covering `disk`. Computing the rest on demand would lock a replica's
 /// store or a sender's directory for hours, and block failovers.
 pub fn check_local(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
-    let covered = node.zeroes.0.lock();
-    match &covered.error {
+    let coverage = node.zeroes.0.lock();
+    match &coverage.error {
         // If the file is unusable, an in-memory table covers disks up to this size.
-        Some(_) if disk.bytes <= ORDINARY_DISK_BYTES_MAX.max(covered.bytes) => Ok(()),
+        Some(_) if disk.bytes <= ORDINARY_DISK_BYTES_MAX.max(coverage.bytes) => Ok(()),
         Some(error) => Err(Refusal { message: format!("on {}, {}", node.name, error.message), ..error.clone() }),
-        None => check_covered(&node.name, covered.bytes, disk),
+        None => check_covered(&node.name, coverage.bytes, disk),
     }
 }
 
 /// Fails while gossip shows that the zero table of `member` is far from covering `disk`. Ignores a member that is down.
 pub fn check_member(node: &Node, member: MemberId, disk: &DiskSpec) -> Result<(), Refusal> {
     let covered =
-        node.view.borrow().get(&member).filter(|seen| seen.live).and_then(|seen| seen.facts.as_ref()?.zeroes_bytes);
+        node.view.borrow().get(&member).filter(|status| status.live).and_then(|status| status.facts.as_ref()?.zeroes_bytes);
     node.state()
         .members
         .get(&member)
@@ -138,6 +138,6 @@ fn largest_disk(node: &Node) -> u64 {
         let max_bytes = if state.makes_own_points(report.vm.id) { MAX_DISK_BYTES } else { ORDINARY_DISK_BYTES_MAX };
         report.vm.disks.iter().filter(move |disk| disk.bytes <= max_bytes)
     });
-    let sent = state.primaries.values().flat_map(|primary| &primary.vm.disks);
-    placement::largest_disk(sent.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local))
+    let primary_disks = state.primaries.values().flat_map(|primary| &primary.vm.disks);
+    placement::largest_disk(primary_disks.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local))
 }

@@ -66,7 +66,7 @@ impl Consensus {
     /// Prepares a leadership transfer to `to`, and blocks membership changes until the result is dropped. Fails unless
     /// this node is the leader and `to` is another voter with the complete log.
     pub async fn begin_to_yield(&self, to: MemberId) -> Result<Yielding<'_>, ProposeError> {
-        let changing = self.lock_membership()?;
+        let membership_guard = self.lock_membership()?;
         let from = self.vote().await?;
         let status = self.status();
         if !status.is_leader || from.leader_id().voted_for() != Some(self.me().number()) || !from.is_committed() {
@@ -82,7 +82,7 @@ impl Consensus {
         Ok(Yielding {
             consensus: self,
             yielded: TransferRequest { from, to: to.number() },
-            _membership_guard: changing,
+            _membership_guard: membership_guard,
         })
     }
 
@@ -91,9 +91,9 @@ impl Consensus {
     pub async fn step_aside(&self) -> Result<(), ProposeError> {
         let from = self.vote().await?;
         let status = self.status();
-        let leads = from.is_committed() && from.leader_id().voted_for() == Some(self.me().number());
+        let is_leader = from.is_committed() && from.leader_id().voted_for() == Some(self.me().number());
         match status.voters.iter().find(|voter| **voter != self.me()) {
-            Some(other) if leads => self.install_vote(TransferRequest { from, to: other.number() }.vote()).await,
+            Some(other) if is_leader => self.install_vote(TransferRequest { from, to: other.number() }.vote()).await,
             _ => Ok(()),
         }
     }
@@ -113,10 +113,10 @@ impl Consensus {
     /// restarting as the only member: its data directory may be a backup from before other members joined, in which
     /// case their leader will contact it within one lease period.
     pub fn counts_from(&self, vote_term: u64) -> Option<Time> {
-        let stood = *self.inner.requested_election.lock();
-        let stood = stood.filter(|(term, _)| *term != vote_term && !planted::is(Bug::HeirWaitsForNobody));
-        let alone = self.inner.alone_until.filter(|_| !planted::is(Bug::LoneNodeActsAtOnce));
-        stood.map(|(_, until)| until).max(alone)
+        let candidacy = *self.inner.requested_election.lock();
+        let candidacy = candidacy.filter(|(term, _)| *term != vote_term && !planted::is(Bug::HeirWaitsForNobody));
+        let alone_until = self.inner.alone_until.filter(|_| !planted::is(Bug::LoneNodeActsAtOnce));
+        candidacy.map(|(_, until)| until).max(alone_until)
     }
 
     pub(super) fn wire(&self) -> MutexGuard<'_, Option<Arc<dyn Wire>>> {
@@ -144,36 +144,36 @@ impl Consensus {
 
     /// Handles [`Rpc::Yield`]: votes for the successor, unless this node has moved to another term.
     pub(super) async fn serve_yield(&self, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
-        let yielded: TransferRequest = decode_request(payload)?;
+        let request: TransferRequest = decode_request(payload)?;
         let hold = self.inner.vote_hold_until.load(Ordering::SeqCst);
-        let follows = self.still_follows(yielded).await?;
-        if follows {
-            self.install_vote(yielded.vote()).await.map_err(|error| stopped_serve_error(&error))?;
+        let is_follower = self.still_follows(request).await?;
+        if is_follower {
+            self.install_vote(request.vote()).await.map_err(|error| stopped_serve_error(&error))?;
             self.release_vote_hold(hold);
         }
-        encode_response(follows)
+        encode_response(is_follower)
     }
 
     /// Handles [`Rpc::Stand`]: starts an election immediately, as the successor of the requesting leader.
     pub(super) async fn serve_stand(&self, payload: &[u8]) -> Result<Vec<u8>, ServeError> {
-        let yielded: TransferRequest = decode_request(payload)?;
+        let request: TransferRequest = decode_request(payload)?;
         let hold = self.inner.vote_hold_until.load(Ordering::SeqCst);
-        let follows = self.still_follows(yielded).await?;
-        let stands =
-            follows && yielded.to == self.me().number() && self.inner.accepts_leadership.load(Ordering::SeqCst);
-        if stands {
-            self.record_candidacy(yielded.vote().leader_id().get_term());
+        let is_follower = self.still_follows(request).await?;
+        let starts_election =
+            is_follower && request.to == self.me().number() && self.inner.accepts_leadership.load(Ordering::SeqCst);
+        if starts_election {
+            self.record_candidacy(request.vote().leader_id().get_term());
             self.release_vote_hold(hold);
             let elect = self.inner.raft.trigger().elect().await;
             elect.map_err(|error| ServeError::Stopped(error.to_string()))?;
         }
-        encode_response(stands)
+        encode_response(starts_election)
     }
 
     /// Returns true if this node still follows the outgoing leader.
-    async fn still_follows(&self, yielded: TransferRequest) -> Result<bool, ServeError> {
+    async fn still_follows(&self, request: TransferRequest) -> Result<bool, ServeError> {
         let vote = self.vote().await.map_err(|error| stopped_serve_error(&error))?;
-        Ok(vote == yielded.from || planted::is(Bug::LateYieldTaken))
+        Ok(vote == request.from || planted::is(Bug::LateYieldTaken))
     }
 
     /// Sets whether this node accepts leadership transfers. Initially true; a node clears it before shutting down.
@@ -208,9 +208,9 @@ impl Yielding<'_> {
         let voters = consensus.status().voters;
         consensus.set_heartbeats(false);
         consensus.release_vote_hold(consensus.inner.vote_hold_until.load(Ordering::SeqCst));
-        let stepped = consensus.install_vote(self.yielded.vote()).await;
+        let step_down_result = consensus.install_vote(self.yielded.vote()).await;
         consensus.set_heartbeats(true);
-        stepped?;
+        step_down_result?;
         let payload = wire::encode_one(&self.yielded).map_err(|error| ProposeError::Membership(error.to_string()))?;
         self.release_voters(&voters, &payload).await;
         match consensus.send_transfer_rpc(to, Rpc::Stand, payload).await {
@@ -232,11 +232,11 @@ impl Yielding<'_> {
                 tokio::spawn(async move { consensus.send_transfer_rpc(voter, Rpc::Yield, payload).await })
             })
             .collect();
-        let mut released = usize::from(voters.contains(&me)) + 1;
-        while released * 2 <= voters.len()
+        let mut released_voters = usize::from(voters.contains(&me)) + 1;
+        while released_voters * 2 <= voters.len()
             && let Some(answer) = calls.next().await
         {
-            released += usize::from(matches!(answer, Ok(Ok(true))));
+            released_voters += usize::from(matches!(answer, Ok(Ok(true))));
         }
     }
 }
@@ -245,8 +245,8 @@ impl Consensus {
     async fn send_transfer_rpc(&self, to: MemberId, rpc: Rpc, payload: Vec<u8>) -> Result<bool, WireError> {
         let wire = self.wire().clone().ok_or_else(|| WireError::Unreachable("this host has stopped".to_owned()))?;
         let call = wire.call(to, rpc, payload, VOTE_DEADLINE);
-        let late = |_| WireError::NoAnswer("late".to_owned());
-        let bytes = timeout(VOTE_DEADLINE, call).await.map_err(late)??;
+        let timeout_error = |_| WireError::NoAnswer("late".to_owned());
+        let bytes = timeout(VOTE_DEADLINE, call).await.map_err(timeout_error)??;
         wire::decode_one(&bytes).map_err(|error| WireError::NoAnswer(error.to_string()))
     }
 }
@@ -255,8 +255,8 @@ fn decode_request(payload: &[u8]) -> Result<TransferRequest, ServeError> {
     wire::decode_one(payload).map_err(|error| ServeError::Malformed(error.to_string()))
 }
 
-fn encode_response(done: bool) -> Result<Vec<u8>, ServeError> {
-    wire::encode_one(&done).map_err(|error| ServeError::Malformed(error.to_string()))
+fn encode_response(is_accepted: bool) -> Result<Vec<u8>, ServeError> {
+    wire::encode_one(&is_accepted).map_err(|error| ServeError::Malformed(error.to_string()))
 }
 
 fn stopped_serve_error(error: &ProposeError) -> ServeError {

@@ -107,11 +107,11 @@ impl LogStore {
     /// Returns true if the latest membership in the log, or else `members`, has exactly one node.
     fn is_sole_member(&self, members: &Membership) -> Result<bool, StorageError> {
         let entries = self.read_entries(0, u64::MAX, usize::MAX)?;
-        let last = entries.iter().rev().find_map(|entry| match &entry.payload {
+        let member_count = entries.iter().rev().find_map(|entry| match &entry.payload {
             EntryPayload::Membership(members) => Some(members.nodes().count()),
             _ => None,
         });
-        Ok(last.unwrap_or_else(|| members.nodes().count()) == 1)
+        Ok(member_count.unwrap_or_else(|| members.nodes().count()) == 1)
     }
 
     fn last_entry(&self) -> Result<Option<StoredEntry>, StorageError> {

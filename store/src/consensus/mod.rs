@@ -158,23 +158,23 @@ impl Consensus {
         let tail = Arc::<Tail>::default();
         let machine = Machine::open(setup.kv.clone(), tail.clone()).map_err(store_error)?;
         let state = machine.watch();
-        let pause = Duration::from_millis(setup.timing.heartbeat_ms);
-        let behind = Arc::<AtomicBool>::default();
+        let retry_delay = Duration::from_millis(setup.timing.heartbeat_ms);
+        let is_behind = Arc::<AtomicBool>::default();
         let network = wire::Network {
             wire: setup.wire.clone(),
             tail: tail.clone(),
-            retry_delay: pause,
-            is_behind: behind.clone(),
+            retry_delay,
+            is_behind: is_behind.clone(),
         };
         let mut log = LogStore::new(setup.kv, setup.me, tail.clone());
         let began_alone = log.check_resume(machine.members()).map_err(store_error)?;
         let last = log.get_log_state().await.map_err(store_error)?.last_log_id;
         let index = last.index().unwrap_or_default().max(machine.next_index().saturating_sub(1));
-        let kept = LogMark { vote: log.vote_term().map_err(store_error)?, index };
+        let startup_mark = LogMark { vote: log.vote_term().map_err(store_error)?, index };
         let last_time = log.last_proposal_time().map_err(store_error)?;
-        let started = Raft::new(setup.me.number(), config, network, log.clone(), machine);
+        let raft_startup = Raft::new(setup.me.number(), config, network, log.clone(), machine);
         // openraft's start-up future is large, and the caller's may be on a small stack.
-        let raft = runtime::with_random(setup.random, Box::pin(started)).await;
+        let raft = runtime::with_random(setup.random, Box::pin(raft_startup)).await;
         let raft = raft.map_err(|error| OpenError::Store(error.to_string()))?;
         let lease_end = setup.clock.now().after(setup.timing.lease());
         let hold = AtomicU64::new(to_nanos(lease_end));
@@ -183,7 +183,7 @@ impl Consensus {
             status: status::spawn_watcher(&raft),
             raft,
             startup_log_id: last,
-            startup_mark: kept,
+            startup_mark,
             began_alone,
             alone_until: Some(lease_end).filter(|_| began_alone && last.is_some()),
             last_time,
@@ -194,7 +194,7 @@ impl Consensus {
             vote_hold_until: hold,
             honours_hold: honours_hold && !planted::is(Bug::NoVoteHold),
             leader_seen_at: AtomicU64::new(0),
-            is_behind: behind,
+            is_behind,
             requested_election: parking_lot::Mutex::new(None),
             accepts_leadership: AtomicBool::new(true),
             proposal_permits: Semaphore::new(limits::PROPOSALS_WAITING),

@@ -96,13 +96,13 @@ impl Journal {
         stamp: &CommitStamp,
         pairs: impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>,
     ) -> io::Result<Self> {
-        let begun = Self::write_base(&folder.join(TEMP_FILE), stamp, pairs).and_then(|journal| {
+        let result = Self::write_base(&folder.join(TEMP_FILE), stamp, pairs).and_then(|journal| {
             fs::rename(folder.join(TEMP_FILE), folder.join(FILE))?;
             File::open(folder)?.sync_all()?;
             Ok(journal)
         });
         // Free the disk space of a partial file. If that fails, the next attempt overwrites the file.
-        begun.inspect_err(|_| drop(fs::remove_file(folder.join(TEMP_FILE))))
+        result.inspect_err(|_| drop(fs::remove_file(folder.join(TEMP_FILE))))
     }
 
     fn write_base(
@@ -112,23 +112,23 @@ impl Journal {
     ) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
         file.write_all(&encode_header(VERSION))?;
-        let (mut next, mut part, mut content) = (0, Vec::new(), 0);
+        let (mut record_index, mut buffer, mut base_bytes) = (0, Vec::new(), 0);
         for pair in pairs {
             let (key, value) = pair?;
-            encode_change(&mut part, &key, Some(&value))?;
-            if part.len() >= BASE_RECORD_BYTES {
-                file.write_all(&encode_record(next, stamp, &part))?;
-                content += part.len() as u64;
-                next += 1;
-                part.clear();
+            encode_change(&mut buffer, &key, Some(&value))?;
+            if buffer.len() >= BASE_RECORD_BYTES {
+                file.write_all(&encode_record(record_index, stamp, &buffer))?;
+                base_bytes += buffer.len() as u64;
+                record_index += 1;
+                buffer.clear();
             }
         }
         // Write the last record even if it is empty, so that the journal always contains a stamp.
-        file.write_all(&encode_record(next, stamp, &part))?;
-        content += part.len() as u64;
+        file.write_all(&encode_record(record_index, stamp, &buffer))?;
+        base_bytes += buffer.len() as u64;
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
-        Ok(Self { file, next_index: next + 1, base_bytes: content, commit_bytes: 0 })
+        Ok(Self { file, next_index: record_index + 1, base_bytes, commit_bytes: 0 })
     }
 
     /// Encodes the next commit. The caller must append the result to [`Journal::file`].
@@ -203,21 +203,21 @@ impl LoadedJournal {
                 return Err(ReadError::Newer(version));
             }
         }
-        let mut found = Self { path, bytes, entries: Vec::new(), end: HEADER_BYTES };
+        let mut journal = Self { path, bytes, entries: Vec::new(), end: HEADER_BYTES };
         let mut at = HEADER_BYTES;
-        while let Some((entry, end)) = found.find_entry(at) {
-            found.entries.push(entry);
-            (at, found.end) = (end, end);
+        while let Some((entry, end)) = journal.find_entry(at) {
+            journal.entries.push(entry);
+            (at, journal.end) = (end, end);
         }
-        Ok(Some(found))
+        Ok(Some(journal))
     }
 
     /// Returns the first valid record at or after offset `at`, and its end offset.
     fn find_entry(&self, at: usize) -> Option<(Entry, usize)> {
         self.parse_entry(at).or_else(|| {
             let rest = self.bytes.get(at..)?;
-            let marks = rest.windows(RECORD_MAGIC.len()).enumerate().filter(|(_, bytes)| *bytes == RECORD_MAGIC);
-            marks.map(|(offset, _)| at + offset).find_map(|begin| self.parse_entry(begin))
+            let magic_matches = rest.windows(RECORD_MAGIC.len()).enumerate().filter(|(_, bytes)| *bytes == RECORD_MAGIC);
+            magic_matches.map(|(offset, _)| at + offset).find_map(|begin| self.parse_entry(begin))
         })
     }
 
@@ -281,15 +281,15 @@ impl LoadedJournal {
 
     /// Returns the merged changes of all commits after `number`, or `None` if one is damaged or missing.
     pub(super) fn changes_since(&self, mut number: u64) -> Option<Changes> {
-        let mut all = Changes::new();
+        let mut merged_changes = Changes::new();
         for entry in self.entries.iter().filter(|entry| entry.stamp.number > number).collect::<Vec<_>>() {
             if entry.stamp.number > number + 1 {
                 return None;
             }
             number = entry.stamp.number;
-            all.extend(self.decode_changes(entry)?);
+            merged_changes.extend(self.decode_changes(entry)?);
         }
-        Some(all)
+        Some(merged_changes)
     }
 
     /// Durably records that this version is about to open the store. After a crash, differences from the journal then

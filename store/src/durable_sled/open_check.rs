@@ -48,17 +48,17 @@ struct Verified {
     missing: Changes,
 }
 
-/// Opens the store of `node` in `folder`, or creates it if `fresh` is true.
-pub(super) fn open(folder: &Path, node: &NodeName, fresh: bool) -> Result<OpenStore, OpenError> {
-    let failed = |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
+/// Opens the store of `node` in `folder`, or creates it if `is_new` is true.
+pub(super) fn open(folder: &Path, node: &NodeName, is_new: bool) -> Result<OpenStore, OpenError> {
+    let io_error = |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
     let journal = LoadedJournal::read(folder).map_err(|error| match error {
-        ReadError::Io(error) => failed(error),
+        ReadError::Io(error) => io_error(error),
         ReadError::Newer(_) => {
             OpenError::OtherFormat { folder: folder.to_owned(), found: format!("{FORMAT} with a journal of {error}") }
         }
     })?;
-    let opener = Opener { folder, journal, index_position: sled_files::index_position(folder).map_err(failed)? };
-    let (db, verified) = if fresh { opener.create()? } else { opener.open()? };
+    let opener = Opener { folder, journal, index_position: sled_files::index_position(folder).map_err(io_error)? };
+    let (db, verified) = if is_new { opener.create()? } else { opener.open()? };
     opener.finish_open(db.clone(), verified, node).inspect_err(|_| sled_files::close(db))
 }
 
@@ -121,57 +121,57 @@ impl Opener<'_> {
     /// journal cannot replace them.
     fn verify_copy(&self) -> Result<(), OpenError> {
         let copy = sled_files::copy(self.folder).map_err(|error| self.unusable_error(&error));
-        let tried = copy.and_then(|copy| self.open_and_verify(&copy).map_err(|failure| self.open_error(failure)));
-        let tried = tried.map(|(db, _)| sled_files::close(db));
+        let result = copy.and_then(|copy| self.open_and_verify(&copy).map_err(|failure| self.open_error(failure)));
+        let result = result.map(|(db, _)| sled_files::close(db));
         sled_files::remove_copy(self.folder).map_err(|error| self.unusable_error(&error))?;
-        tried
+        result
     }
 
     fn verify(&self, db: &sled::Db) -> Result<Verified, OpenFailure> {
-        let read = db.clone();
-        let (digest, stamp) = sled_files::catch_panic(move || compute_digest(&read))?;
+        let db_handle = db.clone();
+        let (digest, stamp) = sled_files::catch_panic(move || compute_digest(&db_handle))?;
         let last = self.journal.as_ref().and_then(LoadedJournal::last_stamp);
-        let accepted = |stamp: Option<CommitStamp>| {
+        let accept = |stamp: Option<CommitStamp>| {
             let number = stamp.map_or(0, |stamp| stamp.number).max(last.map_or(0, |last| last.number));
             Ok(Verified { stamp: CommitStamp { number, digest, index_position: 0 }, missing: Changes::new() })
         };
-        let lost = |why: &str| Err(OpenFailure::Damage(why.to_owned()));
+        let damage_error = |why: &str| Err(OpenFailure::Damage(why.to_owned()));
         match (stamp, last) {
-            (Some(found), Some(last)) if self.was_used_without_journal() && found.number + 1 >= last.number => {
-                accepted(stamp)
+            (Some(stored), Some(last)) if self.was_used_without_journal() && stored.number + 1 >= last.number => {
+                accept(stamp)
             }
             _ if self.was_used_without_journal() => {
-                lost("a different version of Landfall wrote to the database after it was damaged")
+                damage_error("a different version of Landfall wrote to the database after it was damaged")
             }
-            (None, None) if self.journal.is_none() => accepted(None),
+            (None, None) if self.journal.is_none() => accept(None),
             (Some(stamp), None) if self.journal.is_none() && self.index_position > stamp.index_position => {
-                accepted(Some(stamp))
+                accept(Some(stamp))
             }
-            (Some(found), last) if found.digest == digest => {
-                let Some(last) = last.filter(|last| last.number > found.number) else { return accepted(stamp) };
-                match self.commits_since(db, &found, &last) {
+            (Some(stored), last) if stored.digest == digest => {
+                let Some(last) = last.filter(|last| last.number > stored.number) else { return accept(stamp) };
+                match self.commits_since(db, &stored, &last) {
                     Some(missing) => {
                         // A power failure loses at most one commit, which was unacknowledged. Losing more means damage.
-                        if last.number > found.number + 1 {
+                        if last.number > stored.number + 1 {
                             self.log_restored("the latest commits were missing");
                         }
                         Ok(Verified { stamp: last, missing })
                     }
-                    None => lost("committed changes are missing"),
+                    None => damage_error("committed changes are missing"),
                 }
             }
             // A power failure tears at most one journal record.
-            (Some(found), Some(last)) if found.number > last.number + 1 => {
+            (Some(stored), Some(last)) if stored.number > last.number + 1 => {
                 Err(OpenFailure::Lost("the database is damaged, and its journal is truncated".to_owned()))
             }
-            _ => lost("some committed data is missing or damaged"),
+            _ => damage_error("some committed data is missing or damaged"),
         }
     }
 
-    /// Returns the journaled changes that take `db` from stamp `found` to stamp `last`, if their digest matches.
-    fn commits_since(&self, db: &sled::Db, found: &CommitStamp, last: &CommitStamp) -> Option<Changes> {
-        let missing = self.journal.as_ref()?.changes_since(found.number)?;
-        let mut digest = found.digest;
+    /// Returns the journaled changes that take `db` from stamp `stored` to stamp `last`, if their digest matches.
+    fn commits_since(&self, db: &sled::Db, stored: &CommitStamp, last: &CommitStamp) -> Option<Changes> {
+        let missing = self.journal.as_ref()?.changes_since(stored.number)?;
+        let mut digest = stored.digest;
         update_digest(&mut digest, db, &missing).ok()?;
         (digest == last.digest).then_some(missing)
     }
@@ -185,7 +185,7 @@ impl Opener<'_> {
     ) -> Result<(sled::Db, Verified), OpenError> {
         let aside = sled_files::set_aside(self.folder, last.number).map_err(|error| self.unusable_error(&error))?;
         let db = sled_files::open(self.folder).map_err(|failure| self.open_error(failure))?;
-        let written = || -> sled::Result<()> {
+        let write_content = || -> sled::Result<()> {
             let pairs: Vec<_> = content.iter().collect();
             for pairs in pairs.chunks(PAIRS_PER_BATCH) {
                 let mut batch = sled::Batch::default();
@@ -194,7 +194,7 @@ impl Opener<'_> {
             }
             Ok(())
         };
-        if let Err(error) = written() {
+        if let Err(error) = write_content() {
             sled_files::close(db);
             return Err(self.damaged_error(error.to_string()));
         }
@@ -211,20 +211,20 @@ impl Opener<'_> {
 
     /// Checks that the store belongs to `node`, applies missing commits, syncs, and starts a new journal.
     fn finish_open(&self, db: sled::Db, verified: Verified, node: &NodeName) -> Result<OpenStore, OpenError> {
-        let failed = |error: io::Error| self.unusable_error(&error);
+        let io_error = |error: io::Error| self.unusable_error(&error);
         let write_error = |error: sled::Error| self.damaged_error(error.to_string());
         let Verified { mut stamp, missing: mut changes } = verified;
-        let owner = self.check_owner(&db, node)?;
-        update_digest(&mut stamp.digest, &db, &owner).map_err(write_error)?;
-        changes.extend(owner);
+        let owner_changes = self.check_owner(&db, node)?;
+        update_digest(&mut stamp.digest, &db, &owner_changes).map_err(write_error)?;
+        changes.extend(owner_changes);
         stamp.number += 1;
-        stamp.index_position = sled_files::index_position(self.folder).map_err(failed)?;
+        stamp.index_position = sled_files::index_position(self.folder).map_err(io_error)?;
         commit(&db, &changes, &stamp).map_err(write_error)?;
         db.flush().map_err(write_error)?;
-        let log = File::open(self.folder.join(LOG)).map_err(failed)?;
-        log.sync_all().map_err(failed)?;
-        sled_files::sync_folder(self.folder).map_err(failed)?;
-        let journal = rewrite_journal(self.folder, &db, &stamp).map_err(failed)?;
+        let log = File::open(self.folder.join(LOG)).map_err(io_error)?;
+        log.sync_all().map_err(io_error)?;
+        sled_files::sync_folder(self.folder).map_err(io_error)?;
+        let journal = rewrite_journal(self.folder, &db, &stamp).map_err(io_error)?;
         Ok(OpenStore { db, log, stamp, journal })
     }
 

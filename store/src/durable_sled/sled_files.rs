@@ -38,14 +38,14 @@ impl From<sled::Error> for OpenFailure {
     fn from(error: sled::Error) -> Self {
         use ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
         let why = error.to_string();
-        let system = match error {
+        let is_system_error = match error {
             sled::Error::Io(error) => {
                 matches!(error.kind(), PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull)
                     || is_locked(&why)
             }
             _ => false,
         };
-        if system { Self::System(why) } else { Self::Damage(why) }
+        if is_system_error { Self::System(why) } else { Self::Damage(why) }
     }
 }
 
@@ -93,13 +93,13 @@ pub(super) fn close(db: sled::Db) {
 /// Returns the log position in the name of sled's index file, or 0 if there is none. sled writes the index only on
 /// opening, so a position above the recorded one means that another program has opened the store.
 pub(super) fn index_position(folder: &Path) -> io::Result<u64> {
-    let mut mark = 0;
+    let mut position = 0;
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();
         let digits = name.to_str().and_then(|name| name.strip_prefix(INDEX_PREFIX));
-        mark = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0).max(mark);
+        position = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0).max(position);
     }
-    Ok(mark)
+    Ok(position)
 }
 
 /// Whether `name` is one of sled's files or folders.

@@ -58,8 +58,8 @@ pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
 /// setting, and its state would diverge.
 pub fn level_of(command: &Command) -> Level {
     let Command::Set { changes, .. } = command else { return Level::FIRST };
-    let named = DECLARATIONS.iter().filter(|declaration| changes.contains_key(declaration.key));
-    named.map(Declaration::since).max().unwrap_or(Level::FIRST)
+    let changed_settings = DECLARATIONS.iter().filter(|declaration| changes.contains_key(declaration.key));
+    changed_settings.map(Declaration::since).max().unwrap_or(Level::FIRST)
 }
 
 /// Checks `text` as a value of `key` and returns its canonical form.
@@ -112,16 +112,16 @@ pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Re
     if changes.is_empty() || changes.len() > limits::SETTINGS_CHANGES {
         return Err(Refusal::invalid("key", &changes.len().to_string(), "give one or more KEY=VALUE"));
     }
-    let mut next = values.clone();
+    let mut new_values = values.clone();
     for (key, text) in changes {
         let declaration = declaration_of(key)?;
         let canonical = text.as_deref().map(|text| validate(key, text)).transpose()?;
         match canonical.filter(|text| Some(text.as_str()) != declaration.default) {
-            Some(text) => drop(next.insert(key.clone(), text)),
-            None => drop(next.remove(key)),
+            Some(text) => drop(new_values.insert(key.clone(), text)),
+            None => drop(new_values.remove(key)),
         }
     }
-    let settings = Settings::resolve(&next);
+    let settings = Settings::resolve(&new_values);
     if settings.allowed_from_any_server && settings.default_storage_location.is_none() {
         return Err(Refusal::new(
             Class::Usage,
@@ -131,7 +131,7 @@ pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Re
         .field("default_storage_location")
         .remedy("set both in one command: allowed_from_any_server=true default_storage_location=NAME"));
     }
-    Ok(next)
+    Ok(new_values)
 }
 
 /// Returns the Levenshtein distance between two strings.

@@ -39,8 +39,8 @@ impl TimeOfDay {
     /// Parses `HH:MM`.
     pub fn parse(text: &str) -> Option<Self> {
         let (hour, minute) = text.split_once(':')?;
-        let digits = |part: &str| part.len() == 2 && part.bytes().all(|b| b.is_ascii_digit());
-        if !digits(hour) || !digits(minute) {
+        let is_two_digits = |part: &str| part.len() == 2 && part.bytes().all(|b| b.is_ascii_digit());
+        if !is_two_digits(hour) || !is_two_digits(minute) {
             return None;
         }
         let time = Self { hour: hour.parse().ok()?, minute: minute.parse().ok()? };
@@ -113,7 +113,7 @@ pub fn format_span(span: Duration) -> String {
 impl Kind {
     /// Checks `text` and returns its canonical form.
     pub(crate) fn canonicalize(self, text: &str) -> Result<String, ValueError> {
-        let checked = match self {
+        let canonical = match self {
             Self::Flag => matches!(text, "true" | "false").then(|| text.to_owned()),
             Self::Choice { allowed, refused } => {
                 if let Some((_, remedy)) = refused.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)) {
@@ -140,7 +140,7 @@ impl Kind {
             Self::Schedule => super::Schedule::parse(text).map(|schedule| schedule.to_string()),
             Self::Storage => text.parse::<StorageName>().ok().map(|name| name.as_str().to_owned()),
         };
-        checked.ok_or(ValueError::NotAllowed)
+        canonical.ok_or(ValueError::NotAllowed)
     }
 
     /// Describes the allowed values for users.
@@ -170,12 +170,12 @@ impl Kind {
 /// Validates email addresses and joins them for a mail header. Rejects anything that sendmail could interpret as an
 /// option, file or program.
 fn parse_recipients(text: &str) -> Option<String> {
-    let all: Vec<&str> = text.split([',', ';', ' ']).filter(|address| !address.is_empty()).collect();
+    let addresses: Vec<&str> = text.split([',', ';', ' ']).filter(|address| !address.is_empty()).collect();
     let is_address = |address: &&str| {
         address.starts_with(|first: char| first.is_ascii_alphanumeric())
             && address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@.-_+'=".contains(&byte))
     };
-    (!all.is_empty() && text.len() <= 400 && all.iter().all(is_address)).then(|| all.join(", "))
+    (!addresses.is_empty() && text.len() <= 400 && addresses.iter().all(is_address)).then(|| addresses.join(", "))
 }
 
 #[cfg(test)]

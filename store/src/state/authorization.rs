@@ -99,11 +99,11 @@ impl State {
     /// Returns the entry for `primary`, or builds one from the values that apply to it without an entry.
     pub fn present_entry(&self, primary: &PrimaryPattern) -> Result<AuthorizationEntry, Refusal> {
         let settings = self.resolved_settings();
-        let any = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
-        let covering = || self.matching_entry(&primary.as_str().parse().ok()?).filter(|_| any.is_none());
+        let any_server_storage = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
+        let covering = || self.matching_entry(&primary.as_str().parse().ok()?).filter(|_| any_server_storage.is_none());
         let (storage, trust_group) = match self.authorization.get(primary).or_else(covering) {
             Some(entry) => (entry.storage.clone(), entry.trust_group.clone()),
-            None => (any.map_or_else(|| DEFAULT_STORAGE.parse(), Ok)?, ANY_SERVER_GROUP.parse()?),
+            None => (any_server_storage.map_or_else(|| DEFAULT_STORAGE.parse(), Ok)?, ANY_SERVER_GROUP.parse()?),
         };
         Ok(AuthorizationEntry { primary: primary.clone(), storage, trust_group })
     }
@@ -119,15 +119,15 @@ impl State {
         if storage.is_some() || trust_group.is_some() {
             self.refuse_any_server()?;
         }
-        let (present, (was_trusted, old_allowance)) = (self.present_entry(primary)?, self.present_terms(primary));
+        let (current, (was_trusted, old_allowance)) = (self.present_entry(primary)?, self.present_terms(primary));
         let allowance = Allowance {
             quota: quota.unwrap_or(old_allowance.quota),
             networks: networks.unwrap_or(old_allowance.networks),
         };
         allowance.quota.check()?;
         allowance.networks.check()?;
-        let (storage, trust_group) = (storage.unwrap_or(present.storage), trust_group.unwrap_or(present.trust_group));
-        let entry = AuthorizationEntry { primary: present.primary, storage, trust_group };
+        let (storage, trust_group) = (storage.unwrap_or(current.storage), trust_group.unwrap_or(current.trust_group));
+        let entry = AuthorizationEntry { primary: current.primary, storage, trust_group };
         self.put_authorization(&entry, trusted.unwrap_or(was_trusted), allowance)
     }
 
@@ -206,11 +206,11 @@ impl State {
                 replica.stopped = stop;
             }
         }
-        let peerless = |to: &Fqdn| (!self.peers.contains(to)).then_some(Stop::PeerRemoved);
+        let stop_if_unpaired = |to: &Fqdn| (!self.peers.contains(to)).then_some(Stop::PeerRemoved);
         let primaries: Vec<(VmId, Option<Stop>)> = self
             .primaries
             .iter()
-            .map(|(vm, primary)| (*vm, peerless(&primary.to)))
+            .map(|(vm, primary)| (*vm, stop_if_unpaired(&primary.to)))
             .filter(|(vm, stop)| self.primaries.get(vm).is_some_and(|primary| primary.stopped != *stop))
             .collect();
         for (vm, stop) in primaries {
@@ -236,14 +236,14 @@ impl State {
         }
     }
 
-    fn replica_stop_reason(&self, replica: &Replica, any: bool) -> Option<Stop> {
+    fn replica_stop_reason(&self, replica: &Replica, allows_any_server: bool) -> Option<Stop> {
         let entries = || self.authorization.values();
         let allows = |entry: &AuthorizationEntry| {
             entry.trust_group == replica.trust_group && entry.primary.matches(&replica.primary)
         };
         if !self.peers.contains(&replica.primary) {
             Some(Stop::PeerRemoved)
-        } else if any || entries().any(allows) {
+        } else if allows_any_server || entries().any(allows) {
             None
         } else {
             Some(Stop::AuthorizationRemoved)

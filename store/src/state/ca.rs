@@ -89,8 +89,8 @@ impl State {
         }
         (line.rotating, line.changed) = (true, entry.position);
         check_sizes(&line)?;
-        let known = self.peers.values().find(|peer| peer.line.all().any(|ca| ca == step.ca));
-        if let Some(peer) = known {
+        let peer_with_same_ca = self.peers.values().find(|peer| peer.line.all().any(|ca| ca == step.ca));
+        if let Some(peer) = peer_with_same_ca {
             return Err(ca_in_use_error(&cap, peer));
         }
         let rotation = Rotation { begun_at: entry.at, renewed: BTreeSet::new(), followed: BTreeSet::new() };
@@ -163,8 +163,8 @@ impl State {
         }
         let timed_out =
             entry.at.0 >= begun_at.0.saturating_add(u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX));
-        let complete = members.is_empty() && peers.is_empty();
-        if !(complete || timed_out || give_up) {
+        let is_complete = members.is_empty() && peers.is_empty();
+        if !(is_complete || timed_out || give_up) {
             let message =
                 format!("these hosts or sites do not use the new CA yet: {}", self.names_waited_for().join(", "));
             return Err(Refusal::new(Class::Refused, codes::NOT_FOLLOWED, message).field("ca").remedy(
@@ -195,11 +195,11 @@ impl State {
 
     /// Fails if a CA in the chain of `cap` belongs to this site or to another peer.
     pub(super) fn check_ca_unused(&self, cap: &Fqdn, line: &CaLine) -> Result<(), Refusal> {
-        let taken =
-            |peer: &&Peer| peer.list.cap != *cap && peer.line.all().any(|known| line.all().any(|ca| ca == known));
-        match self.peers.values().find(taken) {
+        let shares_ca =
+            |peer: &&Peer| peer.list.cap != *cap && peer.line.all().any(|known_ca| line.all().any(|ca| ca == known_ca));
+        match self.peers.values().find(shares_ca) {
             Some(other) => Err(ca_in_use_error(cap, other)),
-            None if self.ca.line.all().any(|known| line.all().any(|ca| ca == known)) => Err(Refusal::new(
+            None if self.ca.line.all().any(|known_ca| line.all().any(|ca| ca == known_ca)) => Err(Refusal::new(
                 Class::Refused,
                 codes::SAME_CLUSTER,
                 format!("{cap} presented one of this site's own CA certificates"),
@@ -215,16 +215,16 @@ impl State {
         let (cap, line) = (&peer.list.cap, &peer.line);
         check_sizes(line)?;
         self.check_ca_unused(cap, line)?;
-        let Some(known) = self.peers.get(cap) else {
+        let Some(stored_peer) = self.peers.get(cap) else {
             let steps = line.all().zip(&line.after);
-            let good = steps.map(|(before, step)| succession::verify(before, step, cap, entry.at));
-            good.collect::<Result<Vec<Position>, Unfit>>().map_err(|why| rejected_ca_error(cap, &why))?;
+            let results = steps.map(|(before, step)| succession::verify(before, step, cap, entry.at));
+            results.collect::<Result<Vec<Position>, Unfit>>().map_err(|why| rejected_ca_error(cap, &why))?;
             return Ok(line.clone());
         };
-        if line.changed <= known.line.changed {
-            return Ok(known.line.clone());
+        if line.changed <= stored_peer.line.changed {
+            return Ok(stored_peer.line.clone());
         }
-        succession::check(&known.line, line, cap, entry.at).map_err(|why| rejected_ca_error(cap, &why))?;
+        succession::check(&stored_peer.line, line, cap, entry.at).map_err(|why| rejected_ca_error(cap, &why))?;
         Ok(line.clone())
     }
 

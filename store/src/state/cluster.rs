@@ -19,12 +19,12 @@ pub(super) fn check_not_cap_address(
     control: SocketAddr,
     data: SocketAddr,
 ) -> Result<(), Refusal> {
-    let taken = |(_, own): &(&str, SocketAddr)| cap.is_some_and(|cap| cap.has(&own.ip()));
-    match [("advertise", control), ("data_advertise", data)].into_iter().find(taken) {
+    let is_cap_address = |(_, address): &(&str, SocketAddr)| cap.is_some_and(|cap| cap.has(&address.ip()));
+    match [("advertise", control), ("data_advertise", data)].into_iter().find(is_cap_address) {
         None => Ok(()),
-        Some((field, own)) => Err(Refusal::invalid(
+        Some((field, address)) => Err(Refusal::invalid(
             field,
-            &own.to_string(),
+            &address.to_string(),
             "advertise one of this host's own addresses instead of the CAP's address, which floats between the \
              site's hosts",
         )),
@@ -43,11 +43,11 @@ impl State {
 
     /// Initializes the cluster. Repeating the same command has no effect.
     pub(super) fn init_cluster(&mut self, entry: Entry, found: &Found) -> Answer {
-        if let Some(present) = &self.found {
-            if present == found {
+        if let Some(existing) = &self.found {
+            if existing == found {
                 return Ok(Outcome::Done);
             }
-            let message = format!("this agent already belongs to site {}", present.cluster);
+            let message = format!("this agent already belongs to site {}", existing.cluster);
             return Err(Refusal::new(Class::Refused, codes::ALREADY_FOUNDED, message)
                 .remedy("to create another site, use a different data_dir"));
         }
@@ -60,10 +60,10 @@ impl State {
             return Err(Refusal::invalid("ca", &format!("{} bytes", found.ca.len()), "give a certificate in DER"));
         }
         let timing = found.timing;
-        let ordered = 0 < timing.heartbeat_ms
+        let is_ordered = 0 < timing.heartbeat_ms
             && timing.heartbeat_ms < timing.election_min_ms
             && timing.election_min_ms < timing.election_max_ms;
-        if !ordered {
+        if !is_ordered {
             let value = format!("{}/{}/{}", timing.heartbeat_ms, timing.election_min_ms, timing.election_max_ms);
             return Err(Refusal::invalid(
                 "timing",

@@ -10,7 +10,7 @@ use crate::codes;
 
 /// Whether an operator of this site has given `consent` for the return of `vm`.
 pub fn has_consent(state: &State, vm: VmId, consent: Consent) -> bool {
-    state.site.consents.get(&vm).is_some_and(|given| given.contains(&consent))
+    state.site.consents.get(&vm).is_some_and(|consents| consents.contains(&consent))
 }
 
 impl State {
@@ -25,9 +25,9 @@ impl State {
                 .field("vm")
                 .remedy("run the command at the VM's home site, while the VM is failed over to the other site"));
         }
-        let mut given = self.site.consents.get(&vm).cloned().unwrap_or_default();
-        given.insert(consent);
-        self.site.consents.put(vm, given);
+        let mut consents = self.site.consents.get(&vm).cloned().unwrap_or_default();
+        consents.insert(consent);
+        self.site.consents.put(vm, consents);
         Ok(())
     }
 }

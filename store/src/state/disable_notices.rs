@@ -48,8 +48,8 @@ impl State {
 
     /// Deletes all notices for `cap`, which is no longer paired.
     pub(super) fn drop_disable_notices(&mut self, cap: &Fqdn) {
-        let waiting: Vec<_> = self.farewells.keys().filter(|(_, to)| to == cap).cloned().collect();
-        for key in waiting {
+        let notice_keys: Vec<_> = self.farewells.keys().filter(|(_, to)| to == cap).cloned().collect();
+        for key in notice_keys {
             self.farewells.take(&key);
         }
     }

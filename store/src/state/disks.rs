@@ -28,8 +28,8 @@ fn assign_disk_ids(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Ve
         let by_image = before.iter().find(|old| has_image(old, disk));
         let has_moved = |old: &&KnownDisk| seen.iter().any(|other| has_image(old, other));
         let by_data = before.iter().find(|old| old.target == disk.target && disk.keeps_data && !has_moved(old));
-        let known = by_image.or(by_data).map(|old| old.id).filter(|id| !used_ids.contains(id));
-        let id = known.unwrap_or(DiskId { first_seen: now, place });
+        let existing_id = by_image.or(by_data).map(|old| old.id).filter(|id| !used_ids.contains(id));
+        let id = existing_id.unwrap_or(DiskId { first_seen: now, place });
         used_ids.push(id);
         identified.push(KnownDisk { id, target: disk.target.clone(), image: disk.image });
     }

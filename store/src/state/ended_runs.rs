@@ -43,7 +43,7 @@ impl State {
 
     /// Returns the host that ran `vm` before `cluster recover`, until an operator decides about that run.
     pub fn left_behind_on(&self, vm: VmId) -> Option<&NodeName> {
-        self.vm(vm).unknown_right.filter(|mark| mark.lost_run)?;
+        self.vm(vm).unknown_right.filter(|unknown_right| unknown_right.lost_run)?;
         let undecided =
             self.site.ended_runs.iter().filter(|((row_vm, _), run)| *row_vm == vm && run.end == RunEnd::Undecided);
         undecided.max_by_key(|(_, run)| run.since).map(|((_, host), _)| host)

@@ -126,9 +126,9 @@ impl State {
     pub(super) fn begin_inbound(&mut self, run: &SiteRun, vm: VmId) {
         let Some((host, primary)) = self.inbound_host(vm).zip(self.primaries.get(&vm).cloned()) else { return };
         let content = if self.site.half_restored.take(&vm).is_some() { HomeContent::Torn } else { HomeContent::Old };
-        let first =
+        let initial =
             Inbound { id: departure_in(run, vm), token: run.token, host, content, stage: InboundStage::Following };
-        let mut inbound = self.site.inbound.get(&vm).copied().unwrap_or(first);
+        let mut inbound = self.site.inbound.get(&vm).copied().unwrap_or(initial);
         if self.refuse_torn(vm).is_err() {
             inbound.content = HomeContent::Torn;
         }
@@ -188,8 +188,8 @@ impl State {
         host: MemberId,
         step: &HomeStep,
     ) -> Result<(), Refusal> {
-        let own = self.site.inbound.get(&vm).filter(|_| self.inbound_host(vm) == Some(host));
-        let mut inbound = *own.ok_or_else(|| failover_changed_error(vm))?;
+        let record = self.site.inbound.get(&vm).filter(|_| self.inbound_host(vm) == Some(host));
+        let mut inbound = *record.ok_or_else(|| failover_changed_error(vm))?;
         match step {
             HomeStep::Holds(content @ HomeContent::Written(_)) => inbound.content = *content,
             HomeStep::Holds(HomeContent::Torn) if !inbound.content.is_whole() => inbound.content = HomeContent::Torn,

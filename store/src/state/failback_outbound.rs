@@ -100,11 +100,11 @@ impl State {
     pub(super) fn apply_failback_step(&mut self, entry: Entry, vm: VmId, step: &FailbackStep) -> Result<(), Refusal> {
         match *step {
             FailbackStep::Offer { token, point, is_last } => {
-                let open = if is_last { self.stops_for_failback(vm) } else { self.outbound(vm) };
-                let open = open
-                    .filter(|open| open.token == token && !open.is_last)
+                let outbound = if is_last { self.stops_for_failback(vm) } else { self.outbound(vm) };
+                let outbound = outbound
+                    .filter(|outbound| outbound.token == token && !outbound.is_last)
                     .ok_or_else(|| failover_changed_error(vm))?;
-                self.site.outbound.put(vm, Outbound { point: Some(point), is_last, ..open });
+                self.site.outbound.put(vm, Outbound { point: Some(point), is_last, ..outbound });
             }
             FailbackStep::Overwrite(branch) => {
                 self.outbound(vm).ok_or_else(|| failover_changed_error(vm))?;

@@ -104,8 +104,8 @@ impl State {
 
     /// Returns the cancellation time if `point` was created during a cancelled failover of `vm`.
     pub fn cancelled_at(&self, vm: VmId, point: u64) -> Option<UnixMillis> {
-        let mut all = self.site.cancelled.get(&vm).into_iter().flatten();
-        all.find(|points| (points.first..points.end).contains(&point)).map(|points| points.at)
+        let mut ranges = self.site.cancelled.get(&vm).into_iter().flatten();
+        ranges.find(|points| (points.first..points.end).contains(&point)).map(|points| points.at)
     }
 
     /// Returns true if `point` was created at this site, during the current or a cancelled failover of `vm`.
@@ -124,10 +124,10 @@ impl State {
         }
         let first = self.first_own_point(vm).unwrap_or(new.number);
         if new.run.is_none() {
-            let mut all = self.site.cancelled.get(&vm).cloned().unwrap_or_default();
-            all.drain(..all.len().saturating_sub(limits::CANCELLED_FAILOVERS - 1));
-            all.push(CancelledPoints { first, end: new.number, at: entry.at });
-            self.site.cancelled.put(vm, all);
+            let mut ranges = self.site.cancelled.get(&vm).cloned().unwrap_or_default();
+            ranges.drain(..ranges.len().saturating_sub(limits::CANCELLED_FAILOVERS - 1));
+            ranges.push(CancelledPoints { first, end: new.number, at: entry.at });
+            self.site.cancelled.put(vm, ranges);
         }
         self.fork_stay(entry, vm, new.from.sequence, new.number);
         self.site.forks.put(vm, Fork { first, ..new });

@@ -48,7 +48,7 @@ impl State {
     /// Assigns host `to` to make a second copy of the replica. `None` cancels the assignment.
     pub(super) fn assign_copy(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
         let replica = self.require_replica_epoch(vm, epoch)?;
-        let next = match to {
+        let new_joiner = match to {
             None => None,
             Some(to) => {
                 self.require_undrained_host(to)?;
@@ -70,12 +70,12 @@ impl State {
                         .field("vm")
                         .remedy("try again when the move has finished"));
                 }
-                let same = replica.joiner.filter(|joiner| joiner.member == to);
-                same.or(Some(Joiner { member: to, begun: entry.position }))
+                let existing_joiner = replica.joiner.filter(|joiner| joiner.member == to);
+                existing_joiner.or(Some(Joiner { member: to, begun: entry.position }))
             }
         };
         if let Some(replica) = self.replicas.edit(&vm) {
-            replica.joiner = next;
+            replica.joiner = new_joiner;
         }
         Ok(Outcome::Epoch(epoch))
     }
@@ -140,7 +140,7 @@ impl State {
     /// Starts moving the replica to host `to`. `None` cancels the move.
     pub(super) fn set_handover(&mut self, entry: Entry, vm: VmId, epoch: Epoch, to: Option<MemberId>) -> Answer {
         let replica = self.require_replica_epoch(vm, epoch)?;
-        let next = match to {
+        let new_handover = match to {
             None => None,
             Some(to) => {
                 self.require_undrained_host(to)?;
@@ -175,8 +175,8 @@ impl State {
         };
         if let Some(replica) = self.replicas.edit(&vm) {
             // The move creates a copy on its target, so it replaces any other copy in progress.
-            replica.joiner = replica.joiner.filter(|_| next.is_none());
-            replica.handover = next;
+            replica.joiner = replica.joiner.filter(|_| new_handover.is_none());
+            replica.handover = new_handover;
         }
         Ok(Outcome::Epoch(epoch))
     }
@@ -196,8 +196,8 @@ impl State {
         }
         let copies = self.resolved_settings().copies;
         if let Some(replica) = self.replicas.edit(&vm) {
-            let moved = replica.handover.as_ref().is_some_and(|handover| handover.to == to);
-            if moved && replica.in_sync.len() > copies {
+            let is_handover_target = replica.handover.as_ref().is_some_and(|handover| handover.to == to);
+            if is_handover_target && replica.in_sync.len() > copies {
                 // There is one copy too many, so drop the host that the replica was moved from.
                 replica.in_sync.remove(&replica.holder);
             }

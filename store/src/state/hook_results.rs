@@ -8,7 +8,7 @@ use crate::limits;
 impl SiteState {
     /// Returns the hook script results of `run`, ordered by event.
     pub fn steps_of(&self, run: u64) -> impl Iterator<Item = (Moment, &[StepOutcome])> {
-        self.steps.range((run, Moment::Begin)..=(run, Moment::End)).map(|((_, moment), all)| (*moment, &all[..]))
+        self.steps.range((run, Moment::Begin)..=(run, Moment::End)).map(|((_, moment), outcomes)| (*moment, &outcomes[..]))
     }
 
     /// Returns true if the hook scripts of `run` have run for `moment`.
@@ -34,8 +34,8 @@ impl State {
             return;
         }
         let mut outcomes: Vec<StepOutcome> = outcomes.iter().take(StepOutcome::STEPS_MAX).cloned().collect();
-        let share = StepOutcome::OUTPUT_MAX / outcomes.len().max(1);
-        outcomes.iter_mut().for_each(|outcome| outcome.shorten(share));
+        let output_limit = StepOutcome::OUTPUT_MAX / outcomes.len().max(1);
+        outcomes.iter_mut().for_each(|outcome| outcome.shorten(output_limit));
         let fault = outcomes.iter().find_map(|outcome| outcome.fault(moment));
         let run = self.site.runs.edit(&number).filter(|run| run.ended_at.is_none() && !run.cancelled);
         let error_slot = run.and_then(|run| match moment {

@@ -71,7 +71,7 @@ impl State {
         let mut dates = self.site.dates_of(*vm).unwrap_or_default().to_vec();
         dates.retain(|(point, _)| !drop.contains(&point.sequence));
         for (point, at) in add {
-            if dates.len() < limits::DATES && dates.iter().all(|(known, _)| known != point) {
+            if dates.len() < limits::DATES && dates.iter().all(|(dated_point, _)| dated_point != point) {
                 dates.push((*point, *at));
             }
         }
@@ -96,8 +96,8 @@ impl State {
         }
         let kept = KeptPoint { root: point.root, at: entry.at, vm: replica.vm.clone() };
         if keep {
-            let staying = self.site.kept_of(vm).filter(|(sequence, _)| !drop.contains(sequence)).count();
-            Self::check_limit(staying, limits::RECOVERY_POINTS.into(), "kept points")?;
+            let retained_count = self.site.kept_of(vm).filter(|(sequence, _)| !drop.contains(sequence)).count();
+            Self::check_limit(retained_count, limits::RECOVERY_POINTS.into(), "kept points")?;
         }
         self.site.arrive(vm, (point.sequence, entry.at), keep.then_some(kept), drop);
         Ok(())

@@ -91,13 +91,13 @@ impl State {
     pub fn own_stays_at(&self, vm: VmId, time: UnixMillis) -> Vec<Stay> {
         let first_own = self.first_own_point(vm).unwrap_or(u64::MAX);
         let is_included = |stay: &Stay| stay.since <= time || stay.next.is_some_and(|next| next < first_own);
-        let mut own = Vec::from_iter(self.present_stay(vm).filter(is_included));
+        let mut ancestors = Vec::from_iter(self.present_stay(vm).filter(is_included));
         for stay in self.site.stays_of(vm).iter().rev().filter(|stay| is_included(stay)) {
-            if stay.next.is_some_and(|next| own.last().is_none_or(|later| next <= later.from)) {
-                own.push(*stay);
+            if stay.next.is_some_and(|next| ancestors.last().is_none_or(|later| next <= later.from)) {
+                ancestors.push(*stay);
             }
         }
-        own
+        ancestors
     }
 
     /// Returns when `vm` was rolled back, if it ran here at `time` and then restarted from an earlier point.
@@ -118,15 +118,15 @@ impl State {
         }
     }
 
-    fn end_stay(&mut self, entry: Entry, vm: VmId, taken: &TakenIn) {
-        let unknown = Stay { from: taken.point.saturating_sub(1), since: UnixMillis(0), next: None };
-        let stay = self.present_stay(vm).unwrap_or(unknown);
-        let stay = Stay { from: if stay.from == FROM_NEWEST { unknown.from } else { stay.from }, ..stay };
-        let next = Some(taken.point.saturating_add(taken.is_abandoned.into()));
+    fn end_stay(&mut self, entry: Entry, vm: VmId, import: &TakenIn) {
+        let fallback = Stay { from: import.point.saturating_sub(1), since: UnixMillis(0), next: None };
+        let stay = self.present_stay(vm).unwrap_or(fallback);
+        let stay = Stay { from: if stay.from == FROM_NEWEST { fallback.from } else { stay.from }, ..stay };
+        let next = Some(import.point.saturating_add(import.is_abandoned.into()));
         self.site.cancel_stay(vm);
         self.site.change_stays(vm, |stays| stays.push(Stay { next, ..stay }));
-        let disks = &taken.disks[..taken.disks.len().min(limits::DISKS)];
-        self.site.record_disks(entry, vm, taken.point, stay.from, disks);
+        let disks = &import.disks[..import.disks.len().min(limits::DISKS)];
+        self.site.record_disks(entry, vm, import.point, stay.from, disks);
     }
 
     /// Records a fork that relists point `from` as `number`, abandoning the points in between.
@@ -144,16 +144,16 @@ impl State {
     /// Records that point `number` has the same disks as point `from`.
     pub(super) fn inherit_disks(&mut self, entry: Entry, vm: VmId, from: u64, number: u64) {
         if let Some(row) = self.site.disks_at(vm, from).filter(|row| !row.disks.is_empty()) {
-            let same = |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
-            let seen: Vec<SeenDisk> = row.disks.iter().map(same).collect();
+            let as_unchanged = |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
+            let seen: Vec<SeenDisk> = row.disks.iter().map(as_unchanged).collect();
             self.site.record_disks(entry, vm, number, from, &seen);
         }
     }
 
     /// Ends the stay of `vm` after the holder has imported the disks left by failover `id` as a recovery point.
-    pub(super) fn finish_disk_import(&mut self, entry: Entry, vm: VmId, id: PromotionId, taken: &TakenIn) -> Answer {
+    pub(super) fn finish_disk_import(&mut self, entry: Entry, vm: VmId, id: PromotionId, import: &TakenIn) -> Answer {
         if self.returns.get(&vm).is_some_and(|back| back.id == id) {
-            self.end_stay(entry, vm, taken);
+            self.end_stay(entry, vm, import);
         }
         self.finish_demotion(entry, vm, id)
     }
@@ -162,13 +162,13 @@ impl State {
     pub(super) fn continue_stay(&mut self, entry: Entry, vm: VmId, point: u64) {
         let Some(stay) = self.present_stay(vm) else { return };
         // A VM moves to its original images only if its set of disks is unchanged.
-        let known = self.site.disks_at(vm, stay.from).map_or(&[][..], |row| row.disks);
-        let disks = known.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
-        let taken = TakenIn { point, is_abandoned: false, disks: disks.collect() };
-        if taken.disks.is_empty() {
+        let known_disks = self.site.disks_at(vm, stay.from).map_or(&[][..], |row| row.disks);
+        let disks = known_disks.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
+        let import = TakenIn { point, is_abandoned: false, disks: disks.collect() };
+        if import.disks.is_empty() {
             self.site.end_stays_at(vm, point);
         } else {
-            self.end_stay(entry, vm, &taken);
+            self.end_stay(entry, vm, &import);
         }
         self.begin_stay(entry, vm, point);
     }

@@ -14,10 +14,10 @@ impl State {
     /// Raises the stored marks to `marks`, ignoring nodes that are not members.
     pub(super) fn raise_log_marks(&mut self, marks: &BTreeMap<MemberId, LogMark>) -> Outcome {
         for (member, mark) in marks.iter().filter(|(member, _)| self.members.contains(member)) {
-            let before = self.marks.get(member).copied();
-            let now = before.map_or(*mark, |before| before.highest(*mark));
-            if before != Some(now) {
-                self.marks.put(*member, now);
+            let old_mark = self.marks.get(member).copied();
+            let new_mark = old_mark.map_or(*mark, |old_mark| old_mark.highest(*mark));
+            if old_mark != Some(new_mark) {
+                self.marks.put(*member, new_mark);
             }
         }
         Outcome::Done

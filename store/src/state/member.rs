@@ -80,24 +80,24 @@ impl State {
     pub(super) fn join_member(&mut self, entry: Entry, ticket: u64, newcomer: &JoinRequest<'_>) -> Answer {
         let token = self.usable_ticket(entry, ticket, &newcomer.key, Purpose::Join)?;
         self.check_advertised(newcomer.control, newcomer.data)?;
-        let used = token.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
+        let is_token_used = token.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
         let TicketKind::Join { witness, replaces } = token.kind.clone() else {
             return Err(Refusal::new(Class::Refused, codes::UNKNOWN_TICKET, "this token cannot be used to add a host")
                 .field("token"));
         };
-        let admitted = self.members.values().find(|member| member.key == newcomer.key).cloned();
-        if let Some(member) = admitted {
+        let member_with_key = self.members.values().find(|member| member.key == newcomer.key).cloned();
+        if let Some(member) = member_with_key {
             return self.rejoin_member(entry, ticket, witness, &member, newcomer);
         }
-        if used {
+        if is_token_used {
             let message = "this token was already used by a host that has since been removed";
             return Err(Refusal::new(Class::Refused, codes::TICKET_USED, message)
                 .field("token")
                 .remedy("create a new token with `landfall token create`"));
         }
         let replaced = self.find_replaced_member(replaces.as_ref(), newcomer)?;
-        let taken = |member: &Member| member.fqdn == *newcomer.fqdn && Some(member.id) != replaced;
-        if let Some(other) = self.members.values().find(|member| taken(member)) {
+        let has_same_fqdn = |member: &Member| member.fqdn == *newcomer.fqdn && Some(member.id) != replaced;
+        if let Some(other) = self.members.values().find(|member| has_same_fqdn(member)) {
             let message = format!("the name {} already belongs to {}", newcomer.fqdn, other.node);
             return Err(Refusal::new(Class::Refused, codes::NAME_TAKEN, message)
                 .field("fqdn")
@@ -113,8 +113,8 @@ impl State {
         if let Some(old) = replaced {
             self.purge_member(entry, old);
         }
-        let free = (1..).map(MemberId::from_number).find(|id| !self.members.contains(id));
-        let id = free.filter(|_| planted::is(Bug::IdReused)).unwrap_or(MemberId(entry.position));
+        let unused_id = (1..).map(MemberId::from_number).find(|id| !self.members.contains(id));
+        let id = unused_id.filter(|_| planted::is(Bug::IdReused)).unwrap_or(MemberId(entry.position));
         let member = Member {
             id,
             node: newcomer.node.clone(),
@@ -238,10 +238,10 @@ impl State {
             .field("node")
             .remedy("add another host first"));
         }
-        let only_copy = |replica: &&Replica| {
+        let is_only_copy = |replica: &&Replica| {
             replica.acknowledged && replica.holder == id && replica.in_sync.iter().all(|holder| *holder == id)
         };
-        if let Some(replica) = self.replicas.values().find(only_copy) {
+        if let Some(replica) = self.replicas.values().find(is_only_copy) {
             let message = format!("{name} has the only copy of the replica of {}", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::ONLY_COPY, message).field("node").remedy(format!(
                 "run `landfall vm move {} --to HOST` first; if {name} is permanently lost, wait until the \

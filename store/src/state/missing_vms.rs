@@ -24,15 +24,15 @@ impl State {
 
     /// Sets the gone VMs of `site`, which may be this site, to exactly `vms`.
     pub(super) fn record_missing_vms(&mut self, entry: Entry, site: &Fqdn, vms: &[VmId]) {
-        let concerns = |state: &Self, vm: VmId| match state.cap() == Some(site) {
+        let belongs_to_site = |state: &Self, vm: VmId| match state.cap() == Some(site) {
             true => state.may_be_gone(vm),
             false => state.replicas.get(&vm).is_some_and(|replica| replica.primary == *site),
         };
-        let listed: BTreeSet<VmId> = vms.iter().copied().filter(|vm| concerns(self, *vm)).collect();
-        let is_back = |vm: &&VmId| concerns(self, **vm) && !listed.contains(*vm);
-        let back: Vec<VmId> = self.site.gone.keys().filter(is_back).copied().collect();
-        back.iter().for_each(|vm| _ = self.site.gone.take(vm));
-        for vm in listed {
+        let missing_vms: BTreeSet<VmId> = vms.iter().copied().filter(|vm| belongs_to_site(self, *vm)).collect();
+        let is_back = |vm: &&VmId| belongs_to_site(self, **vm) && !missing_vms.contains(*vm);
+        let reappeared_vms: Vec<VmId> = self.site.gone.keys().filter(is_back).copied().collect();
+        reappeared_vms.iter().for_each(|vm| _ = self.site.gone.take(vm));
+        for vm in missing_vms {
             if !self.site.gone.contains(&vm) {
                 self.site.gone.put(vm, entry.at);
             }

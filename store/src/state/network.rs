@@ -48,24 +48,24 @@ impl State {
             .map(|((_, name), row)| (&**name, row))
     }
 
-    fn set_addresses(&mut self, vm: VmId, adapter: &str, given: &Addresses) -> Answer {
+    fn set_addresses(&mut self, vm: VmId, adapter: &str, requested: &Addresses) -> Answer {
         let spec = self.require_replicated(vm)?;
-        let found = find_adapter(spec, adapter).ok_or_else(|| unknown_adapter_error(spec, adapter))?;
-        if found.kind == AdapterKind::Legacy {
+        let vm_adapter = find_adapter(spec, adapter).ok_or_else(|| unknown_adapter_error(spec, adapter))?;
+        if vm_adapter.kind == AdapterKind::Legacy {
             let message =
-                format!("adapter {} of {} is a legacy adapter, which cannot be given addresses", found.name, spec.name);
+                format!("adapter {} of {} is a legacy adapter, which cannot be given addresses", vm_adapter.name, spec.name);
             return Err(Refusal::new(Class::Refused, codes::LEGACY_ADAPTER, message).field("adapter").remedy(
                 "change it to a synthetic adapter at the primary site, or configure the addresses inside the \
                      guest",
             ));
         }
-        if given.is_empty() {
-            let message = format!("no address is given for adapter {}", found.name);
+        if requested.is_empty() {
+            let message = format!("no address is given for adapter {}", vm_adapter.name);
             return Err(Refusal::new(Class::Usage, codes::NO_ADDRESS, message)
                 .field("ipv4")
                 .remedy("specify --ipv4 or --ipv6; to remove addresses, run `landfall network clear`"));
         }
-        given.check().map_err(|fault| {
+        requested.check().map_err(|fault| {
             fault.refusal(match fault.list {
                 AddressList::Addresses => match fault.family {
                     Family::Ipv4 => "ipv4",
@@ -75,10 +75,10 @@ impl State {
                 AddressList::Dns => "dns",
             })
         })?;
-        let name = found.name.clone();
-        for (other, theirs) in self.addresses_of(vm).filter(|(other, _)| *other != name) {
-            let same = |address: &&_| theirs.addresses.iter().any(|taken| same_ip(taken, address));
-            if let Some(address) = given.addresses.iter().find(same) {
+        let name = vm_adapter.name.clone();
+        for (other, other_addresses) in self.addresses_of(vm).filter(|(other, _)| *other != name) {
+            let is_in_use = |address: &&_| other_addresses.addresses.iter().any(|taken| same_ip(taken, address));
+            if let Some(address) = requested.addresses.iter().find(is_in_use) {
                 let family = address.family().to_string();
                 let remedy = format!(
                     "the VM's adapter {other} already uses this address; choose another, or run `landfall \
@@ -97,7 +97,7 @@ impl State {
         let before = self.failover_addresses.get(&key).cloned().unwrap_or_default();
         let mut after = Addresses::default();
         for family in Family::BOTH {
-            after.extend(if given.has(family) { given.of(family) } else { before.of(family) });
+            after.extend(if requested.has(family) { requested.of(family) } else { before.of(family) });
         }
         self.failover_addresses.put(key, after);
         Ok(Outcome::Done)
@@ -106,7 +106,7 @@ impl State {
     fn clear_addresses(&mut self, vm: VmId, adapter: &str, families: &[Family]) -> Answer {
         let spec = self.require_replicated(vm)?;
         // A removed adapter can be identified only by name.
-        let name = find_adapter(spec, adapter).map_or(adapter, |found| &found.name).to_owned();
+        let name = find_adapter(spec, adapter).map_or(adapter, |vm_adapter| &vm_adapter.name).to_owned();
         let key = (vm, name);
         let before = self.failover_addresses.get(&key);
         if before.is_none() && find_adapter(spec, adapter).is_none() {
@@ -154,9 +154,9 @@ impl State {
     /// Returns `vm` with the network settings that it had when it left home. If it was given other addresses here, its
     /// sender commits them once it has observed them.
     pub(super) fn with_home_addresses(&self, mut vm: VmSpec) -> VmSpec {
-        for before in self.homes.get(&vm.id).into_iter().flatten() {
-            if let Some(adapter) = vm.adapters.iter_mut().find(|adapter| adapter.name == before.name) {
-                adapter.network = before.network.clone();
+        for home_adapter in self.homes.get(&vm.id).into_iter().flatten() {
+            if let Some(adapter) = vm.adapters.iter_mut().find(|adapter| adapter.name == home_adapter.name) {
+                adapter.network = home_adapter.network.clone();
             }
         }
         vm
@@ -186,8 +186,8 @@ impl State {
                 format!("specify an {} subnet with a mask of {} bits, to match {from}", from.family(), from.length());
             return Err(Refusal::invalid("to", &to.to_string(), &remedy));
         }
-        if let Some(taken) = self.network_rules.get(&(peer.clone(), *from)) {
-            let message = format!("{from} of {peer} already has a rule, which maps it to {taken}");
+        if let Some(existing_target) = self.network_rules.get(&(peer.clone(), *from)) {
+            let message = format!("{from} of {peer} already has a rule, which maps it to {existing_target}");
             return Err(Refusal::new(Class::Refused, codes::RULE_EXISTS, message)
                 .field("from")
                 .remedy(format!("first remove that rule with `landfall network map remove {from} --peer {peer}`")));
@@ -208,12 +208,12 @@ impl State {
     pub(super) fn add_rule_with_servers(&mut self, rule: &NetworkRule, servers: &RuleServers) -> Answer {
         let (to, family) = (rule.to, rule.to.family());
         let lists = [("gateway", &servers.gateways, limits::RULE_GATEWAYS), ("dns", &servers.dns, Addresses::DNS_MAX)];
-        for (field, values, most) in lists {
-            if values.len() > most {
+        for (field, values, limit) in lists {
+            if values.len() > limit {
                 return Err(Refusal::invalid(
                     field,
                     &format!("{} values", values.len()),
-                    &format!("give at most {most}"),
+                    &format!("give at most {limit}"),
                 ));
             }
             if let Some(wrong) = values.iter().find(|value| Family::of(value) != family || unusable(value).is_some()) {
@@ -245,8 +245,8 @@ impl State {
         }
     }
 
-    pub(super) fn record_guest_networks(&mut self, site: &Fqdn, all: &[(VmId, GuestNetwork)]) {
-        for (vm, network) in all {
+    pub(super) fn record_guest_networks(&mut self, site: &Fqdn, networks: &[(VmId, GuestNetwork)]) {
+        for (vm, network) in networks {
             if self.speaks_for_guest(site, *vm) {
                 self.site.guest_networks.put(*vm, network.clone().bounded());
             }

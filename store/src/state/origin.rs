@@ -61,9 +61,9 @@ impl State {
 
     /// Returns true if the home site of `vm` was reinitialized under the same name after the VM left.
     pub fn is_home_founded_again(&self, vm: VmId) -> bool {
-        let known = self.site.origins.get(&vm).and_then(|origin| origin.home_ca);
-        let present = self.home_of(vm).and_then(|home| self.peers.get(home)).map(|peer| ca_fingerprint(&peer.ca));
-        known.zip(present).is_some_and(|(known, present)| known != present)
+        let saved_ca = self.site.origins.get(&vm).and_then(|origin| origin.home_ca);
+        let current_ca = self.home_of(vm).and_then(|home| self.peers.get(home)).map(|peer| ca_fingerprint(&peer.ca));
+        saved_ca.zip(current_ca).is_some_and(|(saved_ca, current_ca)| saved_ca != current_ca)
     }
 
     /// Returns the old copies left by finished failovers of VMs that ran or were replicated here. This site keeps
@@ -72,8 +72,8 @@ impl State {
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
         let is_relevant =
             |vm: &VmId| self.level >= feature::THIRD_SITES || self.is_vm_local(*vm) || self.replicas.contains(vm);
-        let known = self.site.origins.iter().filter(move |(vm, _)| is_relevant(vm));
-        known.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
+        let origins = self.site.origins.iter().filter(move |(vm, _)| is_relevant(vm));
+        origins.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
     }
 
     /// Whether `site` has an old copy of `vm` that the failover `id` has left there.
@@ -105,18 +105,18 @@ impl State {
     fn merge_provenance(&self, from: &Fqdn, report: &Provenance) -> Option<Origin> {
         let vm = self.vm(report.vm);
         vm.replica.filter(|replica| replica.primary == *from && !vm.is_failed_over())?;
-        let known = self.site.origins.get(&vm.id).cloned().unwrap_or_default();
+        let stored = self.site.origins.get(&vm.id).cloned().unwrap_or_default();
         let is_other = |site: &Fqdn| Some(site) != self.cap() && site != from;
         let home = report.home.clone().filter(|home| is_other(home) && !vm.is_home);
         // Keep old copies that the report omits: the VM may have left before `from` learned of them.
         let is_unreported = |old: &&OldCopy| {
             self.level >= feature::THIRD_SITES && report.old_copies.iter().all(|reported| reported.site != old.site)
         };
-        let old_copies = report.old_copies.iter().chain(known.old_copies.iter().filter(is_unreported));
+        let old_copies = report.old_copies.iter().chain(stored.old_copies.iter().filter(is_unreported));
         let old_copies = old_copies.filter(|old| is_other(&old.site)).take(limits::OLD_COPIES);
-        let home_ca = known.home_ca.filter(|_| known.home == home);
-        let origin = Origin { home, home_ca, old_copies: old_copies.cloned().collect(), ..known.clone() };
-        (origin != known).then_some(origin)
+        let home_ca = stored.home_ca.filter(|_| stored.home == home);
+        let origin = Origin { home, home_ca, old_copies: old_copies.cloned().collect(), ..stored.clone() };
+        (origin != stored).then_some(origin)
     }
 
     /// Returns true if the report from site `from` would change the state.
@@ -125,8 +125,8 @@ impl State {
     }
 
     pub(super) fn record_provenance(&mut self, from: &Fqdn, report: &Provenance) {
-        if let Some(learned) = self.merge_provenance(from, report) {
-            self.change_origin(report.vm, |origin| *origin = learned);
+        if let Some(merged) = self.merge_provenance(from, report) {
+            self.change_origin(report.vm, |origin| *origin = merged);
         }
     }
 
@@ -188,7 +188,7 @@ impl State {
     /// Returns true if `site` may have a replica of the primary `vm` that no longer receives changes.
     pub fn has_idle_replica(&self, vm: VmId, site: &Fqdn) -> bool {
         let names_site =
-            |origin: &Origin| [&origin.home, &origin.spare].iter().any(|known| known.as_ref() == Some(site));
+            |origin: &Origin| [&origin.home, &origin.spare].iter().any(|named_site| named_site.as_ref() == Some(site));
         self.primaries.get(&vm).is_some_and(|primary| primary.to != *site)
             && self.site.origins.get(&vm).is_some_and(names_site)
     }
@@ -228,9 +228,9 @@ impl State {
         let old = self.current_old_copy(vm).filter(|_| self.rewound_under(vm).is_none());
         self.change_origin(vm, |origin| {
             origin.destination = None;
-            origin.old_copies.retain(|known| old.as_ref().is_none_or(|old| old.site != known.site));
+            origin.old_copies.retain(|stored| old.as_ref().is_none_or(|old| old.site != stored.site));
             origin.old_copies.extend(old);
-            origin.old_copies.retain(|known| Some(&known.site) != to);
+            origin.old_copies.retain(|stored| Some(&stored.site) != to);
             origin.old_copies.truncate(limits::OLD_COPIES);
         });
     }
@@ -308,12 +308,12 @@ impl State {
     /// Sets the peer of the primary `vm` to `to`. Keeps its lineage and its sender, which may be unreachable.
     pub(super) fn set_primary_peer(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
         self.change_origin(vm, |origin| origin.old_copies.retain(|old| old.site != *to));
-        let Some(before) = self.primaries.get(&vm).map(|primary| primary.to.clone()).filter(|before| before != to)
+        let Some(previous_site) = self.primaries.get(&vm).map(|primary| primary.to.clone()).filter(|site| site != to)
         else {
             return;
         };
         self.release_spare_replica(entry, vm, Some(to));
-        self.change_origin(vm, |origin| origin.spare = Some(before));
+        self.change_origin(vm, |origin| origin.spare = Some(previous_site));
         if let Some(primary) = self.primaries.edit(&vm) {
             primary.to = to.clone();
             // Use a new epoch, so that a point at the old destination is never mistaken for one at the new.

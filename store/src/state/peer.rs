@@ -43,7 +43,7 @@ impl State {
         if peer.ca.is_empty() || peer.ca.len() > limits::CA_CERTIFICATE {
             return Err(Refusal::invalid("ca", &format!("{} bytes", peer.ca.len()), "give a certificate in DER"));
         }
-        if self.found.as_ref().is_some_and(|own| own.cap == *cap || own.ca == peer.ca) {
+        if self.found.as_ref().is_some_and(|founding| founding.cap == *cap || founding.ca == peer.ca) {
             let message = format!("{cap} is this site, and a site cannot be paired with itself");
             return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("peer"));
         }
@@ -53,7 +53,7 @@ impl State {
                 .field("ca")
                 .remedy(format!("if that site has a new name, run `landfall peer remove {}` first", other.list.cap)));
         }
-        if self.peers.get(cap).is_some_and(|known| known.ca != peer.ca) {
+        if self.peers.get(cap).is_some_and(|existing| existing.ca != peer.ca) {
             let message = format!("{cap} is already paired, but with a different CA certificate");
             return Err(Refusal::new(Class::Refused, codes::CAP_IN_USE, message).field("peer").remedy(format!(
                 "if {cap} was reinitialized, run `landfall peer remove {cap}` at the other site, then pair again"
@@ -61,7 +61,7 @@ impl State {
         }
         let mut stored = Peer { confirmed_at: entry.at, line: self.ca_chain_for_pairing(entry, peer)?, ..peer.clone() };
         match self.peers.get(cap) {
-            Some(known) if known.list.position >= peer.list.position => stored.list = known.list.clone(),
+            Some(existing) if existing.list.position >= peer.list.position => stored.list = existing.list.clone(),
             Some(_) => {}
             None => Self::check_limit(self.peers.len(), limits::PEERS, "peers")?,
         }
@@ -78,13 +78,13 @@ impl State {
 
     /// Updates a peer's member list. Fails if `list` is older than the stored list.
     pub(super) fn update_peer_members(&mut self, entry: Entry, list: &MemberList) -> Answer {
-        let known = self.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
+        let stored = self.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
         check_member_list(list)?;
-        let present = known.list.position;
-        let older = list.position < present && !planted::is(Bug::PeerListGoesBack);
-        if older || (list.position == present && list.clone().known_at(known.list.level.0) != known.list) {
+        let current_position = stored.list.position;
+        let is_older = list.position < current_position && !planted::is(Bug::PeerListGoesBack);
+        if is_older || (list.position == current_position && list.clone().known_at(stored.list.level.0) != stored.list) {
             let message = format!(
-                "the member list of {} as of {} is not newer than the one as of {present}",
+                "the member list of {} as of {} is not newer than the one as of {current_position}",
                 list.cap, list.position
             );
             return Err(Refusal::new(Class::Refused, codes::STALE_LIST, message).field("position"));

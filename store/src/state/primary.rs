@@ -156,11 +156,11 @@ impl State {
     }
 
     pub(super) fn disable_replication(&mut self, entry: Entry, vm: VmId) -> Answer {
-        let gone = self.require_primary(vm)?.sender.is_none();
+        let has_sender = self.require_primary(vm)?.sender.is_some();
         self.refuse_inbound_run(vm)?;
         self.refuse_unknown(vm)?;
         // If no host has the VM, a pending failover or split brain can never finish, so it must not block this.
-        if !gone {
+        if has_sender {
             self.refuse_departing(vm)?;
             if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded)
                 && !(self.level >= feature::SUSPECT_SITES && self.overrules_rival(vm))
@@ -207,14 +207,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Makes `member` the sender of `vm` if there is none or the sender is `down`. Otherwise records a conflict.
+    /// Makes `member` the sender of `vm` if there is none or `is_sender_down`. Otherwise records a conflict.
     pub(super) fn claim_sender(
         &mut self,
         entry: Entry,
         vm: VmId,
         member: MemberId,
         epoch: SenderEpoch,
-        down: bool,
+        is_sender_down: bool,
     ) -> Answer {
         let primary = self.require_primary(vm)?;
         self.require_host(member)?;
@@ -228,10 +228,10 @@ impl State {
             );
             return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message).field("epoch").remedy("try again"));
         }
-        let free = primary.sender.is_none() || down || planted::is(Bug::SenderTakenFromLiveNode);
+        let may_take_over = primary.sender.is_none() || is_sender_down || planted::is(Bug::SenderTakenFromLiveNode);
         self.site.gone.take(&vm);
         let Some(primary) = self.primaries.edit(&vm) else { return Ok(Outcome::Done) };
-        if free {
+        if may_take_over {
             primary.sender = Some(member);
             primary.sender_epoch = SenderEpoch(entry.position);
             primary.rivals.remove(&member);

@@ -102,14 +102,14 @@ impl<'a> VmRecord<'a> {
 
     /// Returns true if this cluster has the right to run the VM. An unplanned failover runs without that right.
     pub fn may_run(&self) -> bool {
-        let is_own = self.primary.is_some() && !self.is_released() && self.rival.is_none_or(|rival| !rival.yielded);
-        let is_taken = self.promotion.is_some_and(|promotion| promotion.order.is_some());
-        (is_own || is_taken) && !self.is_right_unknown()
+        let is_active_primary = self.primary.is_some() && !self.is_released() && self.rival.is_none_or(|rival| !rival.yielded);
+        let was_handed_here = self.promotion.is_some_and(|promotion| promotion.order.is_some());
+        (is_active_primary || was_handed_here) && !self.is_right_unknown()
     }
 
     /// Returns true if this cluster does not know whether it may run the VM.
     pub fn is_right_unknown(&self) -> bool {
-        self.unknown_right.is_some_and(|mark| mark.decided != Some(Side::Here))
+        self.unknown_right.is_some_and(|right| right.decided != Some(Side::Here))
     }
 
     /// Returns true if a planned failover has released this cluster's right to run the VM.

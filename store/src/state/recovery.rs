@@ -68,23 +68,23 @@ impl State {
     /// Marks the right to run each VM as unknown. An unplanned failover never had that right, so it is marked only if
     /// its host was removed and may still be running the VM.
     fn mark_rights_unknown(&mut self, survivor: &Survivor) {
-        let mark = |lost_run| UnknownRight { since: survivor.at, lost_run, decided: None };
+        let unknown_right = |lost_run| UnknownRight { since: survivor.at, lost_run, decided: None };
         let primaries: Vec<VmId> = self.primaries.keys().copied().collect();
-        primaries.into_iter().for_each(|vm| self.unknown_rights.put(vm, mark(false)));
+        primaries.into_iter().for_each(|vm| self.unknown_rights.put(vm, unknown_right(false)));
         let replicas: Vec<VmId> = self.replicas.keys().copied().collect();
         for vm in replicas {
             let Some(promotion) = self.promotions.edit(&vm) else {
-                self.unknown_rights.put(vm, mark(false));
+                self.unknown_rights.put(vm, unknown_right(false));
                 continue;
             };
-            let lost = promotion.holder != survivor.member;
+            let is_host_lost = promotion.holder != survivor.member;
             promotion.holder = survivor.member;
             // The ID only has to differ from those of the VM's earlier runs.
             let next_run = PromotionId(promotion.id.0.wrapping_add(self.incarnation.into()));
-            if lost || promotion.order.is_some() {
-                self.unknown_rights.put(vm, mark(lost));
+            if is_host_lost || promotion.order.is_some() {
+                self.unknown_rights.put(vm, unknown_right(is_host_lost));
             }
-            if lost && self.first_own_point(vm).is_some() {
+            if is_host_lost && self.first_own_point(vm).is_some() {
                 self.begin_next_run(vm, next_run, None);
             }
         }
@@ -138,7 +138,7 @@ impl State {
             without_points: names(self.replicas.values().filter(has_no_points).collect()),
             older_points: names(self.replicas.values().filter(is_outdated).collect()),
             runs: runs
-                .map(|(vm, _)| self.replicas.get(vm).map_or_else(|| vm.to_string(), |one| one.vm.name.to_string()))
+                .map(|(vm, _)| self.replicas.get(vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()))
                 .collect(),
             senders: self
                 .primaries

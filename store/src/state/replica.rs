@@ -105,12 +105,12 @@ impl State {
         let message = format!("{here} already has a replica with this UUID from {owner}: {}", replica.vm.name);
         let supports_take_over =
             self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
-        let moved = match supports_take_over {
+        let moved_remedy = match supports_take_over {
             true => "add `--take-over` to reuse the replica and its recovery points".to_owned(),
             false => format!("run `landfall vm disable {vm}` there first, or at {here} if {owner} is gone"),
         };
         Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("vm").remedy(format!(
-            "if the VM at {primary} is a different VM, give it a new UUID; if it was moved from {owner}, {moved}"
+            "if the VM at {primary} is a different VM, give it a new UUID; if it was moved from {owner}, {moved_remedy}"
         )))
     }
 
@@ -149,8 +149,8 @@ impl State {
             if self.level >= feature::FIXED_PRIMARY {
                 self.refuse_other_primary(id, request.primary)?;
             }
-            let elsewhere = replica.receiver() != holder && !self.returns.contains(&id);
-            let should_reassign = instead_of == Some(replica.epoch) && !replica.acknowledged && elsewhere;
+            let is_on_other_host = replica.receiver() != holder && !self.returns.contains(&id);
+            let should_reassign = instead_of == Some(replica.epoch) && !replica.acknowledged && is_on_other_host;
             if should_reassign {
                 self.require_undrained_host(holder)?;
             }
@@ -196,7 +196,7 @@ impl State {
         }
         if let Some(sequence) = retains {
             let mut points = self.replaced.get(&request.vm.id).cloned().unwrap_or_default();
-            points.retain(|(known, _)| *known != sequence);
+            points.retain(|(retained_sequence, _)| *retained_sequence != sequence);
             points.drain(..points.len().saturating_sub(MAX_REPLACED_POINTS - 1));
             points.push((sequence, entry.at));
             self.replaced.put(request.vm.id, points);
@@ -258,9 +258,9 @@ impl State {
         }
         self.refuse_promoted(vm)?;
         // A primary may not delete kept points, labels or the rewind journal. A later `Place` reuses the replica.
-        let has_trail = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|one| one.acknowledged);
+        let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
         let has_label = self.site.labels_of(vm, entry.at).next().is_some();
-        if primary.is_some() && (has_trail || has_label || self.site.kept_of(vm).next().is_some()) {
+        if primary.is_some() && (has_journal || has_label || self.site.kept_of(vm).next().is_some()) {
             self.site.ended.put(vm, entry.at);
             return Ok(Outcome::Done);
         }

@@ -132,15 +132,15 @@ impl State {
     fn check_restore(&self, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
         let (primary, record) = (self.require_primary(vm)?, self.vm(vm));
         self.refuse_unknown(vm)?;
-        let booting = self.restore_that_gives_way(vm);
-        if booting.is_none() {
+        let superseded_restore = self.restore_that_gives_way(vm);
+        if superseded_restore.is_none() {
             self.refuse_departing(vm)?;
         }
         self.refuse_branched(vm)?;
         let refused = |code, why: &str, remedy: String| {
             Err(Refusal::new(Class::Refused, code, format!("{} {why}", primary.vm.name)).field("vm").remedy(remedy))
         };
-        if self.site.run_of(vm).is_some() && booting.is_none() {
+        if self.site.run_of(vm).is_some() && superseded_restore.is_none() {
             return refused(
                 codes::SITE_RUN,
                 "is part of a running site failover, failback, drill or restore",

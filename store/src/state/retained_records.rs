@@ -104,8 +104,8 @@ impl State {
 
     /// Forgets the old copies at the unpaired `site`, for VMs that have no other record here.
     pub(super) fn forget_old_copies_at(&mut self, site: &Fqdn) {
-        let only_recorded = |vm: &VmId| self.replicated(*vm).is_none() && !self.is_detached(*vm);
-        let vms: Vec<VmId> = self.site.origins.keys().copied().filter(only_recorded).collect();
+        let has_no_other_record = |vm: &VmId| self.replicated(*vm).is_none() && !self.is_detached(*vm);
+        let vms: Vec<VmId> = self.site.origins.keys().copied().filter(has_no_other_record).collect();
         for vm in vms {
             self.update_retained_records(vm, |origin| origin.old_copies.retain(|old| old.site != *site));
         }

@@ -119,15 +119,15 @@ impl State {
         Self::check_limit(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
         let to = self.destination(vm).unwrap_or(&replica.primary).clone();
         // If the VM left `to` in an earlier failover, that failover is the lineage of the replica at `to`.
-        let earlier = self.old_copy_at(vm, &to).filter(|_| to != replica.primary).map(|old| old.back.id);
+        let earlier_lineage = self.old_copy_at(vm, &to).filter(|_| to != replica.primary).map(|old| old.back.id);
         self.retain_old_copy(vm, Some(&to));
         self.site.gone.take(&vm);
         let limit = self.sending(vm).and_then(|sending| sending.limit);
         let SavedSendOptions { mut excluded, regained, .. } = self.site.take_send_options(vm);
         let regained = regained.0.filter(|(by, _)| *by == id).map(|(_, disks)| disks).unwrap_or_default();
         // The destination may already have a point with disks that were added since the failover.
-        let present = self.sending(vm).map(|sending| sending.vm).filter(|spec| spec.disks != replica.vm.disks);
-        let spec = present.unwrap_or_else(|| replica.vm.clone()).without(&regained);
+        let current_spec = self.sending(vm).map(|sending| sending.vm).filter(|spec| spec.disks != replica.vm.disks);
+        let spec = current_spec.unwrap_or_else(|| replica.vm.clone()).without(&regained);
         // The other site may have given a new disk the target of an excluded one.
         excluded.retain(|target| spec.disks.iter().all(|disk| disk.target != *target));
         let primary = Primary {
@@ -157,7 +157,7 @@ impl State {
         self.site.consents.take(&vm);
         self.record_return(vm);
         let lineage = self.end_rewind(vm, id);
-        self.lineages.put(vm, earlier.unwrap_or(lineage));
+        self.lineages.put(vm, earlier_lineage.unwrap_or(lineage));
         self.reconcile_stops();
         Ok(Outcome::Done)
     }
@@ -190,8 +190,8 @@ impl State {
 
     pub(super) fn check_detached_limit(&self) -> Result<(), Refusal> {
         let detached = self.lineages.keys().filter(|vm| self.replicated(**vm).is_none()).count();
-        let most = if self.level >= feature::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
-        Self::check_limit(detached, most, "VMs adopted from other sites")
+        let limit = if self.level >= feature::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
+        Self::check_limit(detached, limit, "VMs adopted from other sites")
     }
 
     /// Returns true if `vm` arrived by failover and is no longer replicated in either direction.
@@ -201,21 +201,21 @@ impl State {
 
     /// Records a split brain at the primary site. Fails unless the parent of `rival` is the VM's lineage.
     pub(super) fn record_rival(&mut self, entry: Entry, vm: VmId, rival: &Rival) -> Answer {
-        if let Some(known) = self.rivals.get(&vm).filter(|known| known.id == rival.id).cloned() {
+        if let Some(recorded) = self.rivals.get(&vm).filter(|recorded| recorded.id == rival.id).cloned() {
             // Only a claim repeats the recorded `since`, which distinguishes it from a delayed notification.
-            if rival.since == known.since && self.may_claim_branch(vm, &rival.from) {
+            if rival.since == recorded.since && self.may_claim_branch(vm, &rival.from) {
                 self.set_primary_peer(entry, vm, &rival.from);
-                self.rivals.put(vm, Rival { from: rival.from.clone(), ..known });
+                self.rivals.put(vm, Rival { from: rival.from.clone(), ..recorded });
             }
             return Ok(Outcome::Done);
         }
         let primary = self.require_primary(vm)?;
         let is_third = self.may_have_branch(vm, &rival.from);
         // Reject a branch that its site has dropped: choosing it would leave the VM with no version.
-        let dropped = self.dropped.get(&vm).is_some_and(|ids| ids.contains(&rival.id));
-        let other = self.lineage(vm) != rival.parent || self.lineage(vm) == Some(rival.id);
-        let stale = (primary.to != rival.from && !is_third) || other || dropped;
-        if stale {
+        let was_dropped = self.dropped.get(&vm).is_some_and(|ids| ids.contains(&rival.id));
+        let has_other_history = self.lineage(vm) != rival.parent || self.lineage(vm) == Some(rival.id);
+        let is_stale = (primary.to != rival.from && !is_third) || has_other_history || was_dropped;
+        if is_stale {
             let message = format!("the two sites disagree about the failover history of {}", primary.vm.name);
             return Err(vm_error(codes::OTHER_PROMOTION, message, COMPARE_STATUS_REMEDY));
         }
@@ -225,8 +225,8 @@ impl State {
         } else if is_third {
             self.switch_replica_site(entry, vm, &rival.from);
         }
-        let fresh = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
-        self.rivals.put(vm, fresh);
+        let new_rival = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
+        self.rivals.put(vm, new_rival);
         self.clear_inbound_refusal(vm);
         Ok(Outcome::Done)
     }
@@ -256,8 +256,8 @@ impl State {
             );
             return Err(vm_error(codes::OLD_COPY_OVERWRITTEN, message, &remedy));
         }
-        let settled = rival.yielded || rival.keep == Some(Side::Here);
-        if settled && rival.keep != Some(keep) {
+        let is_resolved = rival.yielded || rival.keep == Some(Side::Here);
+        if is_resolved && rival.keep != Some(keep) {
             let message = format!("the split brain of VM {vm} was already resolved in favour of the other version");
             return Err(vm_error(codes::RESOLVED, message, "see `landfall failover status VM`"));
         }

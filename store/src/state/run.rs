@@ -40,8 +40,8 @@ impl SiteState {
 
     /// The runs with `peer`, newest first.
     pub fn runs_with<'a>(&'a self, peer: &Fqdn) -> impl Iterator<Item = (u64, &'a SiteRun)> + use<'a> {
-        let all = self.runs.iter().filter(|(_, run)| run.peer == *peer);
-        all.map(|(number, run)| (*number, run)).collect::<Vec<_>>().into_iter().rev()
+        let runs = self.runs.iter().filter(|(_, run)| run.peer == *peer);
+        runs.map(|(number, run)| (*number, run)).collect::<Vec<_>>().into_iter().rev()
     }
 
     /// Returns this site's record of the run `token` with `peer`.
@@ -91,7 +91,7 @@ impl State {
     /// Returns when the failed-over `vm` should start.
     pub fn start_of(&self, vm: VmId) -> Start {
         let came_by = |run: &SiteRun| {
-            self.promotions.get(&vm).is_some_and(|one| one.order.is_some() || one.id == departure_in(run, vm))
+            self.promotions.get(&vm).is_some_and(|record| record.order.is_some() || record.id == departure_in(run, vm))
         };
         match self.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves() && came_by(run)) {
             Some((_, row)) if row.progress.stays_off => Start::Never,
@@ -162,11 +162,11 @@ impl State {
         self.peers.get(&run.peer).ok_or_else(|| Refusal::not_found("peer", run.peer.as_str()))?;
         Self::check_limit(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
         let is_failback = run.goal == Goal::Failback && self.level >= feature::MOVING_IN;
-        let mut seen = BTreeSet::new();
+        let mut seen_vms = BTreeSet::new();
         let is_foreign = |row: &&RunVm| {
             // A VM that fails back may currently replicate to a third site.
             let goes_home = is_failback && !run.arrives && self.has_vm_itself(row.vm);
-            !seen.insert(row.vm) || (self.vm(row.vm).peer() != Some(&run.peer) && !goes_home)
+            !seen_vms.insert(row.vm) || (self.vm(row.vm).peer() != Some(&run.peer) && !goes_home)
         };
         if let Some(row) = run.taking_part().find(is_foreign) {
             return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
@@ -215,9 +215,9 @@ impl State {
         let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
         while is_full || (self.level >= feature::LARGE_RUNS && rows(self) > limits::RUN_ROWS) {
             // A peer with many runs loses its own first, so that it cannot evict another peer's history.
-            let own = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
+            let sizes = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
             let has_many =
-                own().count() > limits::SITE_RUNS / 4 || (!is_full && own().sum::<usize>() > limits::RUN_ROWS / 4);
+                sizes().count() > limits::SITE_RUNS / 4 || (!is_full && sizes().sum::<usize>() > limits::RUN_ROWS / 4);
             let is_prunable = |old: &SiteRun| old.ended_at.is_some() && (!has_many || old.peer == run.peer);
             let oldest = self.site.runs.iter().find(|(_, old)| is_prunable(old)).map(|(number, _)| *number);
             oldest.into_iter().for_each(|oldest| self.site.forget_hook_results(oldest));
@@ -234,35 +234,35 @@ impl State {
         }
     }
 
-    /// Adds a batch of VM rows at offset `before`, and begins the run once it has `all` rows. Skips duplicates, because
+    /// Adds a batch of VM rows at `offset`, and begins the run once it has `total` rows. Skips duplicates, because
     /// a request may have reached two nodes.
     pub(super) fn add_run_batch(
         &mut self,
         entry: Entry,
-        part: &SiteRun,
-        before: usize,
-        all: usize,
+        batch: &SiteRun,
+        offset: usize,
+        total: usize,
         choices: Option<&RunChoices>,
     ) -> Result<(), Refusal> {
-        if self.site.half(&part.peer, part.token).is_some() {
+        if self.site.half(&batch.peer, batch.token).is_some() {
             return Ok(());
         }
-        self.peers.get(&part.peer).ok_or_else(|| Refusal::not_found("peer", part.peer.as_str()))?;
-        Self::check_limit(all.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
-        let known = self.site.beginning.0.get(&part.peer).filter(|known| known.token == part.token);
-        let mut vms = known.map(|known| known.vms.clone()).unwrap_or_default();
-        let Some(repeated) = vms.len().checked_sub(before) else {
-            let message = format!("another failover, failback or drill with {} is starting", part.peer);
+        self.peers.get(&batch.peer).ok_or_else(|| Refusal::not_found("peer", batch.peer.as_str()))?;
+        Self::check_limit(total.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
+        let begun = self.site.beginning.0.get(&batch.peer).filter(|begun| begun.token == batch.token);
+        let mut vms = begun.map(|begun| begun.vms.clone()).unwrap_or_default();
+        let Some(repeated) = vms.len().checked_sub(offset) else {
+            let message = format!("another failover, failback or drill with {} is starting", batch.peer);
             return Err(run_error(codes::SITE_RUN, message, "run `landfall site status` to see its progress"));
         };
-        vms.extend(part.vms.iter().skip(repeated).cloned());
-        let run = SiteRun { vms, ..part.clone() };
-        if run.vms.len() < all {
-            self.site.beginning.0.put(part.peer.clone(), run);
+        vms.extend(batch.vms.iter().skip(repeated).cloned());
+        let run = SiteRun { vms, ..batch.clone() };
+        if run.vms.len() < total {
+            self.site.beginning.0.put(batch.peer.clone(), run);
             return Ok(());
         }
         self.begin_run(entry, &run, choices)?;
-        self.site.beginning.0.take(&part.peer);
+        self.site.beginning.0.take(&batch.peer);
         Ok(())
     }
 
@@ -281,8 +281,8 @@ impl State {
             return Err(stale_run_error(number));
         }
         let mut progress = progress.clone().bounded(SiteRun::TEXT_MAX);
-        let named = progress.node.as_ref().and_then(|node| self.member_named(node)).map(|member| member.id);
-        match (step, named.filter(|_| self.level >= feature::HISTORY && self.has_vm_itself(vm))) {
+        let host = progress.node.as_ref().and_then(|node| self.member_named(node)).map(|member| member.id);
+        match (step, host.filter(|_| self.level >= feature::HISTORY && self.has_vm_itself(vm))) {
             (Some(FailoverStep::Test { id, point, .. }), Some(node)) => {
                 drop(self.begin_test_on_host(entry, vm, *id, *point, node)?)
             }
@@ -334,13 +334,13 @@ impl State {
                 && (is_at_home || (departure.is_some() && departure == row.progress.failover))
         };
         let run = self.site.runs.get(&number).filter(|run| run.ended_at.is_none() && run.taking_part().all(is_held));
-        let held = run.ok_or_else(|| stale_run_error(number))?.clone();
-        let mut run = held.clone();
+        let original = run.ok_or_else(|| stale_run_error(number))?.clone();
+        let mut run = original.clone();
         for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Stopped) {
             row.progress = row.progress.at(RunStep::Released, entry.at);
             if self.outbound(row.vm).is_some() {
                 // This ID tells the home site about the hand-back, even if the row later fails.
-                row.progress.failover = Some(departure_in(&held, row.vm));
+                row.progress.failover = Some(departure_in(&original, row.vm));
                 self.hand_back(entry, row.vm);
             }
         }

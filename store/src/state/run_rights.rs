@@ -122,9 +122,9 @@ impl State {
     }
 
     fn resolve_right(&self, vm: VmId, right: &Right) -> Option<Resolution> {
-        let mark = self.unknown_rights.get(&vm)?;
+        let unknown = self.unknown_rights.get(&vm)?;
         if self.primaries.contains(&vm) {
-            return match (*right, mark.decided) {
+            return match (*right, unknown.decided) {
                 (Right::NotTaken | Right::Branch { .. }, None | Some(Side::Here)) => Some(Resolution::Ours),
                 (Right::Taken { id, order, point }, None | Some(Side::There)) => {
                     Some(Resolution::Gone(id, order, point))
@@ -136,13 +136,13 @@ impl State {
         match (promotion.map(|promotion| (promotion.id, promotion.order.is_some())), right) {
             (None, Right::Kept { .. }) => Some(Resolution::Theirs),
             // Local points contain the writes from the lost host, so an operator must choose a version.
-            (Some(_), Right::Kept { .. }) if mark.lost_run && self.first_own_point(vm).is_some() => None,
-            (Some(_), Right::Kept { .. }) if mark.lost_run => Some(Resolution::Over),
+            (Some(_), Right::Kept { .. }) if unknown.lost_run && self.first_own_point(vm).is_some() => None,
+            (Some(_), Right::Kept { .. }) if unknown.lost_run => Some(Resolution::Over),
             (Some((_, true)), Right::Kept { .. }) => Some(Resolution::Contested),
-            (Some((ours, true)), Right::Released { id, .. }) if ours == *id && !mark.lost_run => {
+            (Some((local_id, true)), Right::Released { id, .. }) if local_id == *id && !unknown.lost_run => {
                 Some(Resolution::Stands)
             }
-            (Some((_, true)), Right::NotTaken) if !mark.lost_run => Some(Resolution::Reversed),
+            (Some((_, true)), Right::NotTaken) if !unknown.lost_run => Some(Resolution::Reversed),
             _ => None,
         }
     }
@@ -163,12 +163,12 @@ impl State {
             // The commit that declined a handover may be lost, and the offer may still be in transit.
             self.raise_handover_floor(vm, at)?;
         }
-        let mark = self.unknown_rights.take(&vm);
+        let unknown = self.unknown_rights.take(&vm);
         match resolution {
             Resolution::Ours => {
                 // The other cluster will never accept an earlier release, so cancel the planned failover. Keep one that
                 // began after an operator's decision.
-                if mark.is_none_or(|mark| mark.decided.is_none()) {
+                if unknown.is_none_or(|unknown| unknown.decided.is_none()) {
                     self.departures.take(&vm);
                 }
                 self.record_branch(entry, vm, right);
@@ -213,7 +213,7 @@ impl State {
         right: &Right,
         begin: Option<(Epoch, PointName)>,
     ) -> Answer {
-        let Some(mark) = self.unknown_rights.get(&vm).copied() else {
+        let Some(unknown) = self.unknown_rights.get(&vm).copied() else {
             let message = format!("it is already known which site may run VM {vm}");
             return Err(Refusal::new(Class::Refused, codes::RIGHT_KNOWN, message)
                 .field("vm")
@@ -223,7 +223,7 @@ impl State {
             if keep == Side::Here {
                 self.departures.take(&vm);
             }
-            self.unknown_rights.put(vm, UnknownRight { decided: Some(keep), ..mark });
+            self.unknown_rights.put(vm, UnknownRight { decided: Some(keep), ..unknown });
             return Ok(Outcome::Done);
         }
         match (keep, self.promotions.contains(&vm), *right) {

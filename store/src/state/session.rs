@@ -48,11 +48,11 @@ impl State {
 
     /// Fails if `request` may have been executed and its response evicted.
     pub(super) fn check_session(&self, request: RequestId) -> Result<(), Refusal> {
-        let fresh = match self.sessions.get(&request.session) {
+        let is_new = match self.sessions.get(&request.session) {
             Some(session) => request.sequence > session.forgotten,
             None => (1..=limits::SESSION_ANSWERS as u64).contains(&request.sequence),
         };
-        if fresh || planted::is(Bug::ForgottenRequestRuns) {
+        if is_new || planted::is(Bug::ForgottenRequestRuns) {
             return Ok(());
         }
         let message = format!("request {} of this session is too old: its answer is no longer kept", request.sequence);

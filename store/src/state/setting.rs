@@ -62,26 +62,26 @@ impl State {
         expect: Option<Revision>,
         by: &str,
     ) -> Answer {
-        let present = &self.settings;
-        if expect.is_some_and(|expected| expected != present.revision) && !planted::is(Bug::ExpectedRevisionIgnored) {
-            let seen = expect.unwrap_or_default();
-            let message = format!("the settings have changed and are at revision {}, not at {seen}", present.revision);
+        let current = &self.settings;
+        if expect.is_some_and(|expected| expected != current.revision) && !planted::is(Bug::ExpectedRevisionIgnored) {
+            let expected_revision = expect.unwrap_or_default();
+            let message = format!("the settings have changed and are at revision {}, not at {expected_revision}", current.revision);
             return Err(Refusal::new(Class::Refused, codes::REVISION_CONFLICT, message).field("expect").remedy(
                 format!(
                     "check `landfall settings show`, then repeat the command with --expect {}",
-                    present.revision.number()
+                    current.revision.number()
                 ),
             ));
         }
-        let values = settings::change(&present.values, changes)?;
+        let values = settings::change(&current.values, changes)?;
         let differs = |key: &String| {
-            let old = settings::effective(&present.values, key);
+            let old = settings::effective(&current.values, key);
             let new = settings::effective(&values, key);
             (old != new).then(|| (key.clone(), (old, new)))
         };
         let changed: BTreeMap<_, _> = changes.keys().filter_map(differs).collect();
         if changed.is_empty() {
-            return Ok(Outcome::Set(present.revision));
+            return Ok(Outcome::Set(current.revision));
         }
         let revision = Revision(entry.position);
         let by = by.chars().take(limits::ASKER).collect();

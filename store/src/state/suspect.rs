@@ -62,7 +62,7 @@ impl State {
             FailoverStep::Resolve { keep, .. } => record.rival.is_none_or(|rival| rival.keep != Some(*keep)),
             // After `cluster recover`, the peer could falsely claim that the VM was handed to it.
             FailoverStep::Learn { right: Right::Taken { .. } } => {
-                record.departure.is_none() && record.unknown_right.is_some_and(|mark| mark.decided.is_none())
+                record.departure.is_none() && record.unknown_right.is_some_and(|right| right.decided.is_none())
             }
             _ => false,
         };

@@ -31,8 +31,8 @@ impl State {
                 Refusal::not_found("node", node.as_str()).remedy("omit --replaces to add a host with a new name")
             );
         }
-        let live = self.tickets.values().filter(|stored| stored.expires_at > entry.at);
-        Self::check_limit(live.count(), limits::TICKETS, "tickets")?;
+        let unexpired = self.tickets.values().filter(|stored| stored.expires_at > entry.at);
+        Self::check_limit(unexpired.count(), limits::TICKETS, "tickets")?;
         if self.tickets.get(&ticket.id).is_some_and(|stored| stored.expires_at > entry.at) {
             return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists"));
         }
@@ -74,8 +74,8 @@ impl State {
                 Purpose::Pair => "create a new pairing code with `landfall peer invite`",
             })
         };
-        let known = self.tickets.get(&id).filter(|ticket| ticket.kind.pairs() == (purpose == Purpose::Pair));
-        let ticket = known.ok_or_else(|| {
+        let stored = self.tickets.get(&id).filter(|ticket| ticket.kind.pairs() == (purpose == Purpose::Pair));
+        let ticket = stored.ok_or_else(|| {
             refuse(codes::UNKNOWN_TICKET, "this token is unknown: it was used or revoked, or it has expired")
         })?;
         if ticket.expires_at <= entry.at {

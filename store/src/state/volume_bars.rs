@@ -45,9 +45,9 @@ impl State {
         if volumes.len() > limits::DISKS || volumes.iter().map(|volume| volume.path.len()).sum::<usize>() > PATHS_MAX {
             return Err(Refusal::invalid("volumes", &volumes.len().to_string(), "give the VM's volumes shorter paths"));
         }
-        let known = self.site.bars.get(&vm).filter(|known| known.left_by == left_by && known.volumes == volumes);
+        let existing_bar = self.site.bars.get(&vm).filter(|bar| bar.left_by == left_by && bar.volumes == volumes);
         // Discard failed responses, so that those hosts are asked again.
-        let mut answers = known.map(|known| known.answers.clone()).unwrap_or_default();
+        let mut answers = existing_bar.map(|bar| bar.answers.clone()).unwrap_or_default();
         answers.retain(|_, objection| objection.is_none());
         self.site.bars.put(vm, VolumeBar { by, left_by, volumes: volumes.to_vec(), answers });
         Ok(())
@@ -61,8 +61,8 @@ impl State {
         why: Option<&Refusal>,
     ) {
         let truncate = |why: &Refusal| {
-            let fits = why.message.char_indices().take_while(|(at, _)| *at < REASON_MAX);
-            Refusal::new(why.class, "", fits.map(|(_, letter)| letter).collect::<String>())
+            let leading_chars = why.message.char_indices().take_while(|(at, _)| *at < REASON_MAX);
+            Refusal::new(why.class, "", leading_chars.map(|(_, letter)| letter).collect::<String>())
         };
         let members = self.members.clone();
         if let Some(bar) = self.site.bars.edit(&vm).filter(|bar| bar.volumes == volumes) {

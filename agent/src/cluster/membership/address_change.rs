@@ -53,8 +53,8 @@ pub fn nonlocal_address_warning(node: &Node) -> Option<String> {
     let local_ips = node.outside.net.addresses();
     let is_nonlocal =
         |(_, address): &(&str, SocketAddr)| !address.ip().is_loopback() && !local_ips.contains(&address.ip());
-    let own = own_addresses(node);
-    let (field, address) = [("advertise", own.control), ("data_advertise", own.data)]
+    let advertised = own_addresses(node);
+    let (field, address) = [("advertise", advertised.control), ("data_advertise", advertised.data)]
         .into_iter()
         .find(is_nonlocal)
         .filter(|_| !local_ips.is_empty())?;
@@ -79,22 +79,22 @@ pub fn start(node: &Node) {
     if let Some(message) = nonlocal_address_warning(node) {
         node.events.record(Happening::info("address_not_here", message).node(&node.name));
     }
-    let own = own_addresses(node);
+    let addresses = own_addresses(node);
     node.start_worker("readdressing", Wake::every(CHECK_INTERVAL), node, move |node, worker_state| {
-        Box::pin(announce_if_due(node, own, worker_state))
+        Box::pin(announce_if_due(node, addresses, worker_state))
     });
 }
 
-async fn announce_if_due(node: &Node, own: NodeAddresses, worker_state: &mut WorkerState) {
+async fn announce_if_due(node: &Node, advertised: NodeAddresses, worker_state: &mut WorkerState) {
     let WorkerState { old_addresses, last_error } = worker_state;
     let view = node.trust.view();
-    let Some(list) = view.own.as_ref().map(|own| &own.list) else { return };
+    let Some(list) = view.own.as_ref().map(|cluster| &cluster.list) else { return };
     // A node that has just joined, or was removed, is not in the list.
     let Some(member) = list.by_id(node.me) else { return };
     let (committed, outside) = (listed_addresses(member), external_to_announce(node));
-    if committed == own {
+    if committed == advertised {
         if let Some(old_addresses) = old_addresses.take() {
-            record_move(node, old_addresses, own);
+            record_move(node, old_addresses, advertised);
         }
         let outside_changed = node.consensus.has_caught_up() && member.outside.0 != outside;
         if !outside_changed && (node.consensus.has_caught_up() || node.started_at.elapsed() < LEADER_WAIT) {
@@ -103,12 +103,12 @@ async fn announce_if_due(node: &Node, own: NodeAddresses, worker_state: &mut Wor
     } else {
         *old_addresses = Some(committed);
     }
-    let rejection = announce(node, list, own, outside).await;
+    let rejection = announce(node, list, advertised, outside).await;
     if rejection.is_some() && rejection != *last_error {
         *last_error = rejection;
         if let Some(refusal) = last_error {
             let message =
-                format!("{} cannot register its new address {} with the site: {refusal}", node.name, own.control);
+                format!("{} cannot register its new address {} with the site: {refusal}", node.name, advertised.control);
             node.events.record(Happening::critical("address_refused", message).node(&node.name));
         }
     }

@@ -50,17 +50,17 @@ async fn detect_duplicates(node: &Node, duplicates: watch::Sender<Vec<DuplicateK
         new_counts.insert(link_id, datagrams);
     }
     *datagram_counts = new_counts;
-    for twin in twins.check(&active_links, node.outside.clock.now()) {
-        let DuplicateKey { who, addresses } = &twin;
+    for duplicate in twins.check(&active_links, node.outside.clock.now()) {
+        let DuplicateKey { who, addresses } = &duplicate;
         let message = format!("{who} connects from {} at the same time: {}", addresses.join(" and "), remedy(who));
         node.events.record(
             Happening::critical(codes::IDENTITY_TWICE, message).with("peer", who).with("at", &addresses.join(",")),
         );
     }
-    let current: Vec<DuplicateKey> = twins.active_alarms().cloned().collect();
+    let active_alarms: Vec<DuplicateKey> = twins.active_alarms().cloned().collect();
     duplicates.send_if_modified(|duplicates| {
-        let changed = *duplicates != current;
-        *duplicates = current;
+        let changed = *duplicates != active_alarms;
+        *duplicates = active_alarms;
         changed
     });
 }

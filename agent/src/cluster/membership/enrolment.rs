@@ -94,8 +94,8 @@ impl IdentityFiles {
 
     /// Loads the enrolment, if any. Fails if the enrolment belongs to another node.
     pub fn enrolment(&self, node: &NodeName) -> Result<Option<Enrolment>, Refusal> {
-        let read = self.read(ENROLMENT_FILE)?;
-        let Some(bytes) = read else { return Ok(None) };
+        let content = self.read(ENROLMENT_FILE)?;
+        let Some(bytes) = content else { return Ok(None) };
         let enrolment: Enrolment = codec::decode(&bytes).map_err(|error| corrupt_file_error(ENROLMENT_FILE, &error))?;
         if enrolment.node != *node {
             let message = format!("the data directory belongs to host '{}', not to '{node}'", enrolment.node);
@@ -158,8 +158,8 @@ impl IdentityFiles {
 
     /// Loads the cached member list, which a restarted node uses until it has replayed the consensus log.
     pub fn members(&self) -> Result<Option<MemberList>, Refusal> {
-        let read = self.read(MEMBERS_FILE)?;
-        read.map(|bytes| codec::decode(&bytes).map_err(|error| corrupt_file_error(MEMBERS_FILE, &error))).transpose()
+        let content = self.read(MEMBERS_FILE)?;
+        content.map(|bytes| codec::decode(&bytes).map_err(|error| corrupt_file_error(MEMBERS_FILE, &error))).transpose()
     }
 
     /// Saves the member list for the next start.
@@ -254,10 +254,10 @@ fn corrupt_file_error(name: &str, error: &dyn std::fmt::Display) -> Refusal {
 /// Returns true if the store contains no cluster data.
 pub fn is_store_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
     // Skip keys that start with `!`, which are the store's internal metadata.
-    let found = kv.scan(b"\"", b"\xff", 1);
-    let found = found
+    let first_pairs = kv.scan(b"\"", b"\xff", 1);
+    let first_pairs = first_pairs
         .map_err(|error| Refusal::new(Class::Failed, codes::STORE_DAMAGED, error.to_string()).field("data_dir"))?;
-    Ok(found.is_empty())
+    Ok(first_pairs.is_empty())
 }
 
 /// Returns the error for a member whose store is empty. This happens after an older version without a journal has

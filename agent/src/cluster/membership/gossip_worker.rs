@@ -63,7 +63,7 @@ async fn exchange_status(
     view: &watch::Sender<Arc<View>>,
 ) {
     let round = node.config.testing.gossip.round;
-    let (mut interval, mut greeting) = (node.interval(round), ContactSchedule::new(round));
+    let (mut interval, mut contact_schedule) = (node.interval(round), ContactSchedule::new(round));
     loop {
         tokio::select! {
             _ = interval.tick() => {}
@@ -75,13 +75,13 @@ async fn exchange_status(
             return;
         }
         let current_targets = gossip_targets(&state);
-        let added: Vec<_> =
+        let new_addresses: Vec<_> =
             current_targets.keys().filter(|address| !targets.borrow().contains_key(address)).copied().collect();
         if **targets.borrow() != current_targets {
             targets.send_replace(Arc::new(current_targets));
         }
-        added.into_iter().for_each(|address| gossip.start_round_with(address));
-        gossip.contact_due_members(&mut greeting, state.members.values().filter(|member| member.id != node.me));
+        new_addresses.into_iter().for_each(|address| gossip.start_round_with(address));
+        gossip.contact_due_members(&mut contact_schedule, state.members.values().filter(|member| member.id != node.me));
         gossip.publish(&own_facts(node, &state)).await;
         let members: BTreeSet<MemberId> = state.members.keys().copied().collect();
         gossip.refresh(&members).await;

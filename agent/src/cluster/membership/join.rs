@@ -71,9 +71,9 @@ async fn admit(
     }
     match (request.ask, &ticket.kind) {
         (Ask::Member { node: name, fqdn, public_key, control, data, witness }, TicketKind::Join { .. }) => {
-            let TicketKind::Join { witness: invited, .. } = ticket.kind else { return Err(unknown_ticket_error()) };
-            if witness != invited {
-                return Err(witness_mismatch_error(invited));
+            let TicketKind::Join { witness: for_witness, .. } = ticket.kind else { return Err(unknown_ticket_error()) };
+            if witness != for_witness {
+                return Err(witness_mismatch_error(for_witness));
             }
             if link.level() < state.level {
                 return Err(too_old_error(&name, link.level(), state.level));
@@ -110,10 +110,10 @@ async fn admit(
             let peer = Box::new(peer.known_at(state.level));
             let command = Command::Pair { peer, ticket: Some((ticket.id, key)) };
             node.proposer.commit(command).await?;
-            let authorized =
+            let suffix_text =
                 if *kind == TicketKind::Pair { "" } else { ", which is now authorized to replicate to this site" };
             node.events
-                .record(Happening::info("peer_paired", format!("paired with {cap}{authorized}")).with("cap", &cap));
+                .record(Happening::info("peer_paired", format!("paired with {cap}{suffix_text}")).with("cap", &cap));
             Ok(JoinAnswer::Paired(Box::new(own_peer_record(node)?)))
         }
         _ => Err(Refusal::new(
@@ -258,11 +258,11 @@ async fn dial(endpoint: &Endpoint, agent: SocketAddr, invitation: &Invitation, a
     if let Some(member) = conflict.filter(|_| outside.address.is_none()) {
         return Err(same_subnet_error(agent, &member.node, invitation));
     }
-    let listed = Some(agent).filter(|agent| conflict.is_none() && !agent.ip().is_unspecified());
+    let listed_address = Some(agent).filter(|agent| conflict.is_none() && !agent.ip().is_unspecified());
     let join = |address| endpoint.dial_join(address, &invitation.cap, invitation.ca);
-    let dialled = Ways::new(Role::Control, listed, &outside, &[]).race(endpoint, agent, join).await;
+    let dial_result = Ways::new(Role::Control, listed_address, &outside, &[]).race(endpoint, agent, join).await;
     let display_address = outside.address.unwrap_or_else(|| agent.into());
-    dialled.map(|(link, _)| link).map_err(|error| dial_error(&display_address, &error, invitation, ask))
+    dial_result.map(|(link, _)| link).map_err(|error| dial_error(&display_address, &error, invitation, ask))
 }
 
 /// Returns the error for a remote site that advertises the same address as a node of this site.
@@ -272,13 +272,13 @@ fn same_subnet_error(agent: SocketAddr, node: &NodeName, invitation: &Invitation
         "{agent} is the address of this site's host {node}, so {cap} cannot be reached at it: both sites use \
          that subnet"
     );
-    let (field, then) = match invitation.ticket {
+    let (field, next_step) = match invitation.ticket {
         BY_KEY => ("address", "try again with the forwarded address"),
         _ => ("code", "run `landfall peer invite` on that host for a new code"),
     };
     Refusal::new(Class::Refused, Code::OtherCluster.word(), message).field(field).remedy(format!(
         "forward two UDP ports on the router of {cap} to one of its hosts, set outside = \"HOST:PORT\" to the \
-         first port in that host's configuration file, restart its agent, and {then}"
+         first port in that host's configuration file, restart its agent, and {next_step}"
     ))
 }
 

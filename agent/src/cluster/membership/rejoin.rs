@@ -53,8 +53,8 @@ fn readmit(
     addresses: NodeAddresses,
 ) -> Result<Welcome, Refusal> {
     let view = node.trust.view();
-    let own = view.own.as_ref().ok_or_else(no_quorum_error)?;
-    let member = own.list.by_key(key).ok_or_else(not_a_member_error)?;
+    let own_cluster = view.own.as_ref().ok_or_else(no_quorum_error)?;
+    let member = own_cluster.list.by_key(key).ok_or_else(not_a_member_error)?;
     if member.id == node.me {
         let remedy = "use the address of another host of this site";
         return Err(Refusal::invalid("address", &format!("{} of {} itself", addresses.control, node.name), remedy));
@@ -67,16 +67,16 @@ fn readmit(
         // A witness cannot issue certificates, so the caller keeps its current certificate.
         None => Vec::new(),
     };
-    let members = own.list.members.iter().map(|member| address_change::with_current_addresses(node, member)).collect();
-    let members = MemberList { members, ..own.list.clone() };
+    let members = own_cluster.list.members.iter().map(|member| address_change::with_current_addresses(node, member)).collect();
+    let members = MemberList { members, ..own_cluster.list.clone() };
     Ok(Welcome { member: member.id, certificate, found: enrolment.found, members, line: cas, ca_keys: Vec::new() })
 }
 
 /// Records the member list of the paired cluster that lists `key`, and answers with this cluster's list.
 async fn exchange_member_lists(node: &Node, key: &Fingerprint, peer: Peer) -> Result<JoinAnswer, Refusal> {
     let cap = &peer.list.cap;
-    let paired = node.trust.view().peers.iter().any(|known| known.cap == *cap && known.list.by_key(key).is_some());
-    if !paired {
+    let is_paired = node.trust.view().peers.iter().any(|site| site.cap == *cap && site.list.by_key(key).is_some());
+    if !is_paired {
         return Err(not_a_member_error());
     }
     if let Err(refusal) = peers::update_member_list(node, peer.list).await {
@@ -97,7 +97,7 @@ fn not_a_member_error() -> Refusal {
 /// Asks each VM host in turn for a new certificate and the member list, authenticating with this node's key alone.
 pub async fn request_welcome(node: &Node) -> Result<Welcome, Refusal> {
     let view = node.trust.view();
-    let own = view.own.as_ref().ok_or_else(no_quorum_error)?;
+    let own_cluster = view.own.as_ref().ok_or_else(no_quorum_error)?;
     let identity = node.calls.endpoint(Alpn::Join).identity();
     let NodeAddresses { control, data } = address_change::own_addresses(node);
     let ask = Ask::Member {
@@ -115,9 +115,9 @@ pub async fn request_welcome(node: &Node) -> Result<Welcome, Refusal> {
                 "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
              certificate again automatically",
             );
-    for member in own.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
+    for member in own_cluster.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
         let address = address_change::with_current_addresses(node, member).control;
-        let invitation = Invitation::by_key(own.cap.clone(), ca, address);
+        let invitation = Invitation::by_key(own_cluster.cap.clone(), ca, address);
         match join::send_request(node.calls.endpoint(Alpn::Join), &invitation, &ask).await {
             Ok(JoinAnswer::Member(welcome)) if !welcome.certificate.is_empty() => return Ok(*welcome),
             Ok(JoinAnswer::Member(_)) => last_error.message = format!("{} does not have the CA's key", member.node),
@@ -147,8 +147,8 @@ pub fn apply_welcome(node: &Node, identity_files: &IdentityFiles, welcome: Welco
     let view = node.trust.view();
     if let Some(own) = &view.own {
         for member in members.iter().filter(|member| member.id != node.me) {
-            if let Some(known) = own.list.by_key(&member.key) {
-                address_change::redirect(node, known, address_change::listed_addresses(member));
+            if let Some(listed_member) = own.list.by_key(&member.key) {
+                address_change::redirect(node, listed_member, address_change::listed_addresses(member));
             }
         }
         let own = own_trust(&enrolment.found, &node.ca_chain(), own.list.clone());

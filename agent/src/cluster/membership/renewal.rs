@@ -53,13 +53,13 @@ const ISSUE_DEADLINE: Duration = Duration::from_secs(5);
 pub async fn run(node: Node, identity_files: IdentityFiles) {
     let mut interval = node.interval(CHECK_INTERVAL);
     let mut states = node.consensus.watch_state();
-    let (mut failing, mut rotation_done) = (false, true);
+    let (mut is_failing, mut rotation_done) = (false, true);
     loop {
-        let seen = node.stored_ca_chain.load().changed;
+        let last_ca_change = node.stored_ca_chain.load().changed;
         tokio::select! {
             _ = interval.tick() => {}
             // This branch never completes once consensus has stopped.
-            () = wait_for_ca_change(&mut states, seen) => sleep(rotation_jitter(&node)).await,
+            () = wait_for_ca_change(&mut states, last_ca_change) => sleep(rotation_jitter(&node)).await,
             () = sleep(ROTATION_RETRY), if !rotation_done => {}
             () = sleep(EXPIRED_RETRY), if has_expired(&node) => {}
         }
@@ -70,14 +70,14 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
         if is_renewal_due(&node) {
             match renew(&node, &identity_files).await {
                 Ok(expiry) => {
-                    failing = false;
+                    is_failing = false;
                     let message = "this host's certificate was renewed; open connections continue".to_owned();
                     let event = Happening::info("certificate_renewed", message).with("good_until_ms", &expiry.0);
                     node.events.record(event.node(&node.name));
                 }
-                Err(refusal) if failing => tracing::debug!(%refusal, "certificate renewal failed again"),
+                Err(refusal) if is_failing => tracing::debug!(%refusal, "certificate renewal failed again"),
                 Err(refusal) => {
-                    failing = true;
+                    is_failing = true;
                     let message =
                         format!("failed to renew this host's certificate (Landfall keeps retrying): {refusal}");
                     node.events.record(Happening::warning("certificate_not_renewed", message).node(&node.name));
@@ -103,9 +103,9 @@ async fn renew_if_ca_retired(node: &Node, identity_files: &IdentityFiles) -> Res
     }
 }
 
-/// Waits until a CA change is committed after the log position `seen`.
-async fn wait_for_ca_change(states: &mut watch::Receiver<Arc<State>>, seen: Position) {
-    if states.wait_for(|state| state.ca.line.changed > seen).await.is_err() {
+/// Waits until a CA change is committed after the log position `last_ca_change`.
+async fn wait_for_ca_change(states: &mut watch::Receiver<Arc<State>>, last_ca_change: Position) {
+    if states.wait_for(|state| state.ca.line.changed > last_ca_change).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
@@ -118,8 +118,8 @@ fn rotation_jitter(node: &Node) -> Duration {
 /// Returns true if the certificate is past half of its lifetime or was not issued by the newest CA.
 fn is_renewal_due(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
-    let end = own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_chain().newest()));
-    end.is_none_or(|end| renewal::is_due(now, end))
+    let expiry = own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_chain().newest()));
+    expiry.is_none_or(|expiry| renewal::is_due(now, expiry))
 }
 
 /// Returns the certificate that this node presents in TLS handshakes.
@@ -157,9 +157,9 @@ async fn confirm_rotation(node: &Node, identity_files: &IdentityFiles) -> bool {
         return true;
     }
     let newest = state.ca.line.newest();
-    let issued = own_certificate(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
+    let has_new_certificate = own_certificate(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
     let has_key = node.config.witness || identity_files.authority(newest).is_ok_and(|authority| authority.is_some());
-    if !issued || !has_key {
+    if !has_new_certificate || !has_key {
         return false;
     }
     let command = Command::Renewed { member: node.me, ca: ca_fingerprint(newest) };
@@ -181,13 +181,13 @@ pub fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
 /// Returns true if this node's certificate has expired or its CA is retired.
 pub fn has_expired(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
-    certificate_expiry(node).is_none_or(|end| renewal::is_expired(now, end))
+    certificate_expiry(node).is_none_or(|expiry| renewal::is_expired(now, expiry))
 }
 
 /// Sets a lower bound for the time used in certificate checks, in case the system clock is behind at startup.
 pub fn set_clock_floor(node: &Node) {
-    if let Some(end) = certificate_expiry(node) {
-        node.trust.not_before(renewal::time_lower_bound(node.consensus.last_time(), end));
+    if let Some(expiry) = certificate_expiry(node) {
+        node.trust.not_before(renewal::time_lower_bound(node.consensus.last_time(), expiry));
     }
 }
 

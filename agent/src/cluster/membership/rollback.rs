@@ -69,17 +69,17 @@ pub async fn check_at_startup(node: Node, saved_members: MemberList) {
 /// Returns the inputs of the rollback check: the end of this node's log, and the members to query.
 fn new_log_check(node: &Node, saved_members: &MemberList) -> RollbackCheck {
     let (status, state) = (node.consensus.status(), node.state());
-    let known = state.members.keys().copied().chain(saved_members.members.iter().map(|member| member.id));
+    let member_ids = state.members.keys().copied().chain(saved_members.members.iter().map(|member| member.id));
     let members: BTreeSet<MemberId> =
-        known.chain(status.voters.clone()).chain(status.learners).filter(|member| *member != node.me).collect();
-    let votes = status.voters.contains(&node.me);
+        member_ids.chain(status.voters.clone()).chain(status.learners).filter(|member| *member != node.me).collect();
+    let is_voter = status.voters.contains(&node.me);
     let mut voters = status.voters;
     voters.remove(&node.me);
-    if voters.is_empty() && !votes {
+    if voters.is_empty() && !is_voter {
         // This node has no log yet, so treat every member as a possible voter.
         voters.clone_from(&members);
     }
-    RollbackCheck { kept: node.consensus.kept(), is_voter: votes, voters, members, ..RollbackCheck::default() }
+    RollbackCheck { kept: node.consensus.kept(), is_voter, voters, members, ..RollbackCheck::default() }
 }
 
 /// Queries the members that have not answered yet, until there is a verdict or all requests have finished.
@@ -90,8 +90,8 @@ async fn query_members(
     lease: Duration,
     started_at: landfall_proto::seam::Time,
 ) -> Verdict {
-    let missing = check.members.iter().filter(|member| !check.answers.contains_key(member));
-    let targets = missing.filter_map(|member| Some((*member, member_target(node, saved_members, *member)?)));
+    let unanswered_members = check.members.iter().filter(|member| !check.answers.contains_key(member));
+    let targets = unanswered_members.filter_map(|member| Some((*member, member_target(node, saved_members, *member)?)));
     let mut requests: FuturesUnordered<_> = targets
         .map(|(member, target)| async move { (member, rpc::recall().ask(&node.calls, &target, lease / 2).await) })
         .collect();
@@ -102,8 +102,8 @@ async fn query_members(
             return verdict;
         }
         match requests.next().await {
-            Some((member, Ok(Ok((noted, led))))) => {
-                check.answers.insert(member, RecordedPosition { committed: noted, seen_as_leader: led });
+            Some((member, Ok(Ok((committed, seen_as_leader))))) => {
+                check.answers.insert(member, RecordedPosition { committed, seen_as_leader });
             }
             Some((member, other)) => {
                 tracing::debug!(%member, ?other, "a member did not answer the startup check of this host's consensus log")
@@ -143,8 +143,8 @@ pub async fn may_serve(node: &Node) -> bool {
         return false;
     }
     let status = node.consensus.status();
-    let alone = status.learners.is_empty() && status.voters == BTreeSet::from([node.me]);
-    if !alone || !node.consensus.began_alone() {
+    let is_sole_member = status.learners.is_empty() && status.voters == BTreeSet::from([node.me]);
+    if !is_sole_member || !node.consensus.began_alone() {
         return true;
     }
     exclude_self(node, LogLoss { kept: node.consensus.kept(), had: None });
@@ -157,7 +157,7 @@ pub fn rolled_back_nodes(node: &Node) -> Vec<(NodeName, LogLoss)> {
     let (state, view) = (node.state(), node.view.borrow().clone());
     let loss = |member: MemberId| match member == node.me {
         true => node.gate.loss(),
-        false => view.get(&member).filter(|seen| seen.live)?.facts.as_ref()?.rolled_back,
+        false => view.get(&member).filter(|status| status.live)?.facts.as_ref()?.rolled_back,
     };
     state.members.values().filter_map(|member| Some((member.node.clone(), loss(member.id)?))).collect()
 }

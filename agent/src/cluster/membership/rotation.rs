@@ -57,9 +57,9 @@ pub async fn rotate_ca(
     })?;
     let issuers: Vec<Member> = issuers(&state, node.me).cloned().collect();
     if dry_run {
-        let missed = broadcast(node, &state, &issuers, &rpc::probe()).await;
-        decided::check_issuers(issuers.len() + 1, &missed)?;
-        return Ok((missed, state.applied));
+        let missed_nodes = broadcast(node, &state, &issuers, &rpc::probe()).await;
+        decided::check_issuers(issuers.len() + 1, &missed_nodes)?;
+        return Ok((missed_nodes, state.applied));
     }
     let (outside, clock) = (&node.outside, node.trust.clock(node.outside.clock.clone()));
     let next_ca = Authority::found(current_ca.cap(), outside.random.as_ref(), &clock)?;
@@ -67,13 +67,13 @@ pub async fn rotate_ca(
     let key = CaKey(next_ca.pkcs8().to_vec());
     identity_files.promote_next_ca_key(state.ca.line.present())?;
     identity_files.save_next_ca_key(&key)?;
-    let missed = broadcast(node, &state, &issuers, &rpc::keep_ca(term, step.clone(), key)).await;
-    decided::check_issuers(issuers.len() + 1, &missed)?;
+    let missed_nodes = broadcast(node, &state, &issuers, &rpc::keep_ca(term, step.clone(), key)).await;
+    decided::check_issuers(issuers.len() + 1, &missed_nodes)?;
     let (_, position) = node.proposer.commit(Command::RotateCa(Box::new(step))).await?;
     let message =
         format!("CA rotation started: the new CA {} is replacing {}", next_ca.fingerprint(), current_ca.fingerprint());
     node.events.record(Happening::info("ca_rotation_begun", message).with("ca", &next_ca.fingerprint()));
-    Ok((missed, position))
+    Ok((missed_nodes, position))
 }
 
 /// Returns the error for an attempt to finish a rotation when none is in progress.

@@ -50,19 +50,19 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
         node.consensus.caught_up().await;
     }
     let mut states = node.consensus.watch_state();
-    let mut applied = None;
-    let mut seen: Option<(Arc<State>, CaLine)> = None;
+    let mut applied_list_position = None;
+    let mut last_synced: Option<(Arc<State>, CaLine)> = None;
     loop {
         let (state, cas) = (states.borrow_and_update().clone(), node.ca_chain());
         // Most entries change neither members nor CAs. Skip those, because work in this loop delays replication.
-        let is_unchanged = seen.as_ref().is_some_and(|(before, known)| *known == cas && before.shares_lists(&state));
+        let is_unchanged = last_synced.as_ref().is_some_and(|(previous_state, previous_cas)| *previous_cas == cas && previous_state.shares_lists(&state));
         if !is_unchanged && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
             let view = TrustView { own: Some(own_trust(found, &cas, list.clone())), peers: peer_trust(&state) };
             if *node.trust.view() != view {
                 node.trust.set(view);
             }
-            if applied != Some(list.position) {
-                applied = Some(list.position);
+            if applied_list_position != Some(list.position) {
+                applied_list_position = Some(list.position);
                 wire.set_members(list.clone());
                 address_change::prune_redirects(&node, &list);
                 if let Err(refusal) = identity_files.save_members(&list) {
@@ -70,7 +70,7 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
                 }
             }
         }
-        seen = Some((state, cas));
+        last_synced = Some((state, cas));
         if states.changed().await.is_err() {
             return;
         }

@@ -25,16 +25,16 @@ impl CapAddressKeeper {
             match tenure {
                 Some(Tenure { term, ends_at, vacant, .. }) => {
                     // A term first appears here after its election, so the takeover delay counts from that moment.
-                    let from = match current_term {
-                        Some((known, from)) if known == term => from,
+                    let not_before = match current_term {
+                        Some((known_term, not_before)) if known_term == term => not_before,
                         // No delay is needed, because the previous leader has released the address.
                         _ if vacant => clock.now(),
                         _ => cap_address::earliest_takeover(clock.now(), lease),
                     };
-                    current_term = Some((term, from));
+                    current_term = Some((term, not_before));
                     self.mailbox.renew(AddressLease {
                         requested_at: cap_address::lease_requested_at(ends_at, lease),
-                        not_before: from,
+                        not_before,
                     });
                 }
                 None if current_term.take().is_some() => drop(self.mailbox.drop_address()),

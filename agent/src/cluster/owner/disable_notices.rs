@@ -84,9 +84,9 @@ pub async fn record_answer(
     answer: &Result<(), Refusal>,
 ) -> PeerNotice {
     let notice = disable_notice::classify_response(answer);
-    let ended = Command::HalfEnded { vm, cap: cap.clone(), at };
+    let command = Command::HalfEnded { vm, cap: cap.clone(), at };
     if notice != PeerNotice::Again
-        && let Err(refusal) = node.proposer.commit(ended).await
+        && let Err(refusal) = node.proposer.commit(command).await
     {
         tracing::debug!(%vm, %cap, %refusal, "the end of a replication at the other site is not committed yet");
     }

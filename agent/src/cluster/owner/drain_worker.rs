@@ -57,17 +57,17 @@ async fn evacuate_drained(node: &Node, worker_state: &mut WorkerState) {
 async fn start_next_move(node: &Node, state: &State, member: MemberId, move_attempts: &mut BTreeMap<VmId, Time>) {
     let remaining: Vec<(&Replica, DrainAction)> = remaining_replicas(node, state, member);
     // Second copies are replaced in parallel, but replicas that `member` receives move one at a time.
-    let moving = remaining.iter().any(|(replica, tie)| *tie == DrainAction::UnderWay && replica.receiver() == member);
-    if moving {
+    let is_move_in_progress = remaining.iter().any(|(replica, action)| *action == DrainAction::UnderWay && replica.receiver() == member);
+    if is_move_in_progress {
         return;
     }
-    let due = remaining.into_iter().find(|(replica, tie)| {
-        matches!(tie, DrainAction::Hold(_) | DrainAction::Fill(_)) && !move_attempts.contains_key(&replica.vm.id)
+    let next_move = remaining.into_iter().find(|(replica, action)| {
+        matches!(action, DrainAction::Hold(_) | DrainAction::Fill(_)) && !move_attempts.contains_key(&replica.vm.id)
     });
-    let Some((replica, tie)) = due else { return };
+    let Some((replica, action)) = next_move else { return };
     move_attempts.insert(replica.vm.id, node.outside.clock.now());
     let (vm, epoch, name) = (replica.vm.id, replica.epoch, &replica.vm.name);
-    let (command, to) = match tie {
+    let (command, to) = match action {
         DrainAction::Hold(to) => (Command::Handover { vm, epoch, to: Some(to) }, to),
         DrainAction::Fill(to) => (Command::Seed { vm, epoch, to }, to),
         DrainAction::None | DrainAction::UnderWay | DrainAction::Stays(_) => return,
@@ -77,10 +77,10 @@ async fn start_next_move(node: &Node, state: &State, member: MemberId, move_atte
     let (Some(from), Some(to)) = (node_name(member), node_name(to)) else { return };
     match node.proposer.commit_as_leader(None, term, command).await {
         Ok((Ok(outcome), _)) => {
-            if let Outcome::Epoch(new) = outcome
-                && new != epoch
+            if let Outcome::Epoch(new_epoch) = outcome
+                && new_epoch != epoch
             {
-                node.tasks.spawn(peers::announce_holder(node.clone(), vm, new));
+                node.tasks.spawn(peers::announce_holder(node.clone(), vm, new_epoch));
             }
             let message = format!("{from} is drained, so the replica of {name} is moving to {to}");
             node.events.record(Happening::info("replica_drained", message).vm(vm).node(&to));
@@ -94,9 +94,9 @@ async fn start_next_move(node: &Node, state: &State, member: MemberId, move_atte
 /// Returns the replicas still stored on the drained `member`, each with the next step for moving it.
 pub fn remaining_replicas<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Replica, DrainAction)> {
     let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
-    let concerned =
+    let hosted_replicas =
         state.replicas.values().filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member));
-    concerned
+    hosted_replicas
         .map(|replica| {
             let vm = replica.vm.id;
             let usage = ReplicaUsage {

@@ -28,8 +28,8 @@ pub fn has_leader(node: &Node) -> bool {
     if node.consensus.status().is_leader {
         return node.owner.active_term().is_some();
     }
-    let heard = node.consensus.heard_leader();
-    heard.is_some_and(|at| node.outside.clock.now().since(at) < node.owner.lease)
+    let heard_at = node.consensus.heard_leader();
+    heard_at.is_some_and(|at| node.outside.clock.now().since(at) < node.owner.lease)
 }
 
 /// Starts an election whenever one is due, until the task is dropped.
@@ -47,33 +47,33 @@ pub async fn run_election_timer(node: Node) {
         if last_append.0 != status.last_log {
             last_append = (status.last_log, now);
         }
-        let hears = has_leader(&node);
-        if hears {
+        let has_live_leader = has_leader(&node);
+        if has_live_leader {
             node.exclusion.clear();
         }
-        has_led = status.is_leader || (has_led && !hears);
+        has_led = status.is_leader || (has_led && !has_live_leader);
         let mut poll = PreVote {
             me: node.me,
             voters: status.voters.clone(),
             witness: node.config.witness,
             unfit: node.cap_address.as_ref().is_some_and(|keeper| keeper.state().fault.is_some()),
-            has_leader: status.is_leader || hears,
+            has_leader: status.is_leader || has_live_leader,
             log_idle: now.since(last_append.1),
             answers: BTreeMap::new(),
         };
-        let heard = node.consensus.heard_leader();
-        let quiet_from = election::timeout_start(heard, has_led, status.voters.len(), now, lease).max(votes_from);
+        let heard_at = node.consensus.heard_leader();
+        let quiet_from = election::timeout_start(heard_at, has_led, status.voters.len(), now, lease).max(votes_from);
         let ballot = Ballot::new(node.me, &status.voters, status.vote_term, node.consensus.is_behind());
-        let next = || ElectionTimer::next(wait, quiet_from, ballot, now, lease, node.outside.random.u64());
-        wait = (!poll.has_leader).then(next);
-        let due = match election::should_campaign(&poll, lease) {
-            Some(due) => due,
+        let next_timer = || ElectionTimer::next(wait, quiet_from, ballot, now, lease, node.outside.random.u64());
+        wait = (!poll.has_leader).then(next_timer);
+        let is_due = match election::should_campaign(&poll, lease) {
+            Some(is_due) => is_due,
             None => pre_vote(&node, &mut poll, lease).await,
         };
         let remaining = wait.map(|wait| wait.fires_at.since(clock.now())).unwrap_or_default();
         // A sole voter need not let others go first.
         let wait_is_over = remaining.is_zero() || status.voters.len() == 1;
-        let starts_election = due && wait_is_over && node.gate.is_open() && !node.owner.elections.is_blocked();
+        let starts_election = is_due && wait_is_over && node.gate.is_open() && !node.owner.elections.is_blocked();
         if starts_election {
             node.consensus
                 .stand()
@@ -83,7 +83,7 @@ pub async fn run_election_timer(node: Node) {
         let round = lease / ROUNDS_PER_LEASE;
         // A follower can sleep until its leader's lease expires or is released. A leader keeps polling because it can
         // be deposed at any time, and a witness because it tracks the growth of its log.
-        let is_follower = hears && status.leader.is_some() && !status.is_leader && !node.config.witness;
+        let is_follower = has_live_leader && status.leader.is_some() && !status.is_leader && !node.config.witness;
         let pause = match remaining {
             _ if is_follower => quiet_from.since(clock.now()).max(round),
             // After an election attempt, wait the minimum time before the next attempt.
@@ -109,7 +109,7 @@ async fn pre_vote(node: &Node, poll: &mut PreVote, lease: Duration) -> bool {
         .collect();
     while let Some((voter, answer)) = requests.next().await {
         match answer {
-            Ok(Ok(hears)) => drop(poll.answers.insert(voter, hears)),
+            Ok(Ok(voter_has_leader)) => drop(poll.answers.insert(voter, voter_has_leader)),
             Ok(_) => {}
             Err(error) => {
                 if let Some(other) = state.members.get(&voter) {
@@ -117,8 +117,8 @@ async fn pre_vote(node: &Node, poll: &mut PreVote, lease: Duration) -> bool {
                 }
             }
         }
-        if let Some(due) = election::should_campaign(poll, lease) {
-            return due;
+        if let Some(is_due) = election::should_campaign(poll, lease) {
+            return is_due;
         }
     }
     false

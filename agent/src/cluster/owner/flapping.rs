@@ -69,8 +69,8 @@ fn report_change(node: &Node, change: QuarantineEvent) {
             tracing::info!(node = %name, "a host was lost while this agent was stalled or had no majority: that does not count toward quarantine");
             return;
         }
-        (QuarantineEvent::Began(_), Some(held)) => {
-            Happening::warning(codes::NODE_QUARANTINED, format!("{name} is quarantined: it {}", held.reason()))
+        (QuarantineEvent::Began(_), Some(quarantine)) => {
+            Happening::warning(codes::NODE_QUARANTINED, format!("{name} is quarantined: it {}", quarantine.reason()))
         }
         _ => Happening::info("quarantine_ended", format!("{name} is no longer quarantined")),
     };
@@ -81,14 +81,14 @@ fn report_change(node: &Node, change: QuarantineEvent) {
 pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
     let state = node.state();
     let Some(owner) = state.claim.map(|claim| claim.member) else { return Vec::new() };
-    let reported = match owner == node.me {
+    let reports = match owner == node.me {
         true => node.quarantines.announcements(node.owner.active_term().is_some()),
         false => {
             let view = node.view.borrow();
-            let seen = view.get(&owner).filter(|seen| seen.live);
-            seen.and_then(|seen| seen.facts.as_ref()).map(|facts| facts.quarantined.clone()).unwrap_or_default()
+            let leader_status = view.get(&owner).filter(|status| status.live);
+            leader_status.and_then(|status| status.facts.as_ref()).map(|facts| facts.quarantined.clone()).unwrap_or_default()
         }
     };
     let with_name = |entry: QuarantineReport| Some((state.members.get(&entry.member)?.node.clone(), entry));
-    reported.into_iter().filter_map(with_name).collect()
+    reports.into_iter().filter_map(with_name).collect()
 }

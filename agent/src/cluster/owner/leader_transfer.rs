@@ -58,10 +58,10 @@ pub async fn transfer_leadership(node: &Node, to: Option<MemberId>) -> Result<Ow
     let candidates = successor_candidates(node);
     let successor = match to {
         Some(to) => {
-            let named = candidates.iter().find(|successor| successor.member == to);
-            let named = named.ok_or_else(|| Refusal::not_found("node", &to.to_string()))?;
-            leader_transfer::check_successor(named)?;
-            named
+            let candidate = candidates.iter().find(|successor| successor.member == to);
+            let candidate = candidate.ok_or_else(|| Refusal::not_found("node", &to.to_string()))?;
+            leader_transfer::check_successor(candidate)?;
+            candidate
         }
         None => leader_transfer::best_successor(&candidates).ok_or_else(no_successor_error)?,
     };
@@ -70,9 +70,9 @@ pub async fn transfer_leadership(node: &Node, to: Option<MemberId>) -> Result<Ow
 
 /// Waits briefly for `member` to catch up with the log, for example after the previous leadership transfer.
 async fn wait_while_behind(node: &Node, member: MemberId) {
-    let is_behind = |heir: &LeaderCandidate| {
-        heir.member == member
-            && leader_transfer::check_can_lead(heir).is_err_and(|refusal| refusal.code == codes::NODE_BEHIND)
+    let is_behind = |candidate: &LeaderCandidate| {
+        candidate.member == member
+            && leader_transfer::check_can_lead(candidate).is_err_and(|refusal| refusal.code == codes::NODE_BEHIND)
     };
     let mut status = node.consensus.watch_status();
     let caught_up = async {
@@ -129,7 +129,7 @@ async fn wait_until_active(node: &Node, owner: MemberId, term: Term) -> Time {
             None => node.owner.active_term() >= Some(term),
             Some(target) => {
                 let response = rpc::confirm().ask(&node.calls, target, ACTIVATION_TIMEOUT).await;
-                matches!(response, Ok(Ok((acting, _))) if acting >= term)
+                matches!(response, Ok(Ok((active_term, _))) if active_term >= term)
             }
         };
         if is_active {
@@ -163,7 +163,7 @@ pub fn successor_candidates(node: &Node) -> Vec<LeaderCandidate> {
             quarantined: quarantined.contains_key(&member.id),
             up: live.get(&member.id) == Some(&true) && !down.contains_key(&member.id),
             is_voter: status.voters.contains(&member.id),
-            lag: status.followers.get(&member.id).filter(|seen| seen.matched.is_some()).map(|seen| seen.lag),
+            lag: status.followers.get(&member.id).filter(|progress| progress.matched.is_some()).map(|progress| progress.lag),
         })
         .collect()
 }

@@ -102,8 +102,8 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
         let must_stay = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned() || has_newer_images(*vm);
         for replica in state.replicas.values().filter(|replica| !must_stay(&replica.vm.id)) {
             let now = node.outside.clock.now();
-            if let Some(rehome) = replica_reassignment::reassign(replica, &nodes, timeouts, now) {
-                reassign_replica(&node, &state, replica, rehome, &notices).await;
+            if let Some(reassignment) = replica_reassignment::reassign(replica, &nodes, timeouts, now) {
+                reassign_replica(&node, &state, replica, reassignment, &notices).await;
             }
         }
     }
@@ -111,11 +111,11 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
 
 /// Removes unusable second copies from the in-sync sets of failed-over VMs that have not started. Such a VM has no
 /// replication cycle that would detect the missing files.
-async fn drop_useless_copies(node: &Node, state: &State, nodes: &NodeConditions, patience: ReassignTimeouts) {
+async fn drop_useless_copies(node: &Node, state: &State, nodes: &NodeConditions, timeouts: ReassignTimeouts) {
     let unstarted = state.failovers().filter(|vm| vm.is_failed_over() && !state.has_forked(vm.id));
     for replica in unstarted.filter_map(|vm| vm.replica) {
-        let useless = replica_reassignment::failed_copy(replica, nodes, patience, node.outside.clock.now());
-        if let Some((member, term)) = useless.zip(node.owner.active_term()) {
+        let failed_host = replica_reassignment::failed_copy(replica, nodes, timeouts, node.outside.clock.now());
+        if let Some((member, term)) = failed_host.zip(node.owner.active_term()) {
             _ = node
                 .proposer
                 .commit_as_leader(None, term, Command::Leave { vm: replica.vm.id, epoch: replica.epoch, member })
@@ -125,8 +125,8 @@ async fn drop_useless_copies(node: &Node, state: &State, nodes: &NodeConditions,
 }
 
 /// Sleeps until a suspected node is due to be declared down, which may be before the next periodic check.
-async fn sleep_until_verdict(node: &Node, watch: &FailureDetector) {
-    match watch.next_deadline(node.state().resolved_settings().node_down_after) {
+async fn sleep_until_verdict(node: &Node, detector: &FailureDetector) {
+    match detector.next_deadline(node.state().resolved_settings().node_down_after) {
         Some(at) => tokio::time::sleep(at.since(node.outside.clock.now())).await,
         None => std::future::pending().await,
     }
@@ -195,13 +195,13 @@ impl StorageMonitor {
     }
 
     fn record_faults(&mut self, now: Time, member: MemberId, faults: &StagingFaults) {
-        let unable = self.faults.entry(member).or_default();
-        let before = unable.clone();
-        unable.update(faults, now);
-        for (storage, why) in faults.storage.iter().filter(|(name, _)| !before.storage.contains_key(name)) {
+        let failures = self.faults.entry(member).or_default();
+        let previous_failures = failures.clone();
+        failures.update(faults, now);
+        for (storage, why) in faults.storage.iter().filter(|(name, _)| !previous_failures.storage.contains_key(name)) {
             tracing::warn!(%member, %storage, why, "a replica host cannot write to a storage location");
         }
-        for (vm, why) in faults.replicas.iter().filter(|(vm, _)| !before.replicas.contains_key(vm)) {
+        for (vm, why) in faults.replicas.iter().filter(|(vm, _)| !previous_failures.replicas.contains_key(vm)) {
             tracing::warn!(%member, %vm, why, "a replica host cannot store incoming changes for a replica");
         }
     }
@@ -217,9 +217,9 @@ async fn query_staging_faults(node: &Node, member: MemberId) -> StagingFaults {
     rpc::probe().try_ask_member(node, member, PROBE_DEADLINE).await.unwrap_or_default()
 }
 
-async fn reassign_replica(node: &Node, state: &State, replica: &Replica, rehome: Reassignment, notices: &Notices) {
+async fn reassign_replica(node: &Node, state: &State, replica: &Replica, reassignment: Reassignment, notices: &Notices) {
     let (vm, epoch) = (replica.vm.id, replica.epoch);
-    let command = match rehome {
+    let command = match reassignment {
         Reassignment::Assign(to) => Command::Assign { vm, epoch, to },
         Reassignment::Seed { instead_of } => match choose_new_host(node, state, replica, instead_of) {
             Some(to) => Command::Seed { vm, epoch, to },
@@ -235,7 +235,7 @@ async fn reassign_replica(node: &Node, state: &State, replica: &Replica, rehome:
             };
             let Some(replica) = state.replicas.get(&vm) else { return };
             let Ok(location) = assignment::receiver_location(&state, replica) else { return };
-            let message = match rehome {
+            let message = match reassignment {
                 Reassignment::Assign(_) => {
                     format!("the replica of {} was taken over by {}", replica.vm.name, location.node)
                 }
@@ -249,11 +249,11 @@ async fn reassign_replica(node: &Node, state: &State, replica: &Replica, rehome:
                 // Notify in the background. An unreachable peer would delay this loop, which suspends failure
                 // detection.
                 let (node, primary) = (node.clone(), replica.primary.clone());
-                let announced = Arc::clone(&state);
-                let sent = notices.send(async move {
-                    peers::notify_primary(&node, &announced, &primary, rpc::moved(vm, location)).await;
+                let state_snapshot = Arc::clone(&state);
+                let is_queued = notices.send(async move {
+                    peers::notify_primary(&node, &state_snapshot, &primary, rpc::moved(vm, location)).await;
                 });
-                if !sent {
+                if !is_queued {
                     tracing::info!(%vm, "too many notifications are pending: the primary will ask the CAP instead");
                 }
             }

@@ -126,14 +126,14 @@ impl Owner {
         sleep(lease::MARGIN).await;
         let command = Command::Yield(self.me);
         let proposal = Proposal { request: None, at: self.clock.wall(), term: Some(term), command };
-        let upto = match timeout(self.lease, self.consensus.propose(proposal)).await {
+        let last_index = match timeout(self.lease, self.consensus.propose(proposal)).await {
             Ok(Ok(applied)) if applied.answer.is_ok() => applied.position.index(),
             Ok(Ok(applied)) => return request.complete(applied.answer.map(|_| (self.me, term, stopped_at))),
             Ok(Err(error)) => return request.complete(Err(error.refusal())),
             Err(_) => return request.complete(Err(no_quorum_error())),
         };
         let election_guard = self.elections.block();
-        match yielding.finish(upto).await {
+        match yielding.finish(last_index).await {
             Ok(()) => {}
             // This node is still the consensus leader and will claim the lease again.
             Err(error @ ProposeError::Busy(_)) => return request.complete(Err(error.refusal())),
@@ -155,15 +155,15 @@ impl Owner {
         election_guard: ElectionGuard,
     ) {
         let mut states = self.consensus.watch_state();
-        let mut next = async || {
-            let next = states.wait_for(|state| state.claim.is_some_and(|claim| claim.term > term));
-            next.await.ok().and_then(|state| state.claim)
+        let mut next_claim = async || {
+            let next_claim = states.wait_for(|state| state.claim.is_some_and(|claim| claim.term > term));
+            next_claim.await.ok().and_then(|state| state.claim)
         };
-        let mut claim = timeout(self.lease, next()).await.ok().flatten();
+        let mut claim = timeout(self.lease, next_claim()).await.ok().flatten();
         drop(election_guard);
         if claim.is_none() {
             // R9: once failures stop, there is a leader within four lease periods plus 2 s.
-            claim = timeout(self.lease * 3 + Duration::from_secs(2), next()).await.ok().flatten();
+            claim = timeout(self.lease * 3 + Duration::from_secs(2), next_claim()).await.ok().flatten();
         }
         request.complete(claim.map(|claim| (claim.member, claim.term, stopped_at)).ok_or_else(no_quorum_error));
     }

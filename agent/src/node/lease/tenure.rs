@@ -138,10 +138,10 @@ impl Owner {
                 self.resign_if_no_quorum(&mut last_quorum).await;
                 continue;
             };
-            let ended = self.hold_lease(tenure, &mut last_quorum).await;
+            let tenure_end = self.hold_lease(tenure, &mut last_quorum).await;
             let stopped_at = self.clock.now();
             let released = self.step_down(tenure.term).await;
-            match ended {
+            match tenure_end {
                 TenureEnd::HandOver(request, yielding) => {
                     self.transfer_leadership(tenure.term, (request, yielding), stopped_at, released).await;
                 }
@@ -153,11 +153,11 @@ impl Owner {
     /// Ends the tenure and releases the leader's resources. Fails if a resource may still be held.
     async fn step_down(&self, term: Term) -> Result<(), Refusal> {
         self.tenure.send_replace(None);
-        let mut held = self.resources.lock().clone();
-        held.retain(|_| !planted::is(Bug::NothingGivenBack));
+        let mut resources = self.resources.lock().clone();
+        resources.retain(|_| !planted::is(Bug::NothingGivenBack));
         let mut result = Ok(());
-        for held in held {
-            let released = timeout(RELEASE_TIMEOUT, held.give_back(term)).await.unwrap_or_else(|_| {
+        for resource in resources {
+            let released = timeout(RELEASE_TIMEOUT, resource.give_back(term)).await.unwrap_or_else(|_| {
                 let message = format!("the leader did not release its resources within {RELEASE_TIMEOUT:?}");
                 Err(Refusal::new(Class::Failed, codes::NOT_GIVEN_BACK, message))
             });

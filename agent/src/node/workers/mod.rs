@@ -51,12 +51,12 @@ impl Node {
         let node = self.clone();
         let step = Arc::new(step);
         self.start_loop(name, context, move |context| {
-            let mut waker = Scheduler::new(&node, name, wake);
+            let mut scheduler = Scheduler::new(&node, name, wake);
             let supervisor = node.supervisor.clone();
             let step = Arc::clone(&step);
             async move {
                 let mut state = M::default();
-                while let Some(wakeup) = waker.next().await {
+                while let Some(wakeup) = scheduler.next().await {
                     if wakeup.resets_state {
                         state = M::default();
                     }
