@@ -6,8 +6,8 @@
 //! unknown, so all later commits fail.
 //!
 //! sled treats corruption in its log as a torn write and silently drops the rest. Every commit is therefore also
-//! written to a journal, and both record a digest of the whole content (`stamp`). Opening the store verifies that no
-//! acknowledged commit is missing (`startup`).
+//! written to a journal, and both record a digest of the whole content (`commit_stamp`). Opening verifies that no
+//! acknowledged commit is missing (`open_check`).
 //!
 //! The directory records the name of its node and is locked by one process. If the store cannot be opened or restored
 //! from the journal, its files are left in place.

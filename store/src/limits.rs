@@ -20,13 +20,13 @@ pub const FAREWELLS: usize = PRIMARIES;
 pub const DETACHED: usize = 1024;
 /// Maximum VMs from other sites whose home site or old copies are recorded.
 pub const ORIGINS: usize = PRIMARIES;
-/// Maximum recorded sites with an old copy of one VM.
+/// Maximum recorded sites with an old copy of one VM (the disks that a failover left behind).
 pub const OLD_COPIES: usize = 4;
-/// Dropped branches remembered per VM, to reject delayed messages about them. Such delays last only seconds.
+/// Discarded split-brain versions remembered per VM, to reject delayed messages about them. Delays last only seconds.
 pub const DROPPED_BRANCHES: usize = 64;
 /// Maximum VMs listed as stopped in one response: 17 bytes each, in a 64 KiB control frame.
 pub const STOPPED_LISTED: usize = 2048;
-/// Maximum recorded handover outcomes, one per VM and primary cluster.
+/// Maximum records of the last planned failover that was accepted or declined, one per VM and primary cluster.
 pub const HAND_OFF_FLOORS: usize = 2 * REPLICAS;
 /// Maximum client sessions, one per command-line invocation. The least recently used is evicted.
 pub const SESSIONS: usize = 1024;
@@ -99,7 +99,7 @@ pub const FILE_BYTES: u64 = 1 << 20;
 /// Maximum files in a directory listing.
 pub const FILES_LISTED: usize = 4096;
 
-/// Site runs retained in the history: four years of weekly drills.
+/// Site runs (failovers, moves, failbacks, drills and restores) retained in the history: four years of weekly drills.
 pub const SITE_RUNS: usize = 200;
 /// Maximum VM rows across all retained site runs, about 200 bytes each.
 pub const RUN_ROWS: usize = 40_000;

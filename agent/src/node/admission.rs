@@ -46,7 +46,7 @@ pub fn caller_roles(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Par
 pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
     let state = node.state();
     let is_involved = |(vm, cap)| match verb {
-        // After a second failover the VM runs at a site that its old copy has never replicated to.
+        // After a second failover, the VM runs at a third site, to which this site has never replicated it.
         Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),
         Verb::Return => state.may_claim_branch(vm, cap),
         // The next destination receives recovery points before the reversal makes it the replica site.

@@ -64,7 +64,7 @@ pub fn peer_ca_fingerprint(state: &State, primary: &Fqdn, key: &Fingerprint) -> 
     Some(ca_fingerprint(&peer.ca))
 }
 
-/// Returns the epochs to use when this cluster itself sends to `replica`.
+/// Returns the epochs (fencing numbers) to use when this cluster itself sends to `replica`, as for a failed-over VM.
 pub fn local_sender_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
     let found = state.found.as_ref().ok_or_else(|| Refusal::not_found("cluster", "of this host"))?;
     Ok(Epochs { assignment: replica.epoch, cluster: ca_fingerprint(&found.ca), sender: SenderEpoch(replica.epoch.0) })

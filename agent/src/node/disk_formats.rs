@@ -26,7 +26,8 @@ pub struct RetainedFormats(Arc<Mutex<Inner>>);
 struct Inner {
     /// The process ID of the VM service. A restarted service must be sent all formats again.
     pid: u32,
-    /// Each VM's accepted formats, and whether a report has arrived since. The first report may predate the formats.
+    /// Each VM's accepted formats, and whether the service has reported since it accepted them. The first such report
+    /// may have been prepared earlier, so it is not trusted.
     images: BTreeMap<VmId, (Vec<KnownImage>, bool)>,
     busy: bool,
 }

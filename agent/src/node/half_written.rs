@@ -1,4 +1,4 @@
-//! A marker file that shows that a restore left a VM's images half written, even if the cluster has lost its record.
+//! A marker file that shows that a restore left a VM's images half written, independently of the committed state.
 
 use std::path::PathBuf;
 

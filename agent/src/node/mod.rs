@@ -123,7 +123,7 @@ pub struct Handles {
     pub duplicate_keys: watch::Receiver<Vec<DuplicateKey>>,
     /// The replicas that this node's VM service has registered, with their assignment epochs.
     pub registered: watch::Sender<Arc<BTreeMap<VmId, Epoch>>>,
-    /// Manages the CAP's floating IP address. `None` if there is no such address, and on a witness.
+    /// Manages the site's floating IP address. `None` if there is no such address, and on a witness.
     pub cap_address: Option<Arc<CapAddressKeeper>>,
     /// The log of recent events.
     pub events: Events,
@@ -174,7 +174,7 @@ impl Node {
         control_target(&self.state(), leader).ok_or_else(no_quorum_error)
     }
 
-    /// Fails if `term` is older than the newest leader term that this node has applied (R1).
+    /// Fails if `term` is older than the newest leader term that this node has applied (invariant R1).
     pub fn check_term(&self, term: Term) -> Result<(), Refusal> {
         proposal_rights::check_term(self.state().claim.map(|claim| claim.term), term)
     }

@@ -37,7 +37,7 @@ pub struct MonitorState {
     pub site_alerts: AlertTracker,
     /// The alert condition for a missing leader, which each node tracks on its own.
     pub leaderless_alert: AlertTracker,
-    /// The guests that are booting on this node for a site run, keyed by failover ID.
+    /// The guests that are booting on this node for a site-wide operation, such as a drill, keyed by failover ID.
     pub guests: BTreeMap<PromotionId, BootingGuest>,
     /// The last day's statistics for each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,

@@ -72,7 +72,7 @@ async fn apply_peer_update(node: &Node, news: News) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Adopts a peer's newer CA chain if the pinned CA vouches for it. A rejected chain is only reported: the peer's
+/// Adopts a peer's newer CA chain if it descends from the pinned CA. A rejected chain is only reported: the peer's
 /// members remain accepted, because the pinned CA has authenticated them.
 async fn adopt_ca_chain(node: &Node, cap: &Fqdn, ca_chain: CaLine) {
     let changed = ca_chain.changed;
@@ -96,12 +96,12 @@ async fn adopt_ca_chain(node: &Node, cap: &Fqdn, ca_chain: CaLine) {
     }
 }
 
-/// Returns an error if the member list of `cap` has expired. Its nodes may then only call [`handle_exchange`].
+/// Returns an error if the member list of the peer `cap` has expired. Its nodes may then only call [`handle_exchange`].
 pub fn expired_list_error(node: &Node, cap: &Fqdn) -> Option<Refusal> {
     node.state().peers.get(cap).and_then(|peer| peer_list::expired_error(peer, node.outside.clock.wall()))
 }
 
-/// Commits a peer's member list if it is newer than the committed list, or if that is due for reconfirmation.
+/// Commits a peer's member list if it is newer than the committed list, or to refresh that list's confirmation time.
 pub async fn update_member_list(node: &Node, list: MemberList) -> Result<(), Refusal> {
     let state = node.state();
     let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
@@ -212,7 +212,7 @@ pub async fn sync_with_peer(node: &Node, peer: &Peer) -> Result<(), Refusal> {
     apply_peer_update(node, peer_update).await
 }
 
-/// Refreshes the member list of `cap` to look for an unknown `key`. Returns true if the key is now listed.
+/// Refreshes the member list of the peer `cap` to look for an unknown `key`. Returns true if the key is now listed.
 pub async fn confirm_member_key(node: &Node, cap: &Fqdn, key: &Fingerprint) -> bool {
     let state = node.state();
     let Some(peer) = state.peers.get(cap) else { return false };
@@ -222,7 +222,7 @@ pub async fn confirm_member_key(node: &Node, cap: &Fqdn, key: &Fingerprint) -> b
     node.state().peers.get(cap).is_some_and(|peer| peer.list.by_key(key).is_some())
 }
 
-/// Sends `notice` to every host of the site `primary`. A lost notice is harmless: the primary also queries the CAP.
+/// Sends `notice` to every host of the site `primary`. A lost notice is harmless: that site also asks this one.
 pub async fn notify_primary(node: &Node, state: &State, primary: &Fqdn, notice: Question<()>) {
     let Some(peer) = state.peers.get(primary) else { return };
     for target in peer_targets(&peer.list) {
@@ -240,10 +240,10 @@ pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     node.tasks.spawn(async move { notify_primary(&task_node, &state, &primary, rpc::resumed(vm)).await });
 }
 
-/// A request is also sent to a peer's next node after the deadline divided by this value.
+/// If a peer's node has not answered within the deadline divided by this value, its next node is asked too.
 const HEDGE_DELAY_DIVISOR: u32 = 6;
 
-/// Sends `question` to a peer's nodes in turn, and to the CAP's address last. Returns the first response.
+/// Sends `question` to a peer's nodes in turn, and to its floating IP address last. Returns the first response.
 ///
 /// If a node is slow, the next one is asked in parallel. Two nodes may thus receive the request, and both commit it as
 /// the same request.

@@ -1,7 +1,7 @@
 //! Commits commands from any agent.
 //!
 //! The leader commits directly, and other agents forward to it. Retries reuse the request ID, so a command is applied
-//! only once (R6) however often it is sent.
+//! only once (invariant R6) however often it is sent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

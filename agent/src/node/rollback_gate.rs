@@ -8,8 +8,11 @@ use crate::decide::cluster::rollback::LogLoss;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum GateState {
+    /// The node takes part in consensus.
     Takes,
+    /// The node is still asking the other members whether its log was rolled back.
     Asks,
+    /// The log was rolled back, so the node is excluded permanently.
     Lost(LogLoss),
 }
 

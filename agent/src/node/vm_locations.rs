@@ -1,6 +1,6 @@
 //! Finds out where VMs run by surveying every host of the site.
 //!
-//! Operators can migrate and start VMs outside Landfall, so no stored record can be trusted for this (R18).
+//! Operators can migrate and start VMs outside Landfall, so no stored record can be trusted for this (invariant R18).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,8 +53,8 @@ pub struct VmObservations {
 /// Tracks which other hosts could have run a VM since it last ran on this host.
 #[derive(Clone, Debug, Default)]
 struct HostsSinceRun {
-    /// Hosts that cannot have run the VM: they kept reporting and never claimed it. Empty if this agent has not seen
-    /// the VM run.
+    /// Hosts that cannot have run the VM: they kept reporting and never claimed to be its sender. Empty if this agent
+    /// has not seen the VM run.
     ruled_out: BTreeSet<MemberId>,
     /// A host that may have run the VM, and had it defined when it last responded.
     suspect: Option<MemberId>,

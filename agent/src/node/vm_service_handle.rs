@@ -91,7 +91,7 @@ pub struct VmServiceHandle {
     pub retained_formats: RetainedFormats,
     /// The last computed capacity that this node offers for the VMs of other sites.
     pub offer: Arc<Mutex<Option<NodeCapacity>>>,
-    /// Findings about bars (start blocks) on this host's VMs.
+    /// Findings about blocks on starting this host's VMs (*bars*).
     pub bar_notes: Arc<Mutex<Vec<Note>>>,
     /// Findings about VMs that are on this host although the site's records place them elsewhere.
     pub stray_notes: Arc<Mutex<Vec<Note>>>,
@@ -299,7 +299,8 @@ impl VmServiceHandle {
         self.valid_report()?.vms.iter().find(|report| report.vm.id == vm).cloned()
     }
 
-    /// Returns the VM's presence on this host for sender selection: `Some(None)` if absent, `None` if unknown.
+    /// Returns the VM's presence on this host, for choosing the host that replicates it. Returns `Some(None)` if the VM
+    /// is absent, and `None` if that is unknown.
     pub fn presence(&self, vm: VmId) -> Option<Option<VmPresence>> {
         let service_report = self.valid_report()?;
         let vm_report = service_report.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);

@@ -12,7 +12,8 @@ use crate::node::Node;
 /// The timeout for each wait. It is shorter than the callers' deadlines, so that they receive the specific error.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Waits until this node's VM service has registered the replica at `epoch`.
+/// Waits until this node has applied the log up to `position`, and its VM service has registered the replica of `vm`
+/// at assignment `epoch`. Fails if the requesting leader's `term` is stale.
 pub async fn await_registered(
     node: &Node,
     term: Term,

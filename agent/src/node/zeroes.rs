@@ -24,8 +24,8 @@ use crate::node::blocking::blocking;
 
 /// The table's file name in the data directory.
 const FILE: &str = "zeroes";
-/// How much coverage is added per step, so that a small disk does not wait for a large one. A disk within one step of
-/// the coverage does not wait, since a step takes only seconds.
+/// How many disk bytes the table grows by per step, so that a small disk does not wait for a large one. A disk within
+/// one step of the covered size does not wait, since a step takes only seconds.
 const STEP_BYTES: u64 = 32 << 30;
 /// The pause before retrying after an I/O error.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
@@ -115,7 +115,8 @@ pub async fn keep(node: Node) {
     }
 }
 
-/// Grows the file at `path` until it covers the largest disk or `task` is dropped. Performs blocking I/O.
+/// Grows the file at `path` until it covers the largest disk. Stops early once `task` can no longer be upgraded, which
+/// means that the calling async task was dropped. Performs blocking I/O.
 fn grow_table(path: &Path, task: &Weak<Node>) -> Result<(), Refusal> {
     let mut file = ZeroFile::open(path)?;
     let Some(coverage) = task.upgrade().map(|node| node.zeroes.clone()) else { return Ok(()) };

@@ -181,7 +181,8 @@ impl Consensus {
         self.inner.accepts_leadership.store(allowed, Ordering::SeqCst);
     }
 
-    /// Resumes voting after the leader has stepped down, unless the suspension was extended after `hold` was read.
+    /// Resumes voting after the leader has stepped down. `hold` is the end of the vote suspension as the caller read
+    /// it; if the suspension has been extended since, it stays.
     fn release_vote_hold(&self, hold: u64) {
         let _ = self.inner.vote_hold_until.compare_exchange(hold, 0, Ordering::SeqCst, Ordering::SeqCst);
         self.inner.leader_seen_at.store(0, Ordering::SeqCst);

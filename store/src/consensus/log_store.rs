@@ -93,7 +93,7 @@ impl LogStore {
     /// `members`.
     pub(super) fn check_resume(&mut self, members: &Membership) -> Result<bool, StorageError> {
         self.may_resume = self.is_sole_member(members)?;
-        // Until a leader sends the commit index, new entries are stored with the one from before the restart.
+        // Until a leader sends a commit index, new entries are stored with the commit index from before the restart.
         self.committed = self.last_entry()?.and_then(|(_, committed)| committed);
         Ok(self.may_resume)
     }

@@ -1,7 +1,7 @@
 //! The replicated log, which every member applies to its [`State`]. Only this module uses openraft.
 //!
 //! [`Consensus`] provides elections, replication, compaction and membership changes. The agent sets the policy: who
-//! owns the CAP (the site's address), who votes, and when this node may start an election.
+//! acts as the site's leader, who votes, and when this node may start an election.
 //!
 //! Raft leadership alone gives no authority, because openraft 0.9 lets a leader vote for a returning candidate during
 //! its own lease. A leader first suspends voting ([`Consensus::hold_votes_until`]), then confirms its leadership with a
@@ -84,7 +84,7 @@ struct Inner {
     startup_mark: LogMark,
     /// Whether this node was the only member at startup.
     began_alone: bool,
-    /// Set if the node restarted as the only member: how long to wait for members that a stale log does not list.
+    /// Set if the node restarted as the only member: until when it waits for members that a stale log does not list.
     alone_until: Option<Time>,
     last_time: Option<UnixMillis>,
     clock: Arc<dyn Clock>,

@@ -178,7 +178,7 @@ pub(super) struct MemberClient {
     wire: Arc<dyn Wire>,
     tail: Arc<Tail>,
     to: u64,
-    /// The newest committed position that was announced to this follower.
+    /// The newest commit index that was sent to this follower.
     announced_commit: Option<LogId>,
     retry_delay: Duration,
     is_behind: Arc<AtomicBool>,

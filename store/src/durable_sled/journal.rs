@@ -35,10 +35,10 @@ const RECORD_HEADER_BYTES: usize = FIELDS_BYTES + CHECKSUM_BYTES;
 const BASE_RECORD_BYTES: usize = 1 << 20;
 /// The value length that marks a deleted key.
 const TOMBSTONE: u32 = u32::MAX;
-/// The minimum size of the commits before compaction. It exceeds a cluster's whole state, and takes hours to reach at a
+/// The minimum total size of appended commits before compaction. It exceeds a cluster's state, and takes hours at a
 /// few commits per second.
 const COMPACTION_MIN_BYTES: u64 = 8 << 20;
-/// The commits must also exceed this multiple of the base copy, so that compaction costs less than they did.
+/// Appended commits must also exceed this multiple of the base copy, so that compaction writes less than they did.
 const COMPACTION_RATIO: u64 = 2;
 
 fn encode_header(version: u32) -> [u8; HEADER_BYTES] {

@@ -85,9 +85,9 @@ impl State {
         self.matching_entry(primary).and_then(|entry| self.allowances.get(&entry.primary)).cloned().unwrap_or_default()
     }
 
-    /// Returns the trust flag and limits of `primary`, from its own entry or the wildcard that covers it.
+    /// Returns whether `primary` is trusted, and its limits, from its own entry or the wildcard that covers it.
     pub fn present_terms(&self, primary: &PrimaryPattern) -> (bool, Allowance) {
-        // To find a wider wildcard that covers a wildcard, look up a sample name.
+        // `primary` may itself be a wildcard. Replace its `*` with a letter to find a wider wildcard that covers it.
         let covering = || {
             self.matching_entry(&primary.as_str().replacen('*', "x", 1).parse().ok()?)
                 .filter(|entry| !entry.primary.is_exact())

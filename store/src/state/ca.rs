@@ -149,7 +149,7 @@ impl State {
         ))
     }
 
-    /// Finishes the rotation, after which only the new CA is trusted.
+    /// Finishes the rotation, after which only the new CA is trusted. With `give_up`, a majority of members suffices.
     pub(super) fn retire_ca(&mut self, entry: Entry, ca: &Fingerprint, give_up: bool) -> Answer {
         let begun_at = self.require_rotation(ca)?.begun_at;
         let (members, peers) = self.waits_for().ok_or_else(no_rotation_error)?;

@@ -13,7 +13,7 @@ use super::{Claim, Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// Fails if a node advertises the CAP's floating address, which it loses whenever another node leads.
+/// Fails if a node advertises the site's floating IP address, which it loses whenever another node leads.
 pub(super) fn check_not_cap_address(
     cap: Option<&CapAddress>,
     control: SocketAddr,
@@ -89,7 +89,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Makes `member` the owner of the CAP. The entry's position becomes the term, which fences older proposals.
+    /// Makes `member` the site's leader. The log entry's position becomes the term, which fences older proposals.
     pub(super) fn claim_cap(&mut self, entry: Entry, member: MemberId) -> Answer {
         let claimer = self.require_member(member)?;
         if claimer.witness && !planted::is(Bug::WitnessClaims) {
@@ -102,7 +102,7 @@ impl State {
         Ok(Outcome::Claimed { term, vacant })
     }
 
-    /// Releases the CAP. No term is current afterwards, so any late proposal from the old term is rejected.
+    /// Ends the leader's claim. No term is current afterwards, so any late proposal from the old term is rejected.
     pub(super) fn release_cap(&mut self, member: MemberId) -> Answer {
         match self.claim {
             Some(claim) if claim.member == member => {

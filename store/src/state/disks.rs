@@ -19,7 +19,7 @@ pub struct DiskRow<'a> {
     pub disks: &'a [KnownDisk],
 }
 
-/// Assigns each disk in `seen` the ID of the matching disk in `before`, or a new ID.
+/// Assigns each disk in `seen` the ID of the matching disk in `before`, or a new ID based on the log position `now`.
 fn assign_disk_ids(before: &[KnownDisk], seen: &[SeenDisk], now: Position) -> Vec<KnownDisk> {
     let has_image = |old: &KnownDisk, disk: &SeenDisk| old.image.is_some() && old.image == disk.image;
     let mut used_ids = Vec::new();
@@ -95,8 +95,8 @@ impl State {
         Ok(())
     }
 
-    /// Prunes the disk history and stays of unreplicated VMs once the tables are large. Until then these records
-    /// outlive the replica, as its files do.
+    /// Prunes the disk history and stays (periods of running here) of unreplicated VMs once the tables are large. Until
+    /// then these records outlive the replica, as its files do.
     pub(super) fn prune_point_history(&mut self) {
         if self.site.disks.len() + self.site.stays.len() < 4 * limits::REPLICAS {
             return;

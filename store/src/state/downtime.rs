@@ -6,7 +6,8 @@ use landfall_proto::model::{RunStep, RunVm};
 
 use super::{Entry, State};
 
-/// Returns the longest downtime in run `number`: from a VM's shutdown until its guest responded, or else it started.
+/// Returns the longest downtime in site run `number`: from a VM's shutdown until its guest responded or, if no
+/// response is recorded, until the VM started.
 pub fn downtime_seconds(state: &State, number: u64) -> Option<u64> {
     let vm_downtime = |row: &RunVm| {
         let up = row.progress.proof.as_ref().map(|(at, _)| *at).or(row.progress.started_at)?;

@@ -1,6 +1,6 @@
 //! The home site's side of a failback in rounds. Each round copies what the VM wrote during the previous one.
 //!
-//! The VM remains a primary here, and its disks are overwritten as in a restore. The record outlives the site run: the
+//! The VM remains a primary here, and its disks are overwritten as in a restore. `Inbound` outlives the failback: the
 //! VM can neither start nor replicate until its definition matches its disks again.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
@@ -35,7 +35,7 @@ pub enum InboundStage {
 pub struct Inbound {
     /// The ID of the host's local record of the disks. It does not change when the failback is retried.
     pub id: PromotionId,
-    /// The token of the latest site run.
+    /// The token (the ID that both sites share) of the latest site run that used the disks.
     pub token: PromotionId,
     /// The host that writes the disks.
     pub host: MemberId,
@@ -153,14 +153,14 @@ impl State {
         }
     }
 
-    /// Leaves the `Refused` stage, once another record prevents `vm` from running at both sites.
+    /// Leaves the `Refused` stage. Call once a split brain or takeover is recorded, which then decides where `vm` runs.
     pub(super) fn clear_inbound_refusal(&mut self, vm: VmId) {
         if let Some(inbound) = self.site.inbound.edit(&vm).filter(|inbound| inbound.stage == InboundStage::Refused) {
             inbound.stage = InboundStage::Following;
         }
     }
 
-    /// Marks disks as torn if `cluster recover` removed their host during a failback: it may have begun writing.
+    /// Marks disks as half written if `cluster recover` removed their host mid-failback: it may have begun writing.
     pub(super) fn mark_lost_inbound_torn(&mut self) {
         let is_lost = |(vm, inbound): &(&VmId, &Inbound)| {
             !self.members.contains(&inbound.host) && self.inbound_step(**vm).is_some()

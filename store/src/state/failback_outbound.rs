@@ -1,4 +1,5 @@
-//! The recovery site's side of a failback in rounds. The VM remains failed over until its home has its last point.
+//! The recovery site's side of a failback in rounds, each of which copies what the VM wrote during the previous one.
+//! The VM remains failed over until its home site has its last recovery point.
 //!
 //! The *hand-back* then ends the failover like a cancel, but without forking the replica: the home site's next change
 //! set applies to that last point.
@@ -18,7 +19,7 @@ use crate::codes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Outbound {
-    /// The token of the site run.
+    /// The token (the ID that both sites share) of the site run that performs the failback.
     pub token: PromotionId,
     /// The VM instance being failed back. Another instance may have writes that the last point lacks.
     run: PromotionId,

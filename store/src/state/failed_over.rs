@@ -1,6 +1,6 @@
 //! The replication record of a failed-over VM, which sends its changes to its own replica at this site.
 //!
-//! The record has the same form as a primary's, but grants no right to run the VM. It survives restores and restarts on
+//! This record has the form of a `Primary`, but grants no right to run the VM. It survives restores and restarts on
 //! other hosts, and is deleted when the VM is no longer failed over.
 
 use landfall_proto::id::{SenderEpoch, VmId};
@@ -18,7 +18,7 @@ pub(super) struct FailedOver {
     /// Read this through [`State::sending`], which fills in the sender from the current run.
     pub(super) sending: Primary,
     pub(super) stays_off: bool,
-    /// The error of the host that failed to start the VM and returned it, if the current run began that way.
+    /// Set if the VM's last move was rolled back: the error with which the target host failed to start it.
     pub(super) given_back: Option<Refusal>,
     /// The replica's frequency before the failover. It is restored, with `replica_points`, on cancel.
     replica_frequency: Frequency,
@@ -82,7 +82,7 @@ impl State {
         })
     }
 
-    /// Returns the record for editing, or `None` if `vm` is not failed over or the cluster's level is too low.
+    /// Returns the `FailedOver` row mutably, or `None` if `vm` is not failed over or the cluster's level is too low.
     pub(super) fn edit_failed_over(&mut self, vm: VmId) -> Option<&mut FailedOver> {
         let record = self.failed_over_record(vm).filter(|_| self.level >= feature::FAILED_OVER_RECORDS)?;
         self.site.failed_over.put(vm, record);
@@ -135,7 +135,7 @@ impl State {
         Ok(())
     }
 
-    /// Resets the record for a new run of `vm`. Its disks equal a recovery point, so no resync is needed.
+    /// Resets the `FailedOver` row for a new instance of `vm`. Its disks equal a recovery point and need no resync.
     pub(super) fn reset_failed_over(&mut self, vm: VmId, stays_off: bool) {
         if let Some(record) = self.edit_failed_over(vm) {
             record.stays_off = stays_off;
@@ -144,7 +144,7 @@ impl State {
         }
     }
 
-    /// Deletes the record and restores the replica's original settings, unless a restore has failed `vm` over again.
+    /// Deletes the `FailedOver` row and restores the replica's settings, unless a restore has failed `vm` over again.
     pub(super) fn remove_failed_over(&mut self, vm: VmId) {
         if !self.promotions.contains(&vm) {
             self.site.overwritten.take(&vm);

@@ -26,7 +26,7 @@ pub struct Fork {
     pub from: PointName,
     /// The new number of the point.
     pub number: u64,
-    /// The failed-over run whose points follow the fork, or `None` if the primary's points do.
+    /// The instance of the failed-over VM whose points follow the fork, or `None` if the primary's points do.
     pub run: Option<PromotionId>,
     /// The point number of the first fork since the primary last sent a change set.
     pub first: u64,
@@ -80,7 +80,7 @@ impl State {
         self.site.forks.get(&vm).copied()
     }
 
-    /// Returns true if the replica has been forked for the current run of the failed-over `vm`.
+    /// Returns true if the replica has been forked for the current instance of the failed-over `vm`.
     pub fn has_forked(&self, vm: VmId) -> bool {
         self.running(vm).is_some_and(|running| self.fork_of(vm).is_some_and(|fork| fork.run == Some(running.id)))
     }

@@ -16,6 +16,7 @@ pub const NO_PRIMARY: &str = codes::NO_PRIMARY;
 
 impl State {
     /// Returns every reason why this site cannot become the replica site of `vm`, which `from` runs as failover `id`.
+    /// `parent` is the earlier failover from which that version descends, if any.
     pub fn return_blockers(&self, vm: VmId, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
         let mut blockers: Vec<Refusal> = self.permit(from).err().into_iter().collect();
         // These errors are shown at the other site, so they name this site.
@@ -165,7 +166,7 @@ impl State {
         blockers
     }
 
-    /// Converts the primary `vm`, whose disks are gone, into an empty replica on `holder`.
+    /// Converts the primary `vm`, whose disks are gone, into an empty replica on the host `holder`.
     pub(super) fn demote_without_disks(
         &mut self,
         entry: Entry,
@@ -214,7 +215,7 @@ impl State {
         Ok(())
     }
 
-    /// Records that the holder has converted the VM's old disks into a recovery point.
+    /// Records that the replica host has converted the VM's old disks into a recovery point.
     pub(super) fn finish_demotion(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.returns.get(&vm).is_none_or(|back| back.id != id) {
             return Ok(Outcome::Done);

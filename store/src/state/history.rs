@@ -24,8 +24,8 @@ use crate::limits;
 pub(super) struct PendingRewind {
     /// The failover that begins once the VM has stopped.
     next: Option<Rewind>,
-    /// The lineage of the other site's replica, if the VM was or was becoming a primary here. This site keeps the right
-    /// to run the VM, and the other site sees only changed data.
+    /// The failover ID (lineage) under which the other site stores the VM's replica. Set if the VM was a primary here,
+    /// or was becoming one. This site keeps the right to run the VM, and the other site sees only changed data.
     under: Option<PromotionId>,
 }
 
@@ -75,7 +75,7 @@ impl State {
         Some(self.site.rewinds.get(&vm)?.next.as_ref()?.point)
     }
 
-    /// Returns the lineage of the other site's replica, if `vm` was rewound here.
+    /// Returns the failover ID (lineage) under which the other site stores its replica, if `vm` was rewound here.
     pub fn rewound_under(&self, vm: VmId) -> Option<PromotionId> {
         self.site.rewinds.get(&vm)?.under
     }
@@ -103,7 +103,7 @@ impl State {
                 let is_agreed = state == PromotionState::Reversing && self.third_destination(vm).is_none();
                 self.cancel_failback(entry, vm);
                 self.set_promotion(vm, PromotionState::Abandoning)?;
-                // The other site has agreed to keep its replica under that failover, and may do so already.
+                // If `is_agreed`, the other site has agreed to store the replica under failover `id`, and may have.
                 self.rewound_under(vm).or(is_agreed.then_some(id))
             }
             None => Some(self.demote_for_rewind(entry, vm, rewind)?),

@@ -28,7 +28,8 @@ impl SiteState {
 }
 
 impl State {
-    /// Records the hook results for `moment`, ignoring repeats. A failed script becomes the error of its VM or run.
+    /// Records the hook results of site run `number` for `moment`, ignoring repeats. A failed script becomes the error
+    /// of its VM or of the run.
     pub(super) fn record_hook_results(&mut self, number: u64, moment: Moment, outcomes: &[StepOutcome]) {
         if !self.site.runs.contains(&number) || self.site.has_stepped(number, moment) {
             return;

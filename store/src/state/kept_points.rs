@@ -25,7 +25,7 @@ impl SiteState {
         self.kept(vm, point.sequence).filter(|kept| kept.root == point.root)
     }
 
-    /// Returns the arrival time of each point of `vm`, or `None` if the holder has not reported any.
+    /// Returns the arrival time of each point of `vm`, or `None` if the replica host has not reported any.
     pub fn dates_of(&self, vm: VmId) -> Option<&[(PointName, UnixMillis)]> {
         self.dates.get(&vm).map(Vec::as_slice)
     }
@@ -35,8 +35,8 @@ impl SiteState {
         self.arrivals.get(&vm).map_or(&[], Vec::as_slice)
     }
 
-    /// Records that point `sequence` was the newest at `at`. Stores `kept`, if given, and releases the points in
-    /// `drop`.
+    /// Records that point `sequence` was the newest at time `at`. Stores it as a kept point if `kept` is given, and
+    /// releases the kept points whose numbers are in `drop`.
     pub fn arrive(&mut self, vm: VmId, (sequence, at): (u64, UnixMillis), kept: Option<KeptPoint>, drop: &[u64]) {
         drop.iter().for_each(|sequence| _ = self.kept.take(&(vm, *sequence)));
         if let Some(kept) = kept.filter(|_| self.kept(vm, sequence).is_none()) {
@@ -62,8 +62,8 @@ impl State {
         if is_kept { self.replica_as_of(replica, point.sequence) } else { replica.clone() }
     }
 
-    /// Records arrival times, never overwriting one. A former holder's report is ignored, so that it does not fail the
-    /// rest of the batch.
+    /// Records arrival times, never overwriting one. A report from a former replica host is ignored, so that it does
+    /// not fail the rest of the batch.
     pub(super) fn record_point_dates(&mut self, holder: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
         if !self.replicas.get(vm).is_some_and(|replica| replica.holder == holder && replica.epoch == *epoch) {
             return;

@@ -17,6 +17,7 @@ const MAX_LABELS: usize = 8;
 const MAX_OPERATOR_LABELS: usize = 5;
 
 /// Fails if `labels` has reached its limit. Labels are never evicted, because each may be the only way to roll back.
+/// `undoes` means that the new label is for undoing a restore, so the lower limit for operators does not apply.
 pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
     let labels: Vec<&Label> = labels.iter().filter(|label| !is_reserved(label)).collect();
     let operator_labels = || labels.iter().filter(|label| !label.undoes);

@@ -44,7 +44,7 @@ pub fn last_images(state: &State, vm: VmId) -> Option<LastImages> {
     state.site.last_images.get(&vm).copied()
 }
 
-/// Returns the last images of `vm` if a failover should start from them instead of the holder's `newest` point.
+/// Returns the last images of `vm` if a failover should start from them instead of the replica's `newest` point.
 pub fn images_to_resume(state: &State, vm: VmId, newest: u64) -> Option<LastImages> {
     let holder = state.replicas.get(&vm)?.holder;
     last_images(state, vm).filter(|images| images.host == holder && newest <= images.newer_than)

@@ -86,8 +86,8 @@ impl State {
         self.own_stays_at(vm, UnixMillis(u64::MAX))
     }
 
-    /// Returns the stays from which `vm` descended at `time`. Later stays are ignored only if they belong to the VM's
-    /// current period at this site, in which an operator may yet find that the chosen point was too old.
+    /// Returns the stays from which `vm` descended at `time`. A stay that began later is ignored only if it is part of
+    /// the VM's current time at this site, during which an operator may still find that the chosen point was too old.
     pub fn own_stays_at(&self, vm: VmId, time: UnixMillis) -> Vec<Stay> {
         let first_own = self.first_own_point(vm).unwrap_or(u64::MAX);
         let is_included = |stay: &Stay| stay.since <= time || stay.next.is_some_and(|next| next < first_own);
@@ -150,7 +150,7 @@ impl State {
         }
     }
 
-    /// Ends the stay of `vm` after the holder has imported the disks left by failover `id` as a recovery point.
+    /// Ends the stay of `vm` once the replica host has imported the disks left by failover `id` as a recovery point.
     pub(super) fn finish_disk_import(&mut self, entry: Entry, vm: VmId, id: PromotionId, import: &TakenIn) -> Answer {
         if self.returns.get(&vm).is_some_and(|back| back.id == id) {
             self.end_stay(entry, vm, import);

@@ -295,8 +295,8 @@ impl State {
     }
 }
 
-/// Removes member `id` from `replica`. If it was the holder, an in-sync host takes over. A replica without data goes to
-/// the seeding host or to `spare`, from which the leader may move it immediately.
+/// Removes member `id` from `replica`. If it was the active replica host, an in-sync host takes over. A replica without
+/// data goes to the host that is rebuilding it, or else to `spare`, from which the leader may move it immediately.
 fn remove_from_replica(replica: &mut Replica, entry: Entry, id: MemberId, spare: Option<MemberId>) {
     replica.in_sync.remove(&id);
     replica.handover = replica.handover.take().filter(|handover| handover.to != id);

@@ -10,6 +10,9 @@
 //! - *Rival*: the other site's version of a VM in a split brain.
 //! - *Lineage*: the ID of the failover from which a VM's current version descends.
 //! - *Right to run*: the authority to start a VM, which at most one site holds.
+//! - *Holder*: the host that receives a VM's replica.
+//! - *CAP*: a site's client access point. Its name (`cap`) identifies the site.
+//! - *Site run*: one failover, move, failback, drill or restore, with a row for each VM.
 
 mod authorization;
 mod ca;
@@ -135,7 +138,7 @@ pub struct State {
     pub found: Option<Found>,
     /// The cluster's certificate authorities.
     pub ca: CaState,
-    /// The current leader's claim to the CAP.
+    /// The current leader's committed claim to leadership.
     pub claim: Option<Claim>,
     /// The format level in use, which every member has confirmed that it supports.
     pub level: Level,
@@ -155,7 +158,7 @@ pub struct State {
     pub allowances: Table<PrimaryPattern, landfall_proto::model::Allowance>,
     /// For replicas that changed primary site: each former primary's last point, and the time of the change.
     pub replaced: Table<VmId, Vec<(u64, UnixMillis)>>,
-    /// Paired clusters, by CAP.
+    /// Paired clusters, by site name (CAP).
     pub peers: Table<Fqdn, Peer>,
     /// Replicas kept here.
     pub replicas: Table<VmId, Replica>,
@@ -346,7 +349,7 @@ impl State {
         self.found.as_ref().map(|found| found.timing)
     }
 
-    /// Returns the name of the CAP, or `None` before the cluster is initialized.
+    /// Returns the site's name (its CAP), or `None` before the cluster is initialized.
     pub fn cap(&self) -> Option<&Fqdn> {
         self.found.as_ref().map(|found| &found.cap)
     }

@@ -151,8 +151,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Returns `vm` with the network settings that it had when it left home. If it was given other addresses here, its
-    /// sender commits them once it has observed them.
+    /// Returns `vm` with the network settings that it had when it left home. If it was given other addresses here, the
+    /// host that replicates it commits those once it has observed them.
     pub(super) fn with_home_addresses(&self, mut vm: VmSpec) -> VmSpec {
         for home_adapter in self.homes.get(&vm.id).into_iter().flatten() {
             if let Some(adapter) = vm.adapters.iter_mut().find(|adapter| adapter.name == home_adapter.name) {

@@ -1,4 +1,5 @@
-//! Tracks the home site of a VM that came from another site, and the sites that still have an old copy of it.
+//! Tracks the home site of a VM that came from another site, and the sites that still have an *old copy* of it: the
+//! disks that a failover left behind.
 //!
 //! Usually the home is the VM's replication peer, and no row is needed. A row is created when that stops being true,
 //! and it outlives the replication.
@@ -138,13 +139,13 @@ impl State {
         Some(OldCopy { site: replica.primary.clone(), back, parent: promotion.parent })
     }
 
-    /// Returns the lineage that a replica of `vm` at `site` must have.
+    /// Returns the lineage (the ID of the failover that it descends from) that a replica of `vm` at `site` must have.
     pub fn lineage_for(&self, vm: VmId, site: &Fqdn) -> Option<PromotionId> {
         let old = self.old_copy_at(vm, site).or_else(|| self.current_old_copy(vm));
         old.map(|old| old.back.id).or(self.lineage(vm)).or(self.retained_lineage(vm))
     }
 
-    /// Returns the site that the failed-over `vm` was redirected to, where no old copy needs to be retired.
+    /// Returns the site that the replication of the failed-over `vm` was redirected to. No old copy is retired there.
     pub fn destination(&self, vm: VmId) -> Option<&Fqdn> {
         let (id, site) = self.site.origins.get(&vm)?.destination.as_ref()?;
         (self.promotions.get(&vm)?.id == *id).then_some(site)

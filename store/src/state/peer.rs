@@ -1,4 +1,4 @@
-//! Pairing with other clusters. CAP names and CAs are pinned one to one, and member lists only move forward.
+//! Pairing with other sites. Each site name is pinned to one CA, and a member list is never replaced by an older one.
 
 use landfall_proto::id::{Fingerprint, Fqdn, VmId};
 use landfall_proto::level::Level;

@@ -90,7 +90,7 @@ impl State {
         self.vm(vm).may_run()
     }
 
-    /// Returns the outcome of handover `id`, which site `from` committed at position `order`.
+    /// Returns the outcome of handover `id`, which site `from` committed at position `order` of its own log.
     pub fn hand_off(&self, vm: VmId, from: &Fqdn, id: PromotionId, order: Position) -> HandOff {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
             HandOff::Taken
@@ -116,7 +116,7 @@ impl State {
         }
     }
 
-    /// Fails if `vm` is failed over, unless its replica has forked: new recovery points need second copies.
+    /// Fails if `vm` is failed over and does not create recovery points yet. Once it does, they need second copies.
     pub(super) fn refuse_unforked(&self, vm: VmId) -> Result<(), Refusal> {
         if self.has_forked(vm) { Ok(()) } else { self.refuse_promoted(vm) }
     }

@@ -46,7 +46,7 @@ impl State {
         // A lost commit may have revoked any of the tickets.
         self.tickets = Default::default();
         self.drained.clear();
-        // The marks are obsolete: rejoining nodes get new IDs, and the survivor's log continues at a new index.
+        // The log marks are obsolete: rejoining nodes get new IDs, and the survivor's log continues at a new index.
         self.marks = Default::default();
         self.restored = Default::default();
         let left_behind = self.promotions.iter().filter(|(_, promotion)| promotion.holder != me);
@@ -95,7 +95,7 @@ impl State {
         let me = survivor.member;
         let vms: Vec<VmId> = self.replicas.keys().copied().collect();
         for vm in vms {
-            // A run whose storage is lost keeps its fork: a host that returns may have the points that follow it.
+            // A failed-over VM whose storage is lost keeps its fork: a returning host may have the later points.
             let makes_own_points = self.makes_own_points(vm);
             let Some(replica) = self.replicas.edit(&vm) else { continue };
             let has_points = survivor.points.contains(&vm) || (replica.holder == me && makes_own_points);

@@ -40,7 +40,7 @@ impl<'a> PlaceRequest<'a> {
     }
 }
 
-/// Creates the record of an empty replica on `holder`.
+/// Creates the record of an empty replica on the host `holder`.
 pub(super) fn new_replica(
     entry: Entry,
     vm: VmSpec,
@@ -114,8 +114,8 @@ impl State {
         )))
     }
 
-    /// Creates a replica, or updates and returns the existing one. If the holder at epoch `instead_of` did not respond
-    /// and no data was acknowledged, reassigns the replica to `holder`.
+    /// Creates a replica on the host `holder`, or updates and returns the existing one. `instead_of` is the epoch of an
+    /// assignment whose host did not respond: if it is current and has no data yet, the replica moves to `holder`.
     pub(super) fn place_replica(
         &mut self,
         entry: Entry,
@@ -167,7 +167,8 @@ impl State {
         Ok(Outcome::Placed { replica: Box::new(replica), created: true })
     }
 
-    /// Makes another cluster the primary of a replica, which keeps its holder and its points.
+    /// Makes another cluster the primary of a replica, which keeps its host and its points. `retains` is the number of
+    /// the former primary's last point, which is protected from pruning.
     pub(super) fn take_over_replica(
         &mut self,
         entry: Entry,

@@ -165,7 +165,7 @@ impl State {
 
     /// Replaces the current run of `vm`, whose host no longer has the VM, with run `id`.
     pub(super) fn begin_next_run(&mut self, vm: VmId, id: PromotionId, handed_over_by: Option<MemberId>) {
-        // Without a fork the newest point may be one that the failover has abandoned.
+        // Until the replica has forked, keep the start point: the newest may be one that the failover has abandoned.
         let point = self.runs_from(vm).filter(|_| !self.has_forked(vm) || planted::is(Bug::RestartedFromOldPoint));
         let was_running = self.site.debts.take(&vm).is_some();
         let was_off =

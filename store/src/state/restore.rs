@@ -1,6 +1,6 @@
 //! In-place restores. A restore is a site run with one VM, whose host commits the progress while the leader monitors.
 //!
-//! The VM is blocked from starting from `Stopping` through `Released`. Replication stops at `Stopped`, so that
+//! The VM cannot start during the steps `Stopping` to `Released`. Replication stops at `Stopped`, so that
 //! half-written disks never become a recovery point. `Released` permits the first write and rules out cancelling. Both
 //! blocks then remain until the images are complete, even if the run or the replication ends.
 

@@ -1,7 +1,7 @@
 //! The replica site's side of a restore: pins the target point, and lists it again as the newest point.
 //!
 //! The target and the previous newest point are held by labels with reserved slots. A compromised primary can therefore
-//! hold only a few points, and cannot evict other labels (R17).
+//! hold only a few points, and cannot evict other labels (invariant R17).
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
@@ -57,7 +57,7 @@ impl State {
             }
             RecoveryStep::ServeDisks(token, newest) => self.serve_disks(vm, token, newest)?,
             RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),
-            // Full slots must not prevent a restore (R22), and a primary must not evict what they hold (R17).
+            // Ignore full label slots: they must not block a restore (invariant R22), nor be evicted by it (R17).
             RecoveryStep::KeepPrevious(point, until) => drop(self.label_previous_point(entry, vm, point, until)),
         }
         Ok(())

@@ -69,7 +69,7 @@ impl State {
         });
     }
 
-    /// Keeps only the departure and old copies in the origin record of `vm`. Call before removing its replica.
+    /// Keeps only `left_by` and the old copies in the origin record of `vm`. Call before removing its replica.
     pub(super) fn retain_records(&mut self, vm: VmId) {
         let left_by = Since(self.left_by(vm).filter(|_| self.homes.contains(&vm)));
         let old_copies = self.site.origins.take(&vm).map(|origin| origin.old_copies.clone()).unwrap_or_default();

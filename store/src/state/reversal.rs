@@ -97,7 +97,8 @@ impl State {
         self.set_promotion(vm, PromotionState::Reversing)
     }
 
-    /// Whether a failback reverses the replication of `vm` without completing its failover, which would remove points (R21).
+    /// Returns true if a failback reverses the replication of `vm` without first completing its failover. Completing it
+    /// would remove recovery points (invariant R21).
     pub fn keeps_earlier_points(&self, vm: VmId) -> bool {
         self.level >= feature::SENDING_AHEAD && self.site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
@@ -202,7 +203,7 @@ impl State {
     /// Records a split brain at the primary site. Fails unless the parent of `rival` is the VM's lineage.
     pub(super) fn record_rival(&mut self, entry: Entry, vm: VmId, rival: &Rival) -> Answer {
         if let Some(recorded) = self.rivals.get(&vm).filter(|recorded| recorded.id == rival.id).cloned() {
-            // Only a claim repeats the recorded `since`, which distinguishes it from a delayed notification.
+            // A third site that claims the branch repeats the recorded `since`. A delayed notification does not.
             if rival.since == recorded.since && self.may_claim_branch(vm, &rival.from) {
                 self.set_primary_peer(entry, vm, &rival.from);
                 self.rivals.put(vm, Rival { from: rival.from.clone(), ..recorded });
@@ -329,8 +330,8 @@ impl State {
         self.set_promotion(vm, PromotionState::Abandoning)
     }
 
-    /// Returns true if failover `id` of a local replica has ended. Peers learn of a failover only after its commit, so
-    /// a missing one was cancelled, provided that this state is at least as new as the request.
+    /// Returns true if failover `id` of a local replica has ended. Peers learn only of committed failovers, so
+    /// a missing one was cancelled, provided that this state is at least as new as the peer's request.
     pub fn is_over(&self, vm: VmId, id: PromotionId) -> bool {
         self.replicas.contains(&vm) && self.promotions.get(&vm).is_none_or(|promotion| promotion.id != id)
     }

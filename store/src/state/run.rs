@@ -44,7 +44,7 @@ impl SiteState {
         runs.map(|(number, run)| (*number, run)).collect::<Vec<_>>().into_iter().rev()
     }
 
-    /// Returns this site's record of the run `token` with `peer`.
+    /// Returns this site's half of the run with `peer` that both sites know by the ID `token`.
     pub fn half(&self, peer: &Fqdn, token: PromotionId) -> Option<(u64, &SiteRun)> {
         self.runs_with(peer).find(|(_, run)| run.token == token)
     }

@@ -104,7 +104,8 @@ impl State {
         }
     }
 
-    /// Answers the recovered cluster `from`, after declining its open handovers up to position `before`.
+    /// Answers the recovered cluster `from`, after declining its open handovers up to its log position `before`. If
+    /// `contested`, that cluster claims the VM too, so a failover here loses its right to run and becomes a branch.
     pub(super) fn answer_right_query(&mut self, vm: VmId, before: Position, from: &Fqdn, contested: bool) -> Answer {
         if self.is_right_unknown(vm) || self.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
             return Ok(Outcome::Right(self.right_for(vm, from)));
@@ -204,7 +205,8 @@ impl State {
         }
     }
 
-    /// Applies an operator's decision on which site may run `vm`.
+    /// Applies an operator's decision that site `keep` may run `vm`. `right` is the other cluster's answer. `begin` is
+    /// the replica's epoch and the point to start from, which are needed if that cluster has released the VM.
     pub(super) fn decide_right(
         &mut self,
         entry: Entry,

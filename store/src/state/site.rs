@@ -104,13 +104,13 @@ site_tables! {
     35, level 7: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
     /// The latest planned failover of each VM that was begun with `--overcommit`.
     36, level 7: pub overcommitted: Table<VmId, PromotionId>,
-    /// Outgoing failbacks in rounds.
+    /// Outgoing failbacks that copy the disks in rounds, as live migration does.
     37, level 7: pub(super) outbound: Table<VmId, Outbound>,
     /// Failed-over VMs whose old copy a failback has overwritten, with the branch that preserves that copy.
     38, level 7: pub(super) overwritten: Table<VmId, PromotionId>,
     /// Incoming failbacks in rounds.
     39, level 7: pub inbound: Table<VmId, Inbound>,
-    /// The runs that may write in place, by their tokens.
+    /// The failbacks that may overwrite a VM's disks directly (`--in-place`), by their run tokens.
     40, level 7: pub in_place: Table<PromotionId, ()>,
     /// Replication pauses with an expiry time.
     41, level 7: pub(super) timed_pauses: Table<VmId, TimedPause>,
@@ -124,7 +124,7 @@ site_tables! {
     45, level 8: pub(super) choices: Table<u64, RunChoices>,
     /// When each VM of a run was asked to shut down, by the number of the run.
     46, level 8: pub(super) shutdowns: Table<(u64, VmId), UnixMillis>,
-    /// Failbacks that read a VM's disks directly: the run's token and the holder's newest point number.
+    /// Failbacks that read a VM's disks directly: the run's token and the replica's newest point number.
     47, level 8: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
     /// The images left behind by failbacks that read a VM's disks directly.
     48, level 8: pub(super) last_images: Table<VmId, LastImages>,

@@ -46,7 +46,8 @@ pub fn awaits_choice(state: &State, vm: VmId) -> bool {
             && takeover_at_home(state, vm).is_some())
 }
 
-/// Returns true if a takeover blocks the failed-over `vm` from starting. A suspect site's claim is ignored (R17).
+/// Returns true if a takeover blocks the failed-over `vm` from starting. The claim of a site that may be compromised
+/// is ignored (invariant R17).
 pub fn is_barred_by_takeover(state: &State, vm: VmId) -> bool {
     takeover_at_home(state, vm).is_some() && !state.is_recovered(vm)
 }
@@ -62,8 +63,8 @@ pub fn may_be_taken_over(state: &State, vm: VmId) -> bool {
         || state.site.runs.values().any(is_vm_failback)
 }
 
-/// Fails if this site took `vm` over, so that its disks are not an old copy, unless an operator chose the other
-/// version.
+/// Fails if this site took `vm` over: its disks are then a live version, not an old copy. Passes once an operator
+/// has chosen the other site's version.
 pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
     let is_given_up = state.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There));
     let taken_over = takeover_here(state, vm).filter(|_| !is_given_up && !planted::is(Bug::TakeoverIsOldCopy));

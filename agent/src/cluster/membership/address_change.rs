@@ -114,7 +114,8 @@ async fn announce_if_due(node: &Node, advertised: NodeAddresses, worker_state: &
     }
 }
 
-/// Returns the configured `outside` and `tcp_listen`, or empty values if the cluster's level does not support them.
+/// Returns the settings `outside` (this node's address as other sites reach it) and `tcp_listen`, or empty values if
+/// the cluster's compatibility level does not support them.
 fn external_to_announce(node: &Node) -> External {
     if node.state().level >= feature::OUTSIDE_ADDRESSES { node.external.clone() } else { External::default() }
 }
@@ -176,7 +177,7 @@ pub fn record_announcement(node: &Node, from: &Member, command: &Command) {
     }
 }
 
-/// Dials `member` at `to` from now on, unless the member list already has these addresses.
+/// Dials `member` at the addresses `to` from now on, unless the member list already has these addresses.
 pub fn redirect(node: &Node, member: &Member, to: NodeAddresses) {
     if listed_addresses(member) != to && node.calls.redirected(&member.key) != Some(to) {
         tracing::info!(node = %member.node, control = %to.control, "a host announced an address that differs from the member list; using the new address");

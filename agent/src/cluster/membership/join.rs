@@ -168,8 +168,8 @@ pub async fn create_invitation(node: &Node, kind: TicketKind, ttl: Duration) -> 
     Ok((invitation, ticket))
 }
 
-/// Returns the agent addresses for an invitation: this node, then the CAP's addresses (which outlive any node), then VM
-/// hosts, then witnesses. For pairing, nodes with an external address sort first.
+/// Returns the agent addresses for an invitation: this node, then the site's floating IPs (which outlive any node), VM
+/// hosts, and witnesses. For pairing, nodes with an external address sort first.
 fn invitation_addresses(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
     let state = node.state();
     let mut members: Vec<_> = state.members.values().collect();
@@ -356,7 +356,7 @@ fn witness_mismatch_error(is_witness_token: bool) -> Refusal {
     )
 }
 
-/// Returns the domain name of a joining node: the configured name, or a default derived from the CAP.
+/// Returns the domain name of a joining node: the configured name, or a default derived from the site's name, `cap`.
 pub fn node_fqdn(cap: &Fqdn, configured: Option<&Fqdn>, node: &NodeName) -> Fqdn {
     configured.cloned().unwrap_or_else(|| cap.sibling(node))
 }

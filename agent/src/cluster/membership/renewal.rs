@@ -34,7 +34,7 @@ use landfall_api::events::Happening;
 /// How often a node checks its certificate and retries a failed renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The pause before a node retries a step that a rotation of the CA waits for.
+/// The retry delay while a CA rotation is waiting for this node to renew its certificate and confirm that.
 const ROTATION_RETRY: Duration = Duration::from_secs(1);
 
 /// The retry delay once the certificate has expired. Short, because no node accepts this node's connections meanwhile.

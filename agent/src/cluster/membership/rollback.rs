@@ -22,7 +22,7 @@ use crate::node::rpc;
 use crate::node::targets::control_target;
 use landfall_api::events::Happening;
 
-/// How many times per lease the members that have not answered are asked again.
+/// How many times per leader lease period the members that have not answered are asked again.
 const ROUNDS_PER_LEASE: u32 = 8;
 
 /// Permanently excludes this node from consensus, and reports the rollback once.

@@ -98,7 +98,7 @@ async fn broadcast<A>(node: &Node, state: &State, members: &[Member], question: 
     join_all(requests).await.into_iter().flatten().collect()
 }
 
-/// Verifies and saves the key of the next CA, if `from` is the leader of a current term.
+/// Verifies and saves the key of the next CA, if the sender `from` is the leader and `term` is current.
 pub fn handle_new_key(
     node: &Node,
     identity_files: &IdentityFiles,

@@ -41,7 +41,7 @@ pub async fn restore_trust(
 }
 
 /// Keeps the TLS trust, the Raft transport and the saved member list in sync with the committed state. A removed member
-/// or peer is disconnected as soon as its removal is applied here (R11).
+/// or peer is disconnected as soon as its removal is applied here (invariant R11).
 ///
 /// Waits for the log to catch up first. Until then the applied state may be older than the result of [`restore_trust`],
 /// and would make this node trust a removed node again.

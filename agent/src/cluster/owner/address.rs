@@ -1,4 +1,4 @@
-//! Assigns the cluster's shared IP address (the CAP address) to this node while it is the leader.
+//! Assigns the *CAP address*, the floating IP of the site's client access point, to this node while it is the leader.
 
 use std::sync::Arc;
 

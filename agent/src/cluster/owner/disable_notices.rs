@@ -74,7 +74,7 @@ async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     notice
 }
 
-/// Clears the pending notice that was committed at position `at`, unless `answer` calls for a retry. If this commit
+/// Clears the pending notice that was committed at log position `at`, unless `answer` calls for a retry. If clearing it
 /// fails, the notice is sent again, which is harmless.
 pub async fn record_answer(
     node: &Node,

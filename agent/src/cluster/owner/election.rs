@@ -2,7 +2,7 @@
 //!
 //! In openraft 0.9, a node starts an election whenever it has not heard from a leader for long enough, and its new term
 //! deposes the current leader. A voter that returns from a partition would thus briefly leave the cluster without an
-//! owner. Here, a node starts an election only if it can reach a majority of the voters, itself included, that have no
+//! active leader. Here, a node starts an election only if a majority of the voters, itself included, report having no
 //! leader. This is for stability, not safety: if two nodes are candidates at once, Raft still elects only one.
 //!
 //! openraft's own election timers are disabled. It checks them every 1.5 heartbeats and randomizes its timeout only
@@ -19,7 +19,7 @@ use crate::node::Node;
 use crate::node::rpc;
 use crate::node::targets::control_target;
 
-/// The number of pre-vote rounds per lease. An election starts a quarter of a lease after the lease expires, which
+/// The number of pre-vote rounds per lease period. An election starts a quarter period after the lease expires, which
 /// leaves time for two rounds.
 const ROUNDS_PER_LEASE: u32 = 8;
 

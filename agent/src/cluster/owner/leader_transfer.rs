@@ -1,4 +1,5 @@
-//! Transfers leadership (ownership of the CAP) to another node without waiting for failure detection.
+//! Transfers leadership to another node without waiting for failure detection. The *owner* is the acting leader, which
+//! has committed a claim to the site's client access point (CAP).
 //!
 //! The owner stops acting, releases its resources, and waits for its in-flight actions to drain. It commits its
 //! resignation, so no further command of its term is executed. It then transfers Raft leadership to the successor,
@@ -25,7 +26,7 @@ use crate::node::no_quorum::no_quorum_error;
 use crate::node::targets::control_target;
 use crate::node::{Node, member_view, rpc};
 
-/// How long to wait, after its claim, for the new leader to confirm that it is active.
+/// How long to wait for the new leader to confirm that it is active, once it has committed its leadership claim.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval for polling whether the new leader is active.

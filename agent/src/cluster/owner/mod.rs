@@ -1,6 +1,7 @@
 //! The duties of the cluster's leader, elections, and leadership transfer.
 //!
-//! The *owner* is the Raft leader once it has claimed the CAP and holds a lease, which `node::lease` maintains.
+//! The *owner* is the Raft leader once it has claimed the site's client access point (CAP) and holds a lease, which
+//! `node::lease` maintains.
 
 pub mod disable_notices;
 pub mod drain_worker;

@@ -137,7 +137,7 @@ type PendingProbes = FuturesUnordered<BoxFuture<'static, ProbeResult>>;
 
 /// The result of a probe.
 enum ProbeResult {
-    /// Whether any node reached a suspected member.
+    /// Whether any node reached a suspected member with the probe that started at `asked`.
     Suspect { member: MemberId, asked: Time, reached: bool },
     /// The errors that keep a replica host from storing incoming changes.
     Receiver { member: MemberId, faults: StagingFaults },
@@ -264,7 +264,7 @@ async fn reassign_replica(node: &Node, state: &State, replica: &Replica, reassig
     }
 }
 
-/// Chooses a host for a new full copy of `replica`, by the same rules as the initial placement.
+/// Chooses a host other than `instead_of` for a new full copy of `replica`, by the rules of the initial placement.
 fn choose_new_host(node: &Node, state: &State, replica: &Replica, instead_of: MemberId) -> Option<MemberId> {
     let mut candidates = member_view::placement_candidates(node, replica.vm.id);
     for candidate in &mut candidates {

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use crate::node::tasks::TaskSpawner;
 
 /// The maximum number of notices in flight. Each may wait several seconds per unreachable node of a peer. Excess
-/// notices are dropped, which is harmless: the primary then asks the CAP for the replica's location.
+/// notices are dropped, which is harmless: the primary site then asks this site for the replica's location.
 pub const NOTICES_MAX: usize = 64;
 
 /// A bounded set of background tasks that send notices.

@@ -1,4 +1,4 @@
-//! Makes the leader step down if it cannot hold the CAP's IP address and another node can.
+//! Makes the leader step down if it cannot hold the site's floating IP address (*CAP address*) and another node can.
 //!
 //! A leader that loses the address asks the other nodes directly, because gossip alone must not trigger a change (R7).
 //! If no node can hold the address, the leader continues without it, since a cluster cannot work without a leader.

@@ -18,7 +18,7 @@ use crate::codes;
 use crate::decide::cluster::lease;
 use crate::node::no_quorum::no_quorum_error;
 
-/// How long the leader tries to start a handover. Allows for the rest of its first lease, and for a lagging node to
+/// How long the leader tries to start a handover. Allows for its first lease period to end, and for a lagging node to
 /// catch up or a voter change to finish.
 const HANDOVER_START_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -72,6 +72,7 @@ impl HandoverSlot {
 
 impl Owner {
     /// Waits up to `wait` for a handover request and prepares it. Returns `None` if no handover can start yet.
+    /// `may_yield` is false during this leader's first lease period, in which requests are put off.
     pub(crate) async fn next_handover(
         &self,
         wait: Duration,
@@ -162,7 +163,7 @@ impl Owner {
         let mut claim = timeout(self.lease, next_claim()).await.ok().flatten();
         drop(election_guard);
         if claim.is_none() {
-            // R9: once failures stop, there is a leader within four lease periods plus 2 s.
+            // Invariant R9: once failures stop, there is a leader within four lease periods plus 2 s.
             claim = timeout(self.lease * 3 + Duration::from_secs(2), next_claim()).await.ok().flatten();
         }
         request.complete(claim.map(|claim| (claim.member, claim.term, stopped_at)).ok_or_else(no_quorum_error));

@@ -27,7 +27,7 @@ use crate::codes;
 use crate::decide::cluster::lease;
 
 /// How often the leader tests its disk with a small commit, since lease renewal tests only the network. The commit
-/// records each member's log position for [`crate::decide::cluster::rollback`].
+/// also records each member's log position for [`crate::decide::cluster::rollback`].
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The timeout for releasing one resource. Removing an IP address takes a single message to the kernel.

@@ -63,7 +63,7 @@ impl Wake {
         Self { role: Role::Owner, ..self }
     }
 
-    /// Runs the worker only while this node is the leader, and resets its state when leadership is regained.
+    /// Runs the worker only while this node is the leader, and resets the worker's state for each new period as leader.
     pub fn per_tenure(self) -> Self {
         Self { role: Role::Tenure, ..self }
     }
