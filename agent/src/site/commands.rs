@@ -46,7 +46,8 @@ fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
     own_name.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
 }
 
-/// Returns true if `text` is the name or the CAP of the site `cap`.
+/// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites
+/// connect to.
 pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
     matches_name(text, cap, site_name(state, cap))
 }
@@ -56,6 +57,7 @@ pub(super) fn join_caps<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
 }
 
 /// Returns the `named` peer, or else the only peer that `fits`, or else the only peer. Fails if that is ambiguous.
+/// `option` is the command-line option that names a peer, for the error message.
 pub(super) fn pick_peer(
     state: &State,
     named: Option<&Fqdn>,

@@ -33,7 +33,7 @@ use crate::node::rpc::{self, Question};
 use crate::node::{Node, peers};
 use crate::vms::context::AgentContext;
 
-/// Starts this host's site-wide workers, once the site's format level supports runs.
+/// Starts this host's site-wide workers, once the site's compatibility level supports runs.
 pub async fn start_workers(context: AgentContext) {
     let AgentContext { node, replicas, .. } = &context;
     drop(node.consensus.watch_state().wait_for(|state| state.level >= feature::RUNS).await);
@@ -66,7 +66,7 @@ fn minutes(node: &Node, count: u64) -> Duration {
     Duration::from_millis(node.config.testing.minute_ms() * count)
 }
 
-/// Returns true if the format level of `peer` supports site-wide runs.
+/// Returns true if the compatibility level of `peer` supports site-wide runs.
 fn peer_supports_runs(node: &Node, peer: &Fqdn) -> bool {
     node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::RUNS)
 }

@@ -80,8 +80,8 @@ pub enum Renewal {
     TooLate,
 }
 
-/// Decides whether to renew the address. `t0` is when the lease was requested, and `takeover_at` is the earliest time at which
-/// this leader may have the address.
+/// Decides whether to renew the address. `t0` is when the lease was requested, and `takeover_at` is the earliest time
+/// at which this leader may have the address.
 pub fn decide_renewal(t0: Time, takeover_at: Time, lease: Duration, now: Time) -> Renewal {
     if now < takeover_at {
         Renewal::Wait(takeover_at)

@@ -39,7 +39,7 @@ pub fn classify_response(answer: &Result<(), Refusal>) -> PeerNotice {
     }
 }
 
-/// Returns a warning for each VM name whose replica site has not yet been notified that replication was disabled.
+/// Returns a warning for each pair of VM name and replica site that has not been told that replication was disabled.
 pub fn findings(pending_notices: &[(String, Fqdn)]) -> Vec<Finding> {
     let finding = |(name, cap): &(String, Fqdn)| Finding {
         level: Level::Warning,

@@ -1,8 +1,9 @@
 //! Decides which replicas move off a drained node, where they go, and which must remain.
 //!
-//! A replica that the node receives is reassigned, in one commit, to a suitable member of its in-sync set. If there is
-//! none, it is copied to a node chosen as for a new replica. A second copy on the drained node is replaced by
-//! [`crate::replica_host::copies`], which treats that node as unavailable. VMs that run on the node are not moved.
+//! A replica that the node receives is reassigned, in one commit, to a suitable member of its in-sync set (the nodes
+//! with all acknowledged data). If there is none, it is copied to a node chosen as for a new replica. A second copy on
+//! the drained node is replaced by [`crate::replica_host::copies`], which treats that node as unavailable. VMs that run
+//! on the node are not moved.
 
 use std::collections::BTreeSet;
 

@@ -13,20 +13,20 @@ use landfall_proto::seam::Time;
 /// Number of leases without a new log entry after which a witness may become a candidate. Otherwise an entry that only
 /// the witness and the dead leader have would leave nobody electable.
 ///
-/// A live leader appends an entry every three seconds, so two in this time. The locally recorded leader is no sign of
-/// life, because a dead leader stays recorded.
+/// A live leader appends an entry every three seconds, so it would have appended two within this delay. The leader that
+/// this node has on record proves nothing, because a dead leader stays on record.
 const WITNESS_DELAY_LEASES: u32 = 3;
 
 /// Number of leases that a candidate backs off after learning of a longer log. Only the node with that log, perhaps a
-/// witness, can win, and each new term would invalidate its next attempt. This allows it two attempts.
+/// witness, can win, and each new term would invalidate that node's next attempt. The delay allows it two attempts.
 const SHORT_LOG_DELAY_LEASES: u32 = 3;
 
 /// Number of leases for which the previous leader lets others go first. It has just failed, perhaps from CPU
 /// starvation, and its longer log would make it win again. The others wait at most one and a half leases.
 const LAST_LEADER_DELAY_LEASES: u32 = 3;
 
-/// Returns when the first election timeout starts. `last_contact` is the time of the last contact with a leader, and `has_led`
-/// is true if this node was the last known leader.
+/// Returns when the first election timeout starts. `last_contact` is the time of the last contact with a leader, and
+/// `has_led` is true if this node was the last known leader.
 pub fn timeout_start(last_contact: Option<Time>, has_led: bool, voters: usize, now: Time, lease: Duration) -> Time {
     // With only two voters, the other cannot be elected without this node anyway.
     if has_led && voters > 2 {
@@ -44,7 +44,7 @@ pub struct PreVote {
     pub voters: BTreeSet<MemberId>,
     /// Whether this node is a witness.
     pub witness: bool,
-    /// Whether this node lacks something that a leader needs.
+    /// Whether this node lacks something that a leader needs, and so defers to others like a witness.
     pub unfit: bool,
     /// Whether this node is the leader or is in contact with one.
     pub has_leader: bool,
@@ -103,8 +103,9 @@ pub struct ElectionTimer {
 impl ElectionTimer {
     /// Returns the election timer of a node that has no contact with a leader.
     ///
-    /// `current_timer` is the running timer, `quiet_from` is when the last leader's lease ended for this node, and `random` is a
-    /// random number. Casting or requesting a vote restarts the timer, because that vote may elect a leader.
+    /// `current_timer` is the running timer, `quiet_from` is when the last leader's lease ended for this node, and
+    /// `random` is any random `u64`. Casting or requesting a vote restarts the timer, because that vote may elect a
+    /// leader.
     ///
     /// The first attempt comes a quarter to half a lease after `quiet_from`, since a voter that missed two heartbeats
     /// sees the lease end that much earlier than the others. The interval is divided into one slot per voter, in an

@@ -29,8 +29,8 @@ pub const FAILURE_THRESHOLD: usize = 3;
 /// How long a failure is counted. A series of manual restarts ends sooner; a bad link or a reboot loop does not.
 pub const FAILURE_WINDOW: Duration = Duration::from_secs(10 * 60);
 
-/// How long a node must stay up to leave quarantine. Failures that are more than half of [`FAILURE_WINDOW`] apart never reach
-/// the threshold of three.
+/// How long a node must stay up to leave quarantine. Failures that are more than half of [`FAILURE_WINDOW`] apart never
+/// reach the threshold of three.
 pub const REQUIRED_UPTIME: Duration = Duration::from_secs(5 * 60);
 
 /// Upper limit of the required uptime, which doubles with each relapse. A stable node leaves quarantine overnight.

@@ -1,4 +1,4 @@
-//! Computes how long the leader (owner) may act under a lease of duration L.
+//! Computes how long the leader may act under a lease of duration L.
 //!
 //! The leader notes the time t0, withholds its vote until t0 + L, and asks a quorum to confirm its leadership. Each
 //! voter in that quorum withholds its vote for L after responding, so with exact clocks no other node can be elected

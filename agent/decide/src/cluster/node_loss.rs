@@ -14,8 +14,8 @@ use landfall_proto::seam::Time;
 /// The nodes that the leader considers dead, each with the start of its outage.
 pub type DownSince = BTreeMap<MemberId, Time>;
 
-/// A gap between ticks that indicates a local stall rather than a failure of other nodes. The loop normally runs four
-/// times a second.
+/// A gap between calls of `FailureDetector::tick` that indicates a local stall rather than a failure of other nodes.
+/// The loop normally runs four times a second.
 pub const LOCAL_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Time between probes of a suspected node.
@@ -103,8 +103,8 @@ impl FailureDetector {
         confirmed.map(|entry| entry.since.after(down_after)).min()
     }
 
-    /// Records the result of the probe that was sent to `member` at `sent_at`. Probes from before a local stall or before
-    /// the member's latest message are ignored.
+    /// Records the result of the probe that was sent to `member` at `sent_at`. Probes from before a local stall or
+    /// before the member's latest message are ignored.
     pub fn record_probe_result(&mut self, now: Time, member: MemberId, sent_at: Time, was_reached: bool) {
         let Some(entry) = self.suspicions.get_mut(&member) else { return };
         if !entry.probe_pending || entry.probed_at != Some(sent_at) {

@@ -131,7 +131,8 @@ pub fn check_proposer(state: &State, from: &Member, command: &Command) -> Result
     Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, message).field("command"))
 }
 
-/// Fails if an order's `term` is older than `newest`, the latest leader term that this node has applied (R1).
+/// Fails if an order's `term` is older than `newest`, the latest leader term that this node has applied. This keeps a
+/// former leader from acting (invariant R1).
 pub fn check_term(newest: Option<Term>, term: Term) -> Result<(), Refusal> {
     let Some(newest) = newest.filter(|newest| term < *newest && !planted::is(Bug::OldTermCarriedOut)) else {
         return Ok(());

@@ -55,9 +55,9 @@ pub struct RollbackCheck {
 pub enum Verdict {
     /// Too few members have responded, so the check continues.
     Open,
-    /// No member has recorded a later position than the node has.
+    /// The node's log is intact: no member has recorded a later position for it.
     Whole,
-    /// The node had previously reached this position.
+    /// The node was rolled back. It had previously reached this position.
     RolledBack(LogMark),
 }
 

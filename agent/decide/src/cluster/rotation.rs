@@ -43,7 +43,8 @@ pub fn check_issuers(issuers: usize, missed: &[NodeName]) -> Result<(), Refusal>
         .remedy("start the agents on those hosts; if a host is permanently lost, run `landfall node remove HOST`"))
 }
 
-/// Fails if retiring the old CA would lock out so many `voters` that the cluster loses its quorum.
+/// Fails if retiring the old CA would lock out so many `voters` that the cluster loses its quorum. `left_behind` lists
+/// the members without a certificate from the new CA.
 pub fn check_voters(voters: &BTreeSet<MemberId>, left_behind: &[MemberId]) -> Result<(), Refusal> {
     let locked_out_count = voters.iter().filter(|voter| left_behind.contains(voter)).count();
     if 2 * locked_out_count < voters.len() {

@@ -80,7 +80,7 @@ pub fn next_change(group: &ConsensusGroup) -> Option<Change> {
 }
 
 /// Returns `voters` with one of them replaced by `newcomer`. Prefers to remove a voter that is down, then one that is
-/// not a witness, and never removes the leader (`leader`).
+/// not a witness, and never removes the `leader`.
 pub fn replace_voter(
     voters: &BTreeSet<MemberId>,
     leader: MemberId,

@@ -1,4 +1,5 @@
-//! Decides whether running VMs may be stopped, based on the preflight checks of the hosts that would start them (R19).
+//! Decides whether running VMs may be stopped, based on the preflight checks of the hosts that would start them
+//! (invariant R19).
 
 use std::collections::BTreeMap;
 

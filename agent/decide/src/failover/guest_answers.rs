@@ -5,8 +5,8 @@ use landfall_proto::model::{Addresses, GuestAdapter, GuestNetwork, Readdressing}
 
 /// Number of identical consecutive reports after which a report counts as stable.
 const STABLE_REPEATS: u32 = 3;
-/// Number of identical reports after which no more addresses are expected. It exceeds [`STABLE_REPEATS`], so that a slow
-/// adapter is still found after it was recorded as missing.
+/// Number of identical reports after which no more addresses are expected. It exceeds [`STABLE_REPEATS`], so that
+/// polling continues and still finds a slow adapter that a stable report lacked.
 const COMPLETE_REPEATS: u32 = 6;
 /// Maximum number of consecutive reports to defer, because some guests never stabilize.
 const DEFERRALS_MAX: u32 = 10;

@@ -1,4 +1,4 @@
-//! Decides how a host treats a VM that it is not responsible for, so that no VM runs twice (R18).
+//! Decides how a host treats a VM that it is not responsible for, so that no VM runs on two hosts (invariant R18).
 
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ pub struct Arrival {
     pub may_be_forgotten: bool,
 }
 
-/// Returns true if a commit canceled the failover of a VM on `host` without involving that host.
+/// Returns true if the site canceled the failover of a VM that is on `host`, without involving that host.
 pub fn is_failover_revoked(vm: &VmRecord<'_>, host: MemberId, arrival: Arrival) -> bool {
     if vm.replica.is_none() || vm.returning.is_some() || vm.is_right_unknown() {
         return false;

@@ -1,7 +1,7 @@
 //! Checks whether there is disk space for the log in which a restore stages its changes.
 //!
-//! The hashes of two recovery points show only which 64 KiB leaves differ, so between one and all blocks of each such
-//! leaf may need to be logged.
+//! The hashes of two recovery points show only which 64 KiB regions (hash tree leaves) differ, so between one and all
+//! blocks of each such leaf may need to be logged.
 
 use std::path::Path;
 

@@ -50,8 +50,8 @@ pub fn handover_request(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
     Some(if request == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { request })
 }
 
-/// Returns true if the node that shut `vm` down must not release it to the other site yet. A VM that failed in its site
-/// operation waits for the cancel that follows, because it would otherwise move without the others.
+/// Returns true if the node that shut `vm` down must not release it to the other site yet. If the VM has failed in a
+/// site-wide move, it waits for that move to be canceled. It would otherwise move without the other VMs.
 pub fn is_release_blocked(state: &State, vm: VmId) -> bool {
     let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
     let mut outbound_runs = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
@@ -71,9 +71,10 @@ pub fn step_after_response(id: PromotionId, state: DepartureState, answer: HandO
 
 /// Returns the `acknowledged` point if it is certain to hold the final content of a stopped VM.
 ///
-/// `sequence_at_stop` is the newest acknowledged sequence number when the VM was off and locked. The next change set may have
-/// been captured before that, but the one after it cannot. All points from `off_since` on were captured with the VM
-/// off. They qualify even if the guest crashed or was saved, so that they are only crash-consistent.
+/// `sequence_at_stop` is the newest acknowledged sequence number when the VM was off and locked. The next change set
+/// may have been captured before that, but the one after it cannot. All points from sequence number `off_since` on were
+/// captured with the VM off. They qualify even if the guest crashed or was saved, so that they are only
+/// crash-consistent.
 pub fn final_point(sequence_at_stop: u64, off_since: Option<u64>, acknowledged: Option<&Point>) -> Option<PointName> {
     let point = acknowledged?;
     let is_captured_after_stop = point.sequence >= sequence_at_stop.saturating_add(2);

@@ -103,8 +103,8 @@ impl AdapterPlan {
 
 /// Plans the addresses of each adapter.
 ///
-/// `settings` has this site's settings by adapter name, and `home` has the VM's former adapters if this site is its home. As
-/// in Hyper-V, a legacy (emulated) adapter always keeps the primary's addresses.
+/// `settings` has the addresses configured here, by adapter name, and `home` has the VM's former adapters if this site
+/// is its home. As in Hyper-V, a legacy (emulated) adapter always keeps the primary's addresses.
 pub fn plan_adapters(
     adapters: &[Adapter],
     settings: &BTreeMap<&str, &Addresses>,
@@ -198,7 +198,8 @@ fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
     let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
     let rules = state.rules_for(peer);
     let mut plans = plan_adapters(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
-    // Only the script's report is exact. The guest agent's own list lacks gateways and shows leases as static.
+    // Only a report from Landfall's script in the guest is exact. The guest agent's own list lacks gateways and shows
+    // leases as static.
     let is_from_script = |adapter: &GuestAdapter| !adapter.leased.is_empty() || !adapter.fixed.gateways.is_empty();
     let script_report = state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
     for plan in &mut plans {

@@ -28,7 +28,7 @@ pub enum Task {
     FindNewestPoint,
     /// End the VM instance of a failover that is over.
     TakeBack,
-    /// Write a failed-over VM into its own images.
+    /// Move a VM that was failed over to its home site from the replica's files into its original images.
     MoveIn,
     /// Shut the VM down so that it can restart on another host.
     HandToOtherHost,
@@ -36,7 +36,7 @@ pub enum Task {
     OfferHome,
     /// Create the failover's images and start the VM.
     BringUp,
-    /// Reduce a second copy to the point of a completed failover, and the later ones.
+    /// On a second copy, delete the recovery points that are older than a completed failover's start point.
     RetainPoint,
     /// At the VM's home site, finish applying a failback round that is already logged.
     CompleteRound,
@@ -73,8 +73,8 @@ pub enum Task {
 }
 
 impl Task {
-    /// Returns true if this task's outcome replaces the error shown for `shown_task`, a task that is still due. A test
-    /// failover's error has the lowest priority.
+    /// Returns true if this task's outcome replaces the error shown for `shown_task`, a task that is still due.
+    /// `has_failed` is true if this task failed. A test failover's error has the lowest priority.
     pub fn replaces_fault_of(self, shown_task: Self, has_failed: bool) -> bool {
         self == shown_task || (self < shown_task && (has_failed || shown_task == Self::BringUpTest))
     }
@@ -86,7 +86,7 @@ pub enum RunProgress {
     /// The host has not started the VM.
     #[default]
     Down,
-    /// The host has started the VM, and the failover has been completed since.
+    /// The host has started the VM, but has yet to act on the failover having been completed (made final) since.
     Up,
     /// Nothing is left to do.
     Settled,
@@ -193,7 +193,7 @@ fn failover_task(state: &State, vm: VmId, failover: &Promotion, facts: &HostFact
         _ if state.planned_restart(vm).is_some() => Some(Task::HandToOtherHost),
         _ if state.stops_for_failback(vm).is_some() => (!state.outbound(vm)?.is_last).then_some(Task::OfferHome),
         _ if facts.run < RunProgress::Settled => Some(Task::BringUp),
-        // The start block that a takeover imposed has ended.
+        // The VM's starts were blocked because of a takeover, and that block has ended.
         _ if facts.is_locked == Some(true) && may_be_taken_over(state, vm) && !is_barred_by_takeover(state, vm) => {
             Some(Task::BringUp)
         }

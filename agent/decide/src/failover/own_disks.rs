@@ -1,4 +1,4 @@
-//! Plans how to overwrite a VM's own disk images for a restore, a failback or a move-in.
+//! Plans how to overwrite a VM's own disk images for a restore, a failback, or a move out of the replica's files.
 //!
 //! A dry run prints the plan. The operation recomputes it just before the first write, and writes only what it lists.
 
@@ -355,7 +355,7 @@ impl Plan {
             .filter_map(|(_, action)| if let DiskAction::Written { image, .. } = action { Some(image) } else { None })
     }
 
-    /// Returns the total size of the leaves that differ, or `None` unless each overwritten disk has a hash-based
+    /// Returns the total size of the regions whose hashes differ, or `None` if any overwritten disk has no such
     /// estimate.
     pub fn differing_bytes(&self) -> Option<u64> {
         let disk_bytes = |(_, action): &(DiskTarget, DiskAction)| match action {

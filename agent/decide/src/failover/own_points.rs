@@ -12,7 +12,8 @@ pub fn is_arriving(state: &State, vm: VmId) -> bool {
     state.site.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves())
 }
 
-/// Returns true if the operation that brings `vm` here is about to reverse replication, so no local points are needed.
+/// Returns true if the move or failback that brings `vm` here is about to reverse replication, so that the VM needs no
+/// recovery points at this site.
 pub fn is_reversed_by_run(state: &State, vm: VmId) -> bool {
     // A VM that failed over to its home already has local points. They continue until the other site has one (R21).
     let has_points = state.level >= feature::SENDING_AHEAD
@@ -20,7 +21,8 @@ pub fn is_reversed_by_run(state: &State, vm: VmId) -> bool {
     is_arriving(state, vm) && !has_points && !state.site.stays_failed_over(vm)
 }
 
-/// Returns the site that must have a recovery point of the failed-over `vm` before replication is reversed (R21).
+/// Returns the site that must have a recovery point of the failed-over `vm` before replication is reversed (invariant
+/// R21).
 pub fn next_destination(state: &State, vm: VmId) -> Option<&Fqdn> {
     let record = state.vm(vm);
     record

@@ -1,4 +1,4 @@
-//! `doctor` checks for the site's floating (CAP) address.
+//! `doctor` checks for the floating IP address of the site's client access point (CAP).
 
 use landfall_api::shapes::doctor::{Finding, Level};
 
@@ -7,7 +7,7 @@ use crate::codes;
 /// The state of the floating address, as seen by the node that runs the check.
 #[derive(Clone, Debug, Default)]
 pub struct CapAddressFact {
-    /// The site's CAP name.
+    /// The name by which other sites reach this site.
     pub cap: String,
     /// The floating addresses, formatted for display.
     pub addresses: String,

@@ -73,7 +73,8 @@ fn condition_key(finding: &Finding) -> String {
 }
 
 impl AlertTracker {
-    /// Records whether the last notification was delivered, and adopts what another leader has `committed` since.
+    /// Records whether the last notification was delivered, and adopts the `committed` notification state if another
+    /// leader has changed it.
     pub fn record_delivery(&mut self, delivered: bool, committed: &Notified) {
         if self.committed != *committed {
             (self.committed, self.notified) = (committed.clone(), committed.clone());
@@ -95,7 +96,8 @@ impl AlertTracker {
     }
 
     /// Returns the notification that is due, if any. Only `causes` are reported, but a condition is not resolved while
-    /// it remains in `findings`.
+    /// it remains in `findings`. `alert_delay` is how long a condition must be present, or absent, before that is
+    /// reported.
     pub fn check(
         &mut self,
         findings: &[Finding],

@@ -50,7 +50,8 @@ pub fn classify_peer(failing_since: UnixMillis, heard_ago: Option<Duration>, now
     }
 }
 
-/// Returns the data loss of a failover to the point of `taken_at` if the primary site died at `silent_since`.
+/// Returns the data loss of a failover to a recovery point captured at `taken_at`, if the primary site died at
+/// `silent_since`.
 ///
 /// Returns `None` if the point is newer than that: the clocks then differ, and the loss would be understated.
 pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<LossIfDied> {

@@ -60,8 +60,8 @@ pub fn latest_arrival(state: &State, vm: VmId, points: &[Point], seen: &[SeenPoi
 
 /// Returns the arrival times that the host of `replica` needs to commit.
 ///
-/// A point that the next one will replace is dated only after `minute_ms`, so that the number of commits does not grow
-/// with the replication frequency.
+/// A point that the next one will replace gets an arrival time only once it is a minute (`minute_ms`) old, so that the
+/// number of commits does not grow with the replication frequency.
 pub fn dates_to_commit(
     state: &State,
     replica: &Replica,
@@ -90,7 +90,8 @@ fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis
     if let Some(dates) = site.dates_of(vm) {
         return dates.iter().filter(|(dated, _)| *dated == point).map(|(_, at)| *at).chain(kept).min();
     }
-    // Below level 5, the site only samples the newest sequence number. The samples are valid within one replica.
+    // Below compatibility level 5, the site only samples the newest sequence number. The samples are valid within one
+    // replica.
     let samples = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
     let since = state.replicas.get(&vm).map(|replica| replica.created_at).unwrap_or_default();
     let covering = samples().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);
@@ -101,8 +102,8 @@ fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis
 
 /// Returns the newest point that had arrived by `time` and is not abandoned, or the newest point if `time` is `None`.
 ///
-/// `points` is sorted oldest first. `seen_sequence` is the newest sequence number that the replica host had seen by `time`,
-/// which may not be committed yet.
+/// `points` is sorted oldest first. `seen_sequence` is the newest sequence number that the replica host had seen by
+/// `time`, which may not be committed yet.
 pub fn newest_before<'a>(
     state: &State,
     vm: VmId,
@@ -116,7 +117,7 @@ pub fn newest_before<'a>(
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
 }
 
-/// Fails if `point` is not the state of `vm` at `time` because the VM was started at this site between the two.
+/// Fails if `vm` was started at this site after `point` and before `time`, so that `point` is not its state at `time`.
 pub fn check_not_failed_over_at(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Result<(), Refusal> {
     let covers = |stay: &Stay| stay.since <= time && stay.next.is_some_and(|next| point.sequence < next);
     let Some((stay, here)) = state.own_stays(vm).into_iter().find(covers).zip(state.cap()) else { return Ok(()) };

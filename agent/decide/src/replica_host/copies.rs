@@ -83,7 +83,7 @@ pub fn needs_adjustment(replica: &Replica, wanted_copies: usize) -> bool {
     replica.acknowledged && (replica.in_sync.len() != wanted_copies || replica.joiner.is_some())
 }
 
-/// Returns the next step towards `wanted_copies` copies of `replica`, and why each other node was not chosen. `seed` drives
+/// Returns the next step towards `wanted_copies` of `replica`, and why each other node was not chosen. `seed` drives
 /// the random choice among suitable nodes.
 pub fn next_step(
     replica: &Replica,

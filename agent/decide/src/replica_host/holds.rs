@@ -38,7 +38,8 @@ pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, 
     holds
 }
 
-/// Returns the holds that failovers place on their start point, on earlier points, and on their own after a cancel.
+/// Returns the holds that failovers place on their start point, on earlier points, and on the points made during a
+/// failover that was canceled.
 fn failover_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
     let expiry =
         state.cancelled_at(vm, sequence).map(|at| UnixMillis(at.0.saturating_add(BRANCH_RETENTION_DAYS * day_ms)));
@@ -58,7 +59,8 @@ fn failover_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_m
 /// failover or restore bypassed them. `--before` passes its time, and `point list` passes `None` for now.
 pub fn abandoned_filter(state: &State, vm: VmId, time: Option<UnixMillis>) -> impl Fn(u64) -> bool + use<> {
     let stays = time.map_or_else(|| state.own_stays(vm), |time| state.own_stays_at(vm, time));
-    // Until the fork that follows a cancel, `stays` still describes the canceled failover.
+    // After a cancel, `stays` (the VM's failed-over periods) includes the canceled failover until the replica is forked
+    // back to the primary's last point.
     let first_cancelled = state.first_own_point(vm).filter(|_| state.must_fork_back(vm));
     move |sequence| match first_cancelled {
         Some(first) => sequence >= first,
@@ -66,7 +68,8 @@ pub fn abandoned_filter(state: &State, vm: VmId, time: Option<UnixMillis>) -> im
     }
 }
 
-/// Returns the point from which replication resumes after a cancel: the primary's last. `listed` is oldest first.
+/// Returns the point from which replication resumes after a canceled failover: the last that the primary site sent.
+/// `listed` is oldest first.
 pub fn fork_back_point(state: &State, vm: VmId, listed: &[PointName]) -> Option<PointName> {
     let of_primary = listed.iter().rfind(|point| !state.is_own_point(vm, point.sequence));
     of_primary.filter(|_| !planted::is(Bug::CancelledPointTaken)).or(listed.last()).copied()

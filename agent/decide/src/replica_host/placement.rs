@@ -289,9 +289,9 @@ pub fn rejection_reason(candidate: &Candidate, request: &PlacementRequest) -> Op
     })
 }
 
-/// Bytes at the storage location `storage` of `member` that replicas other than `vm`'s may still need there: those that
-/// are being filled for the first time or after a loss, and those that are to be copied to it. Each counts as when it
-/// was placed, though part of it may be there already: the free room is a hint that is some seconds old.
+/// Returns the bytes that incoming replicas, other than that of `vm`, may still need in `storage` on `member`. A
+/// replica is incoming during its initial replication (also a repeated one) and while it is copied to `member`. Each
+/// counts in full even if part of it has arrived, because the reported free space is some seconds old.
 pub fn promised_bytes<'a>(
     replicas: impl IntoIterator<Item = &'a Replica>,
     vm: VmId,

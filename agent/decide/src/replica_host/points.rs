@@ -13,8 +13,9 @@ use landfall_proto::message::point::{Point, PointState};
 use crate::codes;
 use crate::vms::reason::{Reasons, Verdict};
 
-/// Returns true if a change set applied now is retained as a recovery point. `last_point_age` is the age of the last retained
-/// point, if any. The `interval` is rounded to the nearest cycle of `frequency`.
+/// Returns true if a change set applied now is retained as a recovery point. `last_point_age` is the age of the last
+/// retained point, if any. The `interval` between retained points is rounded to the nearest multiple of `frequency`,
+/// the time between cycles.
 pub fn should_retain(last_point_age: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
     last_point_age.is_none_or(|last_point_age| last_point_age + frequency.min(interval) / 2 >= interval)
 }
@@ -25,7 +26,8 @@ pub fn estimated_age(newest: UnixMillis, last: UnixMillis, interval: Duration) -
     Duration::from_millis(newest.0.saturating_sub(last.0)).min(interval)
 }
 
-/// Returns the age in seconds of the newest usable point, which a failover now would lose. `points` is oldest first.
+/// Returns the seconds of writes that a failover now would lose: the age of the newest usable point. `points` is oldest
+/// first.
 pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
     Some(now.0.saturating_sub(newest_recoverable(points)?.taken_at.0) / 1000)
 }

@@ -45,8 +45,8 @@ pub fn reserved_for_others(size: u64, others: usize) -> u64 {
     RESERVED_PER_REPLICA.saturating_mul(others as u64).min(size / RESERVED_DIVISOR)
 }
 
-/// Returns true if a primary that uses `own_bytes` bytes must leave the reserved space to the others. Only primaries with
-/// below-average usage may use it.
+/// Returns true if a primary that uses `own_bytes` must leave the reserved space to the other primaries, whose usage is
+/// in `others`. Only primaries with below-average usage may use that space.
 pub fn must_leave_reserve(own_bytes: u64, others: &[u64]) -> bool {
     let others_total: u128 = others.iter().copied().map(u128::from).sum();
     !others.is_empty() && u128::from(own_bytes) * others.len() as u128 >= others_total

@@ -23,8 +23,9 @@ pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
     UnixMillis(replaced_at.0.saturating_add(RETAINED_FOR.as_millis() as u64))
 }
 
-/// Returns true if a primary is still replicating. `is_late` refers to its newest point, if any. `is_hindered` means
-/// that this site cannot accept its data, and `is_heard` that it was in contact recently.
+/// Returns true if a primary is still replicating. `is_late` tells whether its newest point is overdue, and is `None`
+/// if it has no point. `is_hindered` means that this site cannot accept its data, and `is_heard` that it was in contact
+/// recently.
 fn is_still_sending(is_late: Option<bool>, is_hindered: bool, is_heard: bool) -> bool {
     is_late.map_or(is_heard, |is_late| !is_late || (is_hindered && is_heard))
 }

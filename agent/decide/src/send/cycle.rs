@@ -5,8 +5,9 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 
-/// Attempts at the same node before the CAP is asked for the replica's location. Hyper-V retries "a few times". The
-/// first attempt after an outage often hits the dead connection, and the second reaches the node.
+/// Attempts at the same node before the replica site's client access point (CAP) is asked for the replica's location.
+/// Hyper-V retries "a few times". The first attempt after an outage often hits the dead connection, and the second
+/// reaches the node.
 pub const ATTEMPTS_BEFORE_LOOKUP: u32 = 3;
 
 /// Attempts before the CAP is asked if the node is unreachable. Fewer, because each waits for a handshake timeout.

@@ -15,7 +15,8 @@ pub fn committed_images(primary: &Primary) -> Vec<KnownImage> {
     primary.formats.0.iter().filter_map(to_image).collect()
 }
 
-/// Returns true if the VM service, without being given `known`, detected a different format for any image.
+/// Returns true if the VM service, when left to detect formats itself, reports one that differs from the committed
+/// format in `known`.
 pub fn has_format_mismatch(report: &VmReport, known: &[KnownImage]) -> bool {
     let has_other_format = |known: &KnownImage| {
         report.images.iter().any(|image| image.target == known.target && image.format != known.format)

@@ -15,7 +15,8 @@ pub enum InFlightAction {
     Drop,
 }
 
-/// Decides what to do with `change_set`, given the replica host's `newest` point and `staged` data and the VM's `disks`.
+/// Decides what to do with `change_set`, given the replica host's `newest` point and `staged` data and the VM's
+/// `disks`.
 ///
 /// A change set without a base point is relative to the initial data on one particular node, which no sequence number
 /// identifies. Only a partly staged copy of the same change set proves that this is that node. If the initial data has

@@ -18,7 +18,7 @@ pub enum OtherHosts {
 /// Where a VM was when its disks were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
-    /// The VM service's number for this run. It changes whenever the VM may have started or stopped here.
+    /// The VM service's run counter for the VM. It changes whenever the VM may have started or stopped here.
     pub run: u64,
     /// Whether the VM was running here.
     pub is_running: bool,
@@ -33,8 +33,8 @@ pub struct Observation {
 }
 
 impl Observation {
-    /// Returns true if, since `previous`, the VM may have run through another host's qcow2 front (the image that holds a
-    /// raw disk's dirty bitmaps).
+    /// Returns true if, since `previous`, the VM may have run through another host's qcow2 front (the image that holds
+    /// a raw disk's dirty bitmaps).
     pub fn may_have_used_other_front(&self, previous: &Self) -> bool {
         let is_same_run = self.run == previous.run;
         if (is_same_run && self.is_running && previous.is_running)

@@ -91,8 +91,9 @@ impl ResyncReason {
 /// Returns why a resync is needed before the next capture, or `None` if the replica is empty.
 ///
 /// `acknowledged` is the newest point that this sender knows to be acknowledged since replication was enabled.
-/// `is_new_replica_host` is true if the last change set went to other nodes than the current replica host. `has_points` is true if
-/// the replica has points even though it reports no newest one.
+/// `is_new_replica_host` is true if the last change set went to other nodes than the current replica host. `has_points`
+/// is true if the replica has points even though it reports no newest one, and `has_data` if it has any data to
+/// compare.
 pub fn resync_reason(
     is_requested: bool,
     acknowledged: Option<Tip>,

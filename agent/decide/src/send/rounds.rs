@@ -18,8 +18,8 @@ const SPOOL_SHARE_DIVISOR: u64 = 4;
 pub const CYCLE_BYTES_MAX: u64 = 8 << 30;
 /// Maximum batch size: 7 s of hard disk throughput, or 3 min on a 50 Mbit/s link.
 const PART_BYTES_MAX: u64 = 1 << 30;
-/// A batch is at most 1/N of its VM, or [`SMALL_PART_BYTES`] if that is more, because the replica host briefly stores it
-/// twice.
+/// A batch is at most 1/N of its VM, or [`SMALL_PART_BYTES`] if that is more, because the replica host briefly stores
+/// it twice.
 const PART_SIZE_DIVISOR: u64 = 8;
 const SMALL_PART_BYTES: u64 = 32 << 20;
 /// Minimum spool size. Nothing is sent if less space is available.
@@ -44,7 +44,7 @@ fn max_spool_bytes(available: u64) -> u64 {
     available - available / 16
 }
 
-/// Returns true if a round of `bytes` is enough smaller than the one `previous_bytes` to justify another round.
+/// Returns true if a round of `bytes` is enough smaller than the previous one to justify another round.
 pub fn is_converging(bytes: u64, previous_bytes: u64) -> bool {
     bytes < previous_bytes - previous_bytes / 4
 }
@@ -99,8 +99,8 @@ impl RoundHistory {
         self.has_failed = true;
     }
 
-    /// Records a recovery point of `bytes`. After a large one, the next may use the maximum spool without two rounds
-    /// first.
+    /// Records a recovery point of `bytes`. If it exceeded the VM's share of the `available` spool space, the next
+    /// point may use the maximum spool at once, without first waiting for two rounds that fail to shrink.
     pub fn record_point(&mut self, bytes: u64, available: u64) {
         let round = self.last.filter(|_| bytes > spool_share(available)).map(|last| Round { bytes, ..last });
         *self = Self { last: round, before_last: round, ..Self::default() };
@@ -115,7 +115,8 @@ impl RoundHistory {
         }
     }
 
-    /// Returns the last round if there was one before it and `is_smaller` is false for their sizes.
+    /// Returns the last round if it failed to shrink, as judged by `is_smaller(last_bytes, previous_bytes)`. Returns
+    /// `None` until there have been two rounds.
     fn last_unless(&self, is_smaller: fn(u64, u64) -> bool) -> Option<Round> {
         self.last.filter(|last| self.before_last.is_some_and(|before| !is_smaller(last.bytes, before.bytes)))
     }

@@ -75,8 +75,8 @@ fn next_with_definition(primary: &Primary, me: MemberId) -> Option<Step> {
     }
 }
 
-/// Returns the next step if `me` cannot reach the sender but the leader has not declared it down. If that lasts longer
-/// than `down_after`, the sender is alive and the VM is on two nodes.
+/// Returns the next step if `me` cannot reach the sender but the leader has not declared the sender down. If that lasts
+/// longer than `down_after`, the sender is alive and the VM is on two nodes.
 pub fn next_step_if_overruled(
     primary: &Primary,
     me: MemberId,

@@ -23,8 +23,8 @@ impl ViewTimeout {
         hold_for(disks).max(self.0)
     }
 
-    /// Returns the error to report for a read that failed after `elapsed`. If `timeout` had expired, doubles the timeout and
-    /// reports the expiry as the cause.
+    /// Returns the error to report for a read that failed after `elapsed`. If `timeout` had expired, doubles the
+    /// timeout and reports the expiry as the cause.
     pub fn handle_read_failure(&mut self, failure: Refusal, timeout: Duration, elapsed: Duration) -> Refusal {
         if !has_expired(timeout, elapsed) {
             return failure;

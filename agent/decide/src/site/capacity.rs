@@ -20,8 +20,8 @@ pub struct NodeCapacity {
 }
 
 impl NodeCapacity {
-    /// Computes the capacity of a node with `total` bytes, of which its running VMs use `used_bytes`. Reserves 10% for the
-    /// host.
+    /// Computes the capacity of a node with `total` bytes, of which its running VMs use `used_bytes`. Reserves 10% for
+    /// the host.
     pub fn new(total: u64, used_bytes: u64, threads: u32) -> Self {
         Self { memory: (total - total / 10).saturating_sub(used_bytes), threads }
     }
@@ -58,7 +58,7 @@ pub fn replicas_in_boot_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Repl
     replicas
 }
 
-/// Returns the memory size of `vm` from the site's plan, or 0 if the plan lacks the VM.
+/// Returns the memory size of `vm` from its recorded profile, or 0 if it has none.
 pub fn vm_memory(state: &State, vm: VmId) -> u64 {
     vm_resources(state, vm).0
 }

@@ -98,7 +98,8 @@ pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, remote: Option<&SiteR
     estimate
 }
 
-/// Estimates how long a host needs to extend its table of zeroes by `bytes`: one slow core takes seven minutes per TiB.
+/// Estimates how long a host needs to extend its precomputed hashes of empty disk space by `bytes`: one slow core takes
+/// seven minutes per TiB.
 pub fn preparation_minutes(bytes: u64) -> u64 {
     bytes.saturating_mul(7).div_ceil(1 << 40)
 }

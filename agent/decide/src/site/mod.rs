@@ -262,8 +262,8 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
     findings
 }
 
-/// Returns the names of the VMs that failed in `drill` and satisfy `is_included`. If a hook script failed the whole drill,
-/// all started VMs count as failed.
+/// Returns the names of the VMs that failed in `drill` and satisfy `is_included`. If a hook script failed the whole
+/// drill, all started VMs count as failed.
 fn failed_drill_vms(drill: &RunStatus, is_included: impl Fn(VmId) -> bool) -> Vec<String> {
     let failed_by_hook = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
     let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (failed_by_hook && vm.started_at.is_some()));

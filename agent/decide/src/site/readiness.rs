@@ -192,7 +192,7 @@ impl ReadinessInputs<'_> {
 
     fn check_replication(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
         let (peer, local_unprotected) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
-        // A peer below level 5 does not report which unprotected VMs are exempt.
+        // A peer below compatibility level 5 does not report which unprotected VMs are exempt.
         let peer_unprotected = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) = if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
         if count > 0 {

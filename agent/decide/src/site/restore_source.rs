@@ -74,7 +74,7 @@ pub fn matching_restore(
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
 
-/// Returns the error for a recovery point whose content has changed since the plan was made (R16).
+/// Returns the error for a recovery point whose content has changed since the plan was made (invariant R16).
 pub fn changed_content_error(number: u64) -> Refusal {
     let message = format!("recovery point {number} no longer has the content that it had when it was selected");
     Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point")

@@ -131,7 +131,7 @@ fn stays_here(run: &SiteRun, row: &RunVm) -> bool {
 }
 
 /// Returns the time until the last VM was ready. For a guest that never responded, its start time is used, because the
-/// timeout is no measurement.
+/// time spent waiting for it says nothing about its boot.
 fn recovery_seconds(run: &SiteRun) -> Option<u64> {
     let rows = || run.taking_part().map(|row| &row.progress);
     let last = rows().filter_map(|row| row.proof.as_ref().map(|(at, _)| *at).or(row.started_at)).max()?;

@@ -21,7 +21,8 @@ const LATE_INTERVALS: u64 = 3;
 /// Minimum time without a recovery point, in seconds, before the VM counts as unprotected.
 const LATE_SECONDS_MIN: u64 = 60;
 
-/// Returns the seconds since the failed-over `vm` last made a recovery point (at `taken_at`) or began making them.
+/// Returns the seconds since the failed-over `vm` last made a recovery point (at `taken_at`), or since it began making
+/// them if that is later.
 pub fn seconds_without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
     let fork = state.fork_of(vm).filter(|_| state.makes_own_points(vm))?;
     Some(now.0.saturating_sub(taken_at.max(fork.at).0) / 1000)

@@ -156,7 +156,8 @@ pub fn unreplicated_health(vm: VmId, fault: Option<&Refusal>) -> Verdict {
     Verdict { health: Health::NotApplicable, ..reasons.into_verdict(ReplicationState::Disabled) }
 }
 
-/// Returns the error, shown at both sites, if a node's `run` fails to turn a VM's old disks into a replica.
+/// Returns the error, shown at both sites, if a node's report `run` shows that it fails to turn a VM's old disks into a
+/// replica.
 pub fn reversal_error(run: Option<&RunFigures>) -> Option<Refusal> {
     // Ignore `STILL_RUNNING`: the VM was just stopped, and the step will be retried.
     let fault = run

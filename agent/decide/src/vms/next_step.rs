@@ -339,7 +339,7 @@ impl StepAdvisor<'_> {
         with_alternatives(step, [Action::Cancel])
     }
 
-    /// Returns a step that takes precedence for a failed-over VM: it lost its host, cannot start, or is being moved.
+    /// Returns the step that takes precedence if a failed-over VM has lost its host, cannot start, or is being moved.
     fn priority_step(&self, failover: PromotionState) -> Option<NextStep> {
         let id = self.vm.id;
         let failed_start = self.seen.fault.as_ref().filter(|_| self.seen.step.is_some_and(Step::is_starting));

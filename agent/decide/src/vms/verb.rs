@@ -24,7 +24,8 @@ pub fn stay_command(vm: VmId, step: StayStep) -> Command {
     history_command(vm, HistoryStep::Stay(Form, step))
 }
 
-/// Returns the command that commits a `change` of the failed-over `vm`, provided that `run` is still its current run.
+/// Returns the command that commits a `change` of the failed-over `vm`, provided that `run` still identifies its
+/// running instance.
 pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command {
     stay_command(vm, StayStep::Change(Form, run, change))
 }
@@ -86,7 +87,8 @@ pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
     .remedy(remedy)
 }
 
-/// Returns true if `resolve` settles an unknown right to run `vm`, rather than a split brain.
+/// Returns true if `failover resolve` decides which site may run `vm` when that is unknown, rather than resolving a
+/// split brain.
 pub fn resolves_unknown_right(vm: &VmRecord<'_>) -> bool {
     vm.unknown_right.is_some() && vm.rival.is_none()
 }

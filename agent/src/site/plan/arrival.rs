@@ -62,9 +62,9 @@ pub(in crate::site) fn truncate_to_frame(mut plan: RunPlan) -> RunPlan {
     plan
 }
 
-/// Plans the destination's half of a run that moves VMs here from the site `from`.
+/// Plans the destination's record (half) of a run that moves VMs here from the site `from`.
 ///
-/// If `dry_run_disks` is set, this is a dry run, and `dry_run_disks` lists the disks of VMs that are not currently replicated.
+/// If `dry_run_disks` is set, this is a dry run, and it lists the disks of VMs that are not currently replicated.
 /// Otherwise the run starts, unless the plan has blockers.
 pub(in crate::site) async fn plan_arrival(
     context: &AgentContext,
@@ -74,7 +74,8 @@ pub(in crate::site) async fn plan_arrival(
 ) -> Result<RunPlan, Refusal> {
     let remote_rows: BTreeMap<VmId, &RunVm> = remote.taking_part().map(|row| (row.vm, row)).collect();
     if remote_rows.keys().any(|vm| context.node.state().vm(*vm).peer().is_none()) {
-        // A VM's replica may have been placed just now. Committing a probe brings this host's state up to date.
+        // A VM's replica may have been placed just now. Committing a no-op (`Probe`) brings this host's state up to
+        // date.
         context.node.proposer.commit(Command::Probe).await?;
     }
     let state = context.node.state();

@@ -56,7 +56,8 @@ impl FailbackScope {
         guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
     }
 
-    /// Fails if the failback was requested at the wrong site. `unknown_vms` lists the VMs that the peer has no record of.
+    /// Fails if the failback was requested at the wrong site. `unknown_vms` lists the VMs that the peer has no record
+    /// of.
     pub(in crate::site) fn check_initiator(
         &self,
         state: &State,

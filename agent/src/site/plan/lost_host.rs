@@ -126,7 +126,7 @@ async fn choose_host_and_point(
     });
     // The VM's current host is a candidate too: it may have lost the running VM's images but kept the replica.
     let in_sync = restart_candidates(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
-    // The fork (the first point since the failover) is unknown after `cluster recover` on a host without points.
+    // The fork (the first point since the failover) is unknown if `cluster recover` ran on a host without points.
     let is_since_failover =
         |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
     let mut best: Option<(MemberId, Point)> = None;

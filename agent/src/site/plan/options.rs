@@ -17,7 +17,7 @@ use crate::vms::context::AgentContext;
 pub(in crate::site) const DISCARD_WARNING: &str = "The VMs' original disks at the home site will be overwritten without being saved. Any data on them that was \
      never replicated will be lost.";
 
-/// Returns the command-line flags set in `choices` that require format level 8.
+/// Returns the command-line flags set in `choices` that require compatibility level 8.
 fn recovery_flags(choices: &RunChoices) -> Vec<&'static str> {
     let flags = [
         ("--no-undo", choices.no_undo),
@@ -66,7 +66,7 @@ pub(crate) async fn begin_failback(
         commands::start_run(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by)
             .await?;
     let state = context.node.state();
-    // Enable `--in-place` separately if the run was started below format level 8, or was already in progress.
+    // Enable `--in-place` separately if the run was started below compatibility level 8, or was already in progress.
     match status.id.and_then(|number| state.site.runs.get(&number)) {
         Some(run) if in_place && !choices_of(&state, run).in_place => {
             commands::allow_in_place(context, RunSelector(status.id)).await

@@ -194,7 +194,8 @@ fn enforce_vm_limit(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
         .remedy("use --except to move the VMs in smaller groups"))
 }
 
-/// Creates replicas at the other site for the VMs that it has no record of, which its half of the run requires.
+/// Creates replicas at the other site for the VMs that it has no record of, because its record of the run can only list
+/// VMs that it knows.
 async fn place_missing_replicas(context: &AgentContext, run: &SiteRun, unknown_vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
     let place_vm = async |vm: VmId| match state.has_vm_itself(vm) {
@@ -207,7 +208,7 @@ async fn place_missing_replicas(context: &AgentContext, run: &SiteRun, unknown_v
     Ok(())
 }
 
-/// Asks the destination for a dry-run plan. Omits the `unknown_vms` VMs, which that site has no record of, and includes the
+/// Asks the destination for a dry-run plan. Omits `unknown_vms`, which that site has no record of, and includes the
 /// disk lists of failed-over VMs, which are not replicated to it.
 async fn fetch_remote_plan(
     context: &AgentContext,

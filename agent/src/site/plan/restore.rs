@@ -121,8 +121,8 @@ fn dry_run_status(context: &AgentContext, state: &State, plan: RunPlan) -> RunSt
     status
 }
 
-/// Pins the target point at the replica site, and only then commits the run, whose undo point could cause the target's
-/// pruning.
+/// Pins the target point at the replica site, and then commits the run. In the other order, saving the VM's current
+/// state as an undo point could get the target pruned.
 async fn pin_and_commit(context: &AgentContext, plan: RunPlan, choices: &RunChoices) -> Result<RunStatus, Refusal> {
     let node = &context.node;
     let state = node.state();
@@ -136,7 +136,8 @@ async fn pin_and_commit(context: &AgentContext, plan: RunPlan, choices: &RunChoi
     // Without a quorum, the run may still be committed later.
     let is_refused = committed.as_ref().is_err_and(|why| why.class != Class::Unreachable);
     if is_refused && is_target_unused(node, primary.vm.id, point).await {
-        // Keep a week, as after a cancellation, because the command may be repeated. If this fails, the pin expires.
+        // Keep the point for a week, as after a cancellation, because the command may be repeated. If this fails, the
+        // pin expires.
         _ = rewind::notify_restore_step(node, primary, RestoreRequest::Postpone(point)).await;
     }
     committed

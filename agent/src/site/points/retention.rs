@@ -67,7 +67,7 @@ async fn apply_retention(context: &AgentContext) {
 
 async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: RetentionPolicy) -> Result<(), Refusal> {
     let (node, vm, store) = (&context.node, replica.vm.id, context.replicas.store(replica).await?);
-    // Hold the lock until the commit, or the next change set could replace this point.
+    // Hold the lock until the retention change is committed, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };
     let Some(change) = policy.next_change(&node.state().site, vm, &newest, node.outside.clock.wall()) else {

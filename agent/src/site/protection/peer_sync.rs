@@ -163,7 +163,8 @@ async fn sync_peers(context: &AgentContext, sync: &mut SyncState) {
     }
 }
 
-/// Sends `peer` the `updates` for log position `position` that are not in `delivered`. Sleeps after a failure.
+/// Sends `peer` those `updates` that are not in `delivered`. `position` is the log position that they reflect. Sleeps
+/// after a failure.
 async fn send_updates(
     node: &Node,
     peer: &Fqdn,

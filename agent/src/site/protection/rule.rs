@@ -164,7 +164,7 @@ fn reject_over_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
 }
 
 /// Enables replication for `vms`. A busy host may report a VM late or with a transient error, so such VMs are retried
-/// as long as passes make progress.
+/// as long as each pass enables at least one VM, or for `BUSY_HOST_WAIT` if a VM is not reported yet.
 async fn enable_with_retries(
     context: &AgentContext,
     rule: &Protection,
@@ -248,7 +248,8 @@ pub(in crate::site) async fn enable_one(context: &AgentContext, rule: &Protectio
     Box::pin(enable(context, rule, vm, None)).await
 }
 
-/// Enables replication for `vm`, preserving its earlier point count and disk exclusions. `known_vm` avoids a new lookup.
+/// Enables replication for `vm`, preserving its earlier point count and disk exclusions. `known_vm` avoids a new
+/// lookup.
 async fn enable(
     context: &AgentContext,
     rule: &Protection,

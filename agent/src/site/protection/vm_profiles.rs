@@ -133,8 +133,8 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
     *refresh_at = Some(Instant::now() + minutes(node, 1));
 }
 
-/// Commits changes to the VM's stuck and transient flags, which only its sender knows. A failed commit is retried
-/// within a minute.
+/// Commits changes to two flags that only the VM's sender knows: whether replication is stuck until an operator acts,
+/// and whether the VM is transient (`None` if unknown). A failed commit is retried within a minute.
 async fn record_flags(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
     let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(Form, vm, is_stuck));
     let transient = is_transient

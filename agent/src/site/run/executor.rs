@@ -127,8 +127,8 @@ impl<'p> RunExecutor<'p> {
         }
     }
 
-    /// Polls the other site's record of the run. Continues while this host is not the leader, because the lease may be
-    /// renewed before the order loop notices that it lapsed.
+    /// Polls the other site's record of the run. Continues while this host is not the leader, because the leader's
+    /// lease may be renewed before `dispatch_orders` notices that it lapsed.
     async fn poll_peer(&self) {
         let (node, mut last_reply) = (&self.context.node, Instant::now());
         while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {

@@ -34,8 +34,8 @@ pub(in crate::site) async fn list(node: &Node) -> Vec<StepFile> {
     blocking(move || Ok(landfall_vm::steps::list(&folder))).await.unwrap_or_default()
 }
 
-/// Runs all hook scripts for `moment` in sequence. If this host dies before the commit, the next leader runs them
-/// again.
+/// Runs all hook scripts for `moment` in sequence. If this host dies before their outcomes are committed, the next
+/// leader runs them again.
 pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -> Result<(), Refusal> {
     let state = node.state();
     let Some(run) = state.site.runs.get(&number).filter(|_| !state.site.has_stepped(number, moment)) else {

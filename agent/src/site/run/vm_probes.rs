@@ -103,7 +103,7 @@ fn service_down_error(node: &Node) -> Option<Refusal> {
 }
 
 /// Asks all hosts about departing VMs that appear to be off, and corrects `signs` if a VM just migrated or started
-/// (R18).
+/// (invariant R18).
 pub(in crate::site) async fn confirm_off(node: &Node, run: &SiteRun, signs: &mut BTreeMap<VmId, Signs>) {
     let would_stay_off = |row: &&RunVm| match row.progress.step {
         RunStep::Prepared => true,

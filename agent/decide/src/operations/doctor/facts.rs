@@ -63,7 +63,7 @@ pub struct Facts {
 /// The leadership and quorum of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFact {
-    /// The site's CAP name.
+    /// The name by which other sites reach this site (its client access point).
     pub cap: String,
     /// Whether the cluster has a leader.
     pub has_leader: bool,

@@ -308,7 +308,7 @@ impl RunContext<'_> {
         self.is_boot_turn(row).then(|| self.switch_holder(row).unwrap_or(RunAction::Start(row.vm)))
     }
 
-    /// Restarts a failed-over VM on the host that the plan chose, unless that host is already its `holder`.
+    /// Restarts a failed-over VM on the host that the plan chose, unless that is its current host, `holder`.
     fn restart_on_planned_host(&self, row: &RunVm, holder: MemberId) -> Option<RunAction> {
         let to = self.state.member_named(row.progress.node.as_ref()?)?.id;
         if to == holder {
@@ -357,7 +357,7 @@ impl RunContext<'_> {
                 None,
             );
         }
-        // Once the VM is a primary, its node no longer reports a failover step.
+        // Once this site is the VM's primary site, the VM's node no longer reports a failover step.
         let is_off = vm.primary.is_some() && signs.running == Some(false);
         if Step::of(&signs.step) != Some(Step::Stopped) && !is_off {
             return self.update_obstacle(row, signs.fault.as_ref(), ERROR_TIMEOUT_MINUTES);

@@ -33,8 +33,8 @@ fn has_suffix(progress: &Progress, suffix: &str) -> bool {
     progress.obstacle.as_ref().is_some_and(|(obstacle, _)| obstacle.code.contains(suffix))
 }
 
-/// Returns true if `current` is the same obstacle as `recorded`. A copy from the peer counts as different from a local one, or
-/// both sites would keep the obstacle forever.
+/// Returns true if `current` is the same obstacle as `recorded`. An obstacle copied from the other site counts as
+/// different from a local one. Otherwise both sites would keep it forever.
 pub(super) fn is_same(recorded: &Refusal, current: &Refusal) -> bool {
     recorded.code.trim_end_matches(STALLED_SUFFIX) == current.code
 }

@@ -291,8 +291,8 @@ impl RunContext<'_> {
         }
     }
 
-    /// Moves the replica back to the host of the VM's old images, which it left while that host was down. If that times
-    /// out, the VM gets new images.
+    /// Moves the replica back to the host of the VM's old images, if it was reassigned while that host was down. If the
+    /// move times out, the VM gets new images.
     fn switch_to_image_host(&self, row: &RunVm) -> Option<RunAction> {
         let (host, replica) = (old_images_host(self.state, row.vm, self.live)?, self.state.replicas.get(&row.vm)?);
         let is_hopeless = self.has_passed(row.progress.since, UNREACHABLE_MINUTES) && !replica.in_sync.contains(&host);

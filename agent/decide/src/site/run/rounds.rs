@@ -1,5 +1,5 @@
-//! The leader's part in a failback that writes the home site's images in rounds, where it differs from a move. The
-//! hosts fetch and write the data and start the VMs.
+//! The leader's steps in a failback in rounds, where they differ from those of a move. Each round copies the VM's
+//! latest changes into its images at the home site. The hosts fetch and write the data and start the VMs.
 
 use landfall_proto::Refusal;
 use landfall_proto::internal::UNSTORED;
@@ -90,8 +90,8 @@ impl RunContext<'_> {
         advance(row, Progress { node, ..self.progress_at(row, RunStep::Writing) }, None)
     }
 
-    /// Records the progress of the rounds. No percentage and no obstacle means that the last round was short enough for
-    /// the VM to move.
+    /// Records the progress of the rounds. A row with neither a percentage nor an obstacle means that the last round
+    /// was short enough for the VM to move.
     fn handle_fetching(&self, row: &RunVm) -> Option<RunAction> {
         match self.vm_error(row) {
             Some(fault) if admission::is_admission_error(&fault) => return self.fail(row, fault),
