@@ -366,8 +366,8 @@ pub fn find_run(
     RunSelector(number): RunSelector,
     fits: impl Fn(&SiteRun) -> bool,
 ) -> Result<(u64, &SiteRun), Refusal> {
-    let matching_runs = state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| fits(run), |number| number == **id));
-    matching_runs.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
+    let runs = state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| fits(run), |number| number == **id));
+    runs.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
 }
 
 /// Returns the progress of a run.
@@ -392,8 +392,8 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     state.refuse_released(run)?;
     let (selector, discards_writes) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {
-        let started_rows = run.vms.iter().filter(|row| repeated_commands::failover_started_by(&state, run, row).is_some());
-        let names = started_rows.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
+        let rows = run.vms.iter().filter(|row| repeated_commands::failover_started_by(&state, run, row).is_some());
+        let names = rows.map(|row| row.name.as_str()).collect::<Vec<_>>().join(", ");
         let warning = (discards_writes && !names.is_empty()).then(|| {
             format!(
                 "These VMs will be stopped at this site: {names}. Their changes since the failover will be saved \

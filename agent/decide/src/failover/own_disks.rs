@@ -273,8 +273,8 @@ impl PlanInputs {
         }
     }
 
-    fn new_image(&self, content: TargetContent, inspection: &DiskInspection, why: &str) -> Result<DiskAction, Refusal> {
-        let Some(NewImageLocation { path, free_bytes }) = inspection.new_location.clone() else {
+    fn new_image(&self, content: TargetContent, checks: &DiskInspection, why: &str) -> Result<DiskAction, Refusal> {
+        let Some(NewImageLocation { path, free_bytes }) = checks.new_location.clone() else {
             let message = format!("{why}, and libvirt's pool `default` is not a directory or is not mounted");
             return Err(Refusal::new(Class::Refused, codes::NO_POOL, message));
         };
@@ -283,7 +283,7 @@ impl PlanInputs {
             free_bytes,
             self.data_bytes.unwrap_or(0).min(content.bytes),
         )?;
-        let why = if inspection.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
+        let why = if checks.is_encrypted { format!("{why}; the new image is not encrypted") } else { why.to_owned() };
         Ok(DiskAction::New { path, bytes: content.bytes, why })
     }
 
@@ -397,7 +397,7 @@ impl Plan {
 
     /// Returns the notes about disks that a restore skips although they are not excluded.
     pub fn skipped_disk_notes(&self) -> Vec<String> {
-        let skipped = self.actions.iter().filter(|(_, action)| matches!(action, DiskAction::NotWanted | DiskAction::Gone));
+        let skipped = self.actions.iter().filter(|(_, act)| matches!(act, DiskAction::NotWanted | DiskAction::Gone));
         skipped.filter_map(|(target, action)| self.note(target, action)).collect()
     }
 

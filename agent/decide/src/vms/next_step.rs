@@ -140,9 +140,9 @@ pub fn lost_host_remedy(state: &State, vm: VmId) -> String {
 /// Returns instructions for starting the failed-over `vm` when its host has lost its images.
 pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
-    let power_off_step = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
+    let power_off = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
     format!(
-        "if the storage of {host} is not mounted, mount it; if the storage is lost, {power_off_step}{}",
+        "if the storage of {host} is not mounted, mount it; if the storage is lost, {power_off}{}",
         newest_data_remedy(state, vm)
     )
 }
@@ -182,11 +182,11 @@ fn host_name(state: &State, vm: VmId) -> &str {
 
 /// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
 fn vm_argument(state: &State, vm: &VmRecord<'_>) -> String {
-    let all_specs = || state.replicas.values().map(|entry| &entry.vm).chain(state.primaries.values().map(|entry| &entry.vm));
+    let specs = || state.replicas.values().map(|each| &each.vm).chain(state.primaries.values().map(|each| &each.vm));
     let is_plain = |name: &&str| {
         !name.starts_with('-')
             && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
-            && all_specs().all(|other| other.id == vm.id || other.name.as_str() != *name)
+            && specs().all(|other| other.id == vm.id || other.name.as_str() != *name)
     };
     vm.spec().map(|spec| spec.name.as_str()).filter(is_plain).map_or_else(|| vm.id.to_string(), str::to_owned)
 }
@@ -444,16 +444,16 @@ impl StepAdvisor<'_> {
 
     fn replica_step(&self) -> Option<NextStep> {
         // An unplanned failover from these disks would lose all that the VM has written since it left.
-        if let Some(left_at) = self.seen.old_disks_at {
-            let (peer, left_at) = (self.peer, Utc(left_at));
+        if let Some(time) = self.seen.old_disks_at {
+            let (peer, time) = (self.peer, Utc(time));
             return Some(match self.seen.peer_silent {
                 true => due_step(
                     Side::There,
                     None,
-                    format!("bring {peer} back online, because only that site has what the VM wrote after {left_at}"),
+                    format!("bring {peer} back online, because only that site has what the VM wrote after {time}"),
                 ),
                 false => {
-                    waiting_step(format!("the VM will be protected once {peer} has sent the changes made after {left_at}"))
+                    waiting_step(format!("the VM will be protected once {peer} has sent the changes made after {time}"))
                 }
             });
         }

@@ -266,7 +266,7 @@ impl RunContext<'_> {
 
     /// Returns true if all VMs in earlier boot groups are ready or have timed out.
     fn is_boot_turn(&self, row: &RunVm) -> bool {
-        let is_ready_or_overdue = |Progress { step, since, obstacle, .. }: &Progress| match step {
+        let is_settled = |Progress { step, since, obstacle, .. }: &Progress| match step {
             RunStep::Starting | RunStep::Booting => self.has_passed(*since, STEP_TIMEOUT_MINUTES),
             RunStep::Stopped => self.has_passed(row.progress.since, STEP_TIMEOUT_MINUTES),
             _ => {
@@ -274,7 +274,7 @@ impl RunContext<'_> {
                     || obstacle.as_ref().is_some_and(|(_, at)| self.has_passed(*at, STEP_TIMEOUT_MINUTES))
             }
         };
-        self.run.vms.iter().filter(|other| other.boot.order < row.boot.order).all(|other| is_ready_or_overdue(&other.progress))
+        self.run.vms.iter().filter(|other| other.boot.order < row.boot.order).all(|other| is_settled(&other.progress))
     }
 
     /// Returns the action that changes the replica host if the plan chose a second copy's node for its free memory.
