@@ -1,4 +1,4 @@
-//! Decides whether guest data may be overwritten or deleted (R15).
+//! Decides whether guest data may be overwritten or deleted (invariant R15 in ARCHITECTURE.md).
 //!
 //! Only [`decide`] can create an [`Evidence`]. Code that overwrites an old image, or deletes the files of a failover or
 //! branch, requires an `Evidence` that lists those files. All functions perform blocking I/O.
@@ -135,8 +135,8 @@ pub fn decide(files: Vec<(PathBuf, Data)>, uses: &Uses) -> Result<Evidence, Refu
     Ok(Evidence(files.into_iter().map(|(path, _)| path).collect()))
 }
 
-/// Fails if the file is used, through any path, by a user for which `counts` returns true. Plans call this before
-/// reading any data.
+/// Fails if the file is used, through any path, by a user for which `counts` returns true. Reads no disk data, so it
+/// can run while an operation is still being planned.
 pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> Result<(), Refusal> {
     let quoted_path = quoted(&path.to_string_lossy());
     let uses = uses.as_ref().map_err(|why| {

@@ -22,8 +22,8 @@ pub fn search(
     Ok(differing.finish())
 }
 
-/// Emits the sorted, block-aligned `ranges` as extents and returns their total size. Patches `index`, if given, so that
-/// it still describes the receiver's content. Performs blocking I/O.
+/// Emits the sorted, block-aligned `ranges` as extents of disk number `disk`, and returns their total size. Patches
+/// `index`, if given, so that it still describes the receiver's content. Performs blocking I/O.
 pub fn send_ranges(
     content: &dyn Readable,
     disk: u16,

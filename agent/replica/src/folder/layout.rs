@@ -27,7 +27,7 @@ pub const REWRITING: &str = "rewriting";
 pub const PROOFS: &str = "proofs";
 /// The progress of the background scrub.
 pub const SWEEP: &str = "sweep";
-/// The logs whose change set may have been acknowledged if the log is complete.
+/// The change set logs. If either is complete, its change set may have been acknowledged to the sender.
 pub const LOGS: [&str; 2] = [STAGED, APPLYING];
 
 /// A progress counter that lets another thread tell a busy folder from a hung one. Clones share the count.

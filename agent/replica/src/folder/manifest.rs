@@ -30,7 +30,7 @@ const HEADER_PREFIX: &str = "landfall-replica 1 ";
 pub struct Manifest {
     /// The VM.
     pub vm: VmId,
-    /// The highest assignment epoch that this replica has seen.
+    /// The highest assignment epoch seen. The epoch increases whenever the replica is assigned to a host.
     pub epoch: Epoch,
     /// The highest sender epoch seen from each primary cluster. The current primary is last.
     pub senders: Vec<SenderSeen>,
@@ -75,7 +75,7 @@ pub struct PointEntry {
     pub taken_at: UnixMillis,
     /// The consistency level of the captured disks.
     pub consistency: Consistency,
-    /// The bytes changed by this point, including those of preceding points that were unlisted for lack of `stays`.
+    /// The bytes changed by this point, plus those of the preceding points that it replaced because `stays` was false.
     pub bytes: u64,
     /// Whether retention keeps the point once a newer one exists.
     pub stays: bool,
@@ -168,7 +168,7 @@ impl Manifest {
         self.points.last()
     }
 
-    /// Returns the disk of `entry` in the newest point before `point` that stores the disk in a different file.
+    /// Returns the previous version of the disk `entry`: that of the newest point before `point` with a different file.
     pub fn below(&self, point: &PointEntry, entry: &DiskEntry) -> Option<&DiskEntry> {
         let older = self.points.iter().rev().filter(|older| older.sequence < point.sequence);
         older.filter_map(|older| older.disk(&entry.target)).find(|below| below.file != entry.file)

@@ -55,8 +55,8 @@ impl Drop for FolderLock {
 
 /// The policy and callbacks that a store gets from its caller, chiefly which points must remain listed.
 ///
-/// Pins alone are not enough: a failover is committed before its point is pinned, and a crash in between must not let
-/// the point expire.
+/// Pins alone are not enough: the site commits to a failover before its point is pinned, and a crash in between must
+/// not let the point expire.
 pub trait Wants: std::fmt::Debug + Send + Sync {
     /// Returns the reasons to keep the point `sequence` that are not recorded in the replica's folder.
     fn holds(&self, _sequence: u64) -> Vec<Hold> {
@@ -69,7 +69,7 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
         None
     }
 
-    /// Returns the format level supported by every program that may read the files.
+    /// Returns the feature level supported by every program that may read the files.
     fn level(&self) -> Level {
         Level::OWN
     }
@@ -79,7 +79,7 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
         Pulse::default()
     }
 
-    /// Returns the bytes to merge per time slice. With `None`, each commit runs all merges that are due.
+    /// Returns the bytes to merge per time slice. With `None`, all due merges run after each change set.
     fn slice_bytes(&self) -> Option<u64> {
         None
     }
@@ -122,7 +122,7 @@ struct PinState {
     copies: u32,
     /// The number of readers that have frozen the replica against new points.
     freezes: u32,
-    /// The number of forced thaws. Each thaw cancels all earlier freezes.
+    /// How often `thaw` was called. Each call cancels all earlier freezes.
     thaws: u64,
     /// The number of times that a file was replaced while a copy may have listed it.
     replacements: u64,

@@ -36,7 +36,7 @@ use crate::image::index::HashIndex;
 use crate::image::tree;
 
 /// The epochs that identify a replication session. Data from lower epochs is rejected (R3). Sender epochs are compared
-/// only within one cluster; the committed state decides which cluster may send at all.
+/// only within one cluster. The replica site's Raft state decides which cluster may send at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Epochs {
     /// The epoch at which the holder (replica host) was assigned.
@@ -50,7 +50,7 @@ pub struct Epochs {
 /// The state of a replica, as reported to a sender in the `Welcome` message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaState {
-    /// The newest point, or the latest part on top of it. `None` if there is neither, or if a resync is needed.
+    /// The newest point, or the latest part (batch) on top of it. `None` if there is neither, or a resync is needed.
     pub newest: Option<Tip>,
     /// The change set that is partly or fully staged.
     pub staged: Option<Staged>,
@@ -101,7 +101,7 @@ pub struct ReplicaStore {
     pub(super) merge_queue: MergeQueue,
     /// The point files that a VM is using as its disk images.
     pub(super) overwritten: BTreeSet<String>,
-    /// Why the newest point is doubted, if this store detected the mismatch.
+    /// Why the newest point failed verification, if this store detected the mismatch.
     pub(super) doubt: Option<String>,
     fault: Option<Refusal>,
     _lock: FolderLock,

@@ -73,7 +73,7 @@ struct PersistedState {
     disks: Vec<HomeDisk>,
     /// The branch that preserves the images' content from before the first round.
     branch: Option<OldCopyBranch>,
-    /// The last completed round.
+    /// The last completed round, whose recovery point the images contain.
     holds: Option<WholeRound>,
     round: Option<rounds::OpenRound>,
     /// Whether an image may be larger than the disk in the recovery point. The excess is left untouched.
@@ -83,7 +83,7 @@ struct PersistedState {
 
 /// The home disks of one VM. Keep this value between rounds to avoid rereading volumes and logs.
 pub struct HomeDisks {
-    /// Exclusive handles to the images that are volumes.
+    /// Exclusive handles to the images that are block devices or network volumes.
     pub volumes: Volumes,
     record: PersistedState,
     file: PathBuf,
@@ -152,7 +152,7 @@ impl HomeDisks {
         self.replace_disk(HomeDisk { image, new_because: None, root: None, stamps: Vec::new() })
     }
 
-    /// Creates an empty image for `disk` at `path`. The disk's previous image is left untouched.
+    /// Creates an empty image for `disk` at `path`, for the reason `why`. The disk's previous image is left untouched.
     pub fn add_new(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
         let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
         qemu::create(&image)?;

@@ -73,7 +73,8 @@ impl HomeDisks {
         self.save()
     }
 
-    /// Returns the disk space that `image` needs in a branch: its non-zero leaves that differ from the open point.
+    /// Returns the disk space that `image` needs in a branch: its non-zero leaves that differ from the branch's base
+    /// point.
     fn upload_bytes(&self, image: &Image, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let index = self.index(&image.target)?;
         let mut bytes = 0;

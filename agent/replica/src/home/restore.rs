@@ -42,7 +42,8 @@ pub trait Recovering {
     fn confirm(&mut self, target: &DiskTarget) -> Result<(), Refusal>;
     /// Returns the root hash of the image of `target`, if known.
     fn content(&self, target: &DiskTarget) -> Option<Root>;
-    /// Permits overwriting the images, because an undo point has their content or an operator has discarded it.
+    /// Permits overwriting the images, because their content is saved in a recovery point for undoing the restore, or
+    /// an operator has discarded it.
     fn allow_overwrite(&mut self) -> Result<(), Refusal>;
     /// Fetches the late log, which reverts the guest's writes since the round started. `point` may list additional
     /// disks after those of the round.

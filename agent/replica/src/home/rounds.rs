@@ -154,7 +154,8 @@ impl HomeDisks {
         point.disks.iter().all(|(disk, root)| self.root(&disk.target) == Some(*root) && self.is_known(&disk.target))
     }
 
-    /// Returns an upper bound on the log size for `point`, from hashes alone. The point must be open on `holder`.
+    /// Returns an upper bound on the log size for `point`, from hashes alone. The replica host (`holder`) must have
+    /// the point open.
     pub fn estimate(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let leaves = self
             .outdated_disks(point, &Scope::Whole)?
@@ -211,7 +212,7 @@ impl HomeDisks {
         Some(&self.record.round.as_ref()?.point)
     }
 
-    /// Returns true if a round is in progress that does more than fetch a single new disk.
+    /// Returns true if a round is in progress whose scope is not limited to a single newly created disk.
     pub fn has_log_of_guest(&self) -> bool {
         self.record.round.as_ref().is_some_and(|round| !matches!(round.scope, Scope::Disk(_)))
     }
@@ -346,7 +347,7 @@ impl HomeDisks {
         }
     }
 
-    /// Returns true if the current round is verified, which means that writing may have started.
+    /// Returns true if the current round's log is verified, which means that writing to the images may have started.
     pub fn is_checked(&self) -> bool {
         self.record.round.as_ref().is_some_and(|round| round.checked.is_some())
     }

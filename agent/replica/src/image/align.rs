@@ -42,7 +42,8 @@ pub struct Alignment<'a> {
     next_node: u64,
     /// The differing blocks found so far.
     pub differing: Blocks,
-    /// Whether to treat all blocks of a differing leaf as changed, so that a fingerprint collision cannot recur.
+    /// Whether to ignore the short per-block fingerprints and treat all blocks of a differing leaf as changed, so that
+    /// a fingerprint collision cannot recur.
     pub distrusts_prints: bool,
 }
 

@@ -200,8 +200,8 @@ impl ChangeSetWriter {
         })
     }
 
-    /// Makes the writer reserve disk space as the file grows, leaving `bytes` free, or the agent's state reserve if
-    /// larger.
+    /// Makes the writer reserve disk space as the file grows, leaving `bytes` free, or the space reserved for the
+    /// agent's state if that is larger.
     ///
     /// If space runs out, the file is truncated and further extents are only counted, so that sealing can fail with the
     /// amount needed.

@@ -72,7 +72,7 @@ impl DirectFile {
         super::links::identity(path) == Some(self.identity)
     }
 
-    /// Returns a data stretch if the record at `offset` is non-zero. Any holes within the stretch are read as zeroes.
+    /// Returns a stretch of data if the ZFS record at `offset` is non-zero. Any holes within it are read as zeroes.
     fn probe_data(&self, offset: u64, max: u64) -> Result<Option<Stretch>, Refusal> {
         let mut record = vec![0; ZFS_RECORD_BYTES.min(max).min(self.bytes.saturating_sub(offset)) as usize];
         self.read_at(offset, &mut record)?;

@@ -246,12 +246,12 @@ pub(crate) mod faults {
         static NAMES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     }
 
-    /// Counts a step, and fails where it is the chosen one or comes after it.
+    /// Counts a step, and fails if it is the step chosen with `fail_from` or a later one.
     pub(crate) fn step(name: &'static str) -> io::Result<()> {
         taken_as(name.to_owned())
     }
 
-    /// As [`step`], of a file, whose kind belongs to the step's name: the name without a disk's and the numbers.
+    /// Like [`step`], but appends the kind of file to the step's name: the file name without disk name and numbers.
     pub(crate) fn step_of(name: &'static str, path: &Path) -> io::Result<()> {
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         let kind = file.split(|byte: char| !byte.is_ascii_alphabetic() && byte != '.').next_back().unwrap_or_default();
@@ -259,7 +259,7 @@ pub(crate) mod faults {
         taken_as(if name == "sync folder" { name.to_owned() } else { format!("{name} {kind}") })
     }
 
-    /// Does what is no part of what is tested: its steps do not count, and do not fail.
+    /// Runs `work` without fault injection: its steps are not counted and do not fail.
     pub(crate) fn outside<T>(work: impl FnOnce() -> T) -> T {
         OUTSIDE.set(true);
         let done = work();
@@ -283,7 +283,7 @@ pub(crate) mod faults {
         }
     }
 
-    /// From step `at` on every step fails with the error `number`; `None` lets them all pass. Counts from zero again.
+    /// Makes step `at` and all later steps fail with errno `number`, or none if `at` is `None`. Resets the step count.
     pub(crate) fn fail_from(at: Option<u64>, number: i32) {
         STEPS.set(0);
         NAMES.with_borrow_mut(Vec::clear);
@@ -291,7 +291,7 @@ pub(crate) mod faults {
         NUMBER.set(number);
     }
 
-    /// The process is killed at step `at`, counted from now.
+    /// Kills the process at step `at`, counted from now.
     pub(crate) fn kill_at(at: u64) {
         STEPS.set(0);
         KILL_AT.set(Some(at));

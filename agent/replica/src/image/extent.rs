@@ -20,7 +20,7 @@ pub enum Proof {
     /// From the extent's bytes.
     #[default]
     Bytes,
-    /// From the extent's block hashes, which both sides need for the disk's hash tree anyway. Since level 7.
+    /// From the extent's block hashes, which both sides need for the disk's hash tree anyway. Since feature level 7.
     Blocks,
 }
 

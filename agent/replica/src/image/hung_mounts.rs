@@ -1,7 +1,7 @@
 //! Turns a mount that hangs, such as a hard NFS mount without its server, into an I/O error.
 //!
-//! A system call on such a mount cannot be cancelled. So a separate thread probes the path first, and stays behind if it hangs.
-//! Later callers share that probe, which limits the stuck threads to one for each path.
+//! A system call on such a mount cannot be cancelled. A separate thread therefore probes the path first, and is
+//! abandoned if it hangs. Later callers share that probe, which limits the stuck threads to one per path.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -51,7 +51,7 @@ impl IndexWriter {
         let next = after_holes + u64::from(!part.blocks.is_empty());
         let is_last = next >= self.disk_bytes().div_ceil(REGION_BYTES);
         let length = tree::node_length(self.disk_bytes(), REGION_BYTES, after_holes);
-        // The length identifies the form, because no region has the same encoded size in both.
+        // The length tells leaf entries from block hashes, because no region has the same encoded size in both forms.
         let has_leaves = part.blocks.len() as u64 == length.div_ceil(LEAF_BYTES) * LEAF_ENTRY_BYTES;
         let has_blocks = part.blocks.len() as u64 == length.div_ceil(BLOCK_BYTES) * HASH_BYTES;
         let is_whole = part.blocks.is_empty() || has_leaves || has_blocks;

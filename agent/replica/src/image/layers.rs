@@ -61,7 +61,7 @@ impl Layers {
             .remedy("run `qemu-img check` on the image, and restore it from a backup if it is damaged")
     }
 
-    /// Classifies the range from [`Layers::locate`] as data or hole. Preallocated but unwritten clusters count as holes.
+    /// Classifies the range from [`Layers::locate`] as data or hole. Preallocated, unwritten clusters count as holes.
     fn stretch_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match self.locate(offset, max)? {
             (Location::File(file, path, at), length @ MIN_HOLE_QUERY_BYTES..) => {

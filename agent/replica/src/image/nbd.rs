@@ -98,7 +98,7 @@ impl Connection {
     /// Dispatches replies until the connection closes or the server sends an invalid reply.
     fn receive_replies(&self) {
         let mut reader = BufReader::with_capacity(64 << 10, &self.stream);
-        // Declared outside the loop, so that the waiting caller sees a failure only after the reason is recorded.
+        // Dropping this sender wakes the caller. It outlives the loop so that the close reason is recorded first.
         let mut waiter;
         let why = loop {
             waiter = None;

@@ -12,7 +12,7 @@ use super::regions::REGION_BYTES;
 use super::scan::{ExtentSink, Proven, scan_ranges};
 use super::source::Readable;
 
-/// How many times longer a range may be if it is a hole, which costs only the index updates for the data it cleared.
+/// A hole may be this many times longer than the budget allows for data, because it costs only index updates.
 const HOLE_LENGTH_FACTOR: u64 = 64;
 
 /// The space and read limits of one part (batch), shared by all disks of the VM.

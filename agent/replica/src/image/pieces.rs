@@ -303,7 +303,7 @@ impl<'a> PieceSplitter<'a> {
         let length =
             match self.regions && self.hole && offset.is_multiple_of(REGION_BYTES) && stretch_left >= REGION_BYTES {
                 true => (stretch_left - stretch_left % REGION_BYTES).min(MAX_HOLE_BYTES),
-                // End pieces at leaf boundaries, so that leaves are not split.
+                // End the piece at a multiple of `max_bytes`, so that leaves are not split.
                 false => stretch_left.min(max_bytes - offset % max_bytes),
             };
         self.offset += length;

@@ -100,7 +100,7 @@ pub(super) const fn entry_offset(number: u64) -> u64 {
     TABLE_OFFSET + number * ENTRY_BYTES
 }
 
-/// Returns the number of region entries: one per full region, or none if one region, the root, covers the disk.
+/// Returns the number of region entries: one per full region, or none if the disk fits in one region.
 pub(crate) const fn count(disk_bytes: u64) -> u64 {
     if disk_bytes > REGION_BYTES { disk_bytes / REGION_BYTES } else { 0 }
 }

@@ -50,7 +50,7 @@ impl FileStamp {
 pub struct LastScan {
     /// The file's metadata before the scan started.
     pub stamp: FileStamp,
-    /// The value of `VmReport.run` before the scan started.
+    /// The value of `VmReport.run`, which changes whenever the VM starts or stops, before the scan started.
     pub run: u64,
     /// Whether the VM was stopped when the scan started.
     pub stopped: bool,

@@ -156,8 +156,8 @@ impl Source {
         Ok(Self { disk: None, path: export.socket.clone(), bytes, backend: Backend::View(Box::new(view)) })
     }
 
-    /// Returns sorted, block-aligned ranges that cover at least all writes in the view's dirty bitmap, or `None` if
-    /// there is no bitmap.
+    /// Returns sorted, block-aligned ranges that cover at least all writes in the NBD export's dirty bitmap, or `None`
+    /// if there is no bitmap.
     pub fn changed(&self) -> Result<Option<Vec<Range<u64>>>, Refusal> {
         match &self.backend {
             Backend::View(view) => view.dirty_ranges().map_err(|why| self.annotate_error(0, why)),

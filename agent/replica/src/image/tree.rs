@@ -1,4 +1,4 @@
-//! The hash tree of a disk, which is BLAKE3's internal tree down to aligned blocks.
+//! The hash tree of a disk. It is BLAKE3's own internal tree, with 4 KiB blocks as its smallest nodes.
 //!
 //! A node's hash is the BLAKE3 chaining value of its subtree, so a disk's root is the plain BLAKE3 hash of its raw
 //! bytes, as printed by `b3sum disk.raw`. A node that covers the whole disk has the root as its hash. A left subtree

@@ -1,7 +1,7 @@
 //! Detects whether an image has changed since it was hashed.
 //!
-//! Files are checked by their metadata. Volumes are held open exclusively and checked by their write counters. All
-//! functions perform blocking I/O.
+//! Files are checked by their metadata. Volumes (block devices) are held open exclusively and checked by the kernel's
+//! write counters. All functions perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -53,7 +53,8 @@ impl Base {
         }
     }
 
-    /// Calls `visit` with the file offset, offset within the range and length of each contiguous run of a disk range.
+    /// Splits a disk range into stretches that are contiguous in the file. Calls `visit` with the file offset, the
+    /// offset within the range and the length of each. `action` is the verb for error messages.
     fn for_each_run(
         &self,
         action: &str,

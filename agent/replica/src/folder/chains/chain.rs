@@ -280,7 +280,7 @@ impl Readable for PointDisk {
 /// Finds the disk ranges that are allocated in an overlay itself rather than in its backing files.
 pub struct OwnClusters {
     image: ClusterMap,
-    /// The end offset of the last run examined, and whether the overlay allocates that run.
+    /// The end offset of the last range examined, and whether the overlay allocates that range.
     last_run: (u64, bool),
 }
 
@@ -290,7 +290,7 @@ impl OwnClusters {
         Ok(Self { image: ClusterMap::open(qcow2::inspect(path)?)?, last_run: (0, false) })
     }
 
-    /// Returns whether the overlay allocates offset `at`, and the offset at which that run ends.
+    /// Returns whether the overlay allocates offset `at`, and the offset up to which the answer is the same.
     ///
     /// Offsets beyond the overlay's size count as unallocated, since a later overlay may have grown the disk.
     pub fn run_at(&self, at: u64) -> Result<(bool, u64), Refusal> {

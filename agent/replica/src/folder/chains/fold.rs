@@ -42,8 +42,8 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Folds `layers` into a new overlay on top of `below` and returns its temporary path. On any error, including one
-    /// from `progress`, the file is removed.
+    /// Folds `layers` into a new overlay with the backing file `below`, and returns its temporary path. On any error,
+    /// including one from `progress`, the file is removed.
     pub(in crate::folder) fn fold_to_temporary(
         &self,
         layers: &[String],
@@ -56,7 +56,7 @@ impl ReplicaStore {
         folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(&layers[0]))))
     }
 
-    /// Durably renames `draft` over the file `layer`.
+    /// Durably renames the completed file `draft` over the chain file named `layer`.
     pub(in crate::folder) fn replace_layer(&self, layer: &str, draft: &Path) -> Result<(), Refusal> {
         let _rename_guard = self.shared.lock_for_rename();
         durable::rename(draft, &self.layout().path(layer))?;

@@ -30,7 +30,8 @@ pub(super) struct Layer {
     pub(super) is_fixed: bool,
     /// Another merge or fold is using the file.
     pub(super) is_busy: bool,
-    /// The bytes that may be written to fold this file with the unneeded files below it.
+    /// Folding this file with the unneeded files below it is worthwhile if they total at most this many bytes.
+    /// `u64::MAX` forces the fold.
     pub(super) allowance: u64,
 }
 
@@ -105,12 +106,13 @@ impl OverlayStack {
         count_to_fold(&self.layers[top..].iter().take_while(is_small).map(|layer| layer.bytes).collect::<Vec<_>>())
     }
 
-    /// Returns the cheapest fold for a chain with too many `files`.
+    /// Returns the cheapest fold for a chain that is too long. `files` is the length of the chain.
     ///
-    /// Unless the fold is urgent, no single file may dominate it: that file would be rewritten for each new overlay.
+    /// Unless the fold is urgent, no file may be over 60% of its input: such a file would be rewritten for each new
+    /// overlay.
     pub(super) fn shortening_fold(&self, files: usize) -> Option<Range<usize>> {
         let is_balanced = |window: &Range<usize>| 5 * self.largest_bytes(window) <= 3 * self.total_bytes(window);
-        // Space that remains in use costs more than the write alone.
+        // A fold across needed files counts double, because their space is not freed afterwards.
         let price = |window: &Range<usize>| self.cost(window) * if self.crosses_needed(window) { 2 } else { 1 };
         let balanced =
             self.foldable_windows().filter(|window| is_balanced(window) && self.cost(window) <= self.spare_space);

@@ -69,8 +69,8 @@ impl BaseResizer<'_> {
         self.cluster / 8
     }
 
-    /// Records which file ranges of a base with `clusters` clusters remain in use. If the last L2 table is not full,
-    /// removes it from `l1_table` and returns its entries.
+    /// Records which file ranges remain in use. The old disk has `clusters` clusters. If the last L2 table is not
+    /// full, removes it from `l1_table` and returns its entries.
     fn read_tables(&mut self, l1_table: &mut Vec<u64>, clusters: u64) -> Result<Vec<u64>, Refusal> {
         let length = self.file.metadata().map_err(|error| fault("inspect", self.path, &error))?.len();
         let counts_at = be64(&self.header, REFCOUNT_OFFSET_FIELD);

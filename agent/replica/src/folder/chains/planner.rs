@@ -20,9 +20,9 @@ use crate::image::room;
 /// Target maximum chain length of a listed point. Leaves a margin of two overlays that may arrive during a fold, so
 /// that a failover still has nothing to copy.
 const POINT_FILES_MAX: usize = BACKING_FILES_MAX - 2;
-/// Target maximum chain length of unlisted content, from which no VM can start.
+/// Target maximum chain length of an unfinished transfer in batches (parts), from which no VM can start.
 const UNLISTED_FILES_MAX: usize = 48;
-/// Bounds on the bytes written to fold a point into one file. Within them, the limit is twice the point's changes.
+/// A point's overlays are folded into one if they total at most twice the point's changes, clamped to this range.
 const FOLD_ALLOWANCE_BYTES: Range<u64> = 4 << 20..16 << 30;
 
 /// The backing chain of one disk of one recovery point.
@@ -46,7 +46,7 @@ pub(super) struct ChainSurvey {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FoldPurpose {
     Routine,
-    /// An imminent failover needs disk space. Of the listed points, only those with open files are left alone.
+    /// An imminent failover needs disk space, so every listed point is folded unless its files are open.
     Room,
 }
 

@@ -1,6 +1,6 @@
 //! Applies the retention policy: removes expired recovery points from the manifest, then merges their files.
 //!
-//! A *head* is a point whose `stays` flag is false. It is unlisted in the same step that lists its successor. A point
+//! A point whose `stays` flag is false is removed from the manifest (*unlisted*) when its successor is added. A point
 //! in use is never unlisted, and does not delay the expiry of other points.
 //!
 //! After a crash, the remaining work is evident from the files, because the oldest listed point should be a bare base
@@ -23,7 +23,7 @@ use crate::folder::trail::REPLAY_INFIX;
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
 
-/// Maximum number of older points, including those from before a failover and those of a cancelled failover.
+/// Maximum number of points besides the newest, including those from before a failover or of a cancelled one.
 const OLDER_POINTS_MAX: usize = 40;
 /// Above this number of older points, the points of cancelled failovers are pruned early.
 const EARLY_PRUNE_THRESHOLD: usize = 48;

@@ -1,8 +1,8 @@
 //! Runs merges and folds in time slices, so that they never hold the store for long.
 //!
-//! A commit does the work that fits into one slice. It leaves the rest to [`ReplicaStore::merge_some`] if the store's
-//! [`Wants`](crate::folder::pins::Wants) promises to call that method. The smallest job runs first, so new overlays do
-//! not pile up behind a merge that takes hours.
+//! Applying a change set does the work that fits into one slice. The rest is left to [`ReplicaStore::merge_some`] if
+//! the store's policy ([`Wants`](crate::folder::pins::Wants)) promises to call that method. The smallest job runs
+//! first, so new overlays do not pile up behind a merge that takes hours.
 //!
 //! On a host with many unfinished folds, each replica runs its folds of similar size one after another. No replica
 //! waits for another one. Merges are exempt, because they free disk space, and each opens only a base and one overlay.
@@ -34,7 +34,7 @@ pub enum Merges {
     Done,
     /// At least one job can continue immediately.
     Unfinished,
-    /// The jobs are waiting for a reader, a commit or the start of a VM.
+    /// The jobs are waiting for a reader, for a change set to be applied, or for a VM to start.
     Waiting,
     /// A merge is waiting for disk space.
     NoRoom(Refusal),
@@ -128,7 +128,7 @@ impl ReplicaStore {
             let mut job = self.merge_queue.jobs.remove(index);
             match job.advance(&mut budget)? {
                 Outcome::Unfinished => self.merge_queue.jobs.insert(index, job),
-                // Drop the fold, which frees its temporary file for the writer that took the space.
+                // Drop the fold, which deletes its temporary file and leaves that space to other writers.
                 Outcome::NoRoom(_) if !job.is_merge() => return Ok(Merges::Waiting),
                 Outcome::NoRoom(refusal) => {
                     blocked_bases.insert(job.backing.clone());
@@ -147,7 +147,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Drops jobs whose files have changed or are gone, and folds in the chain of a VM, which may run for weeks.
+    /// Drops jobs whose files have changed or are gone, and merges into a base that another chain now needs unchanged.
+    /// Also drops folds in the backing chain of a failed-over or tested VM, which may run for weeks.
     fn drop_outdated_jobs(&mut self, survey: &ChainSurvey) {
         let has_runs = !self.runs.is_empty();
         self.merge_queue.removed_files.retain(|name| survey.contains(name));
@@ -167,7 +168,8 @@ impl ReplicaStore {
         budget: &Budget,
         blocked_bases: &BTreeSet<String>,
     ) -> Result<Option<usize>, Refusal> {
-        // A replica copy reads the raw files, and libvirt reads their names some time before QEMU opens them.
+        // Merges change and rename base images. They wait while the replica's files are copied to another host, and
+        // while a VM starts, because libvirt reads the file names some time before QEMU opens them.
         let may_merge =
             !self.shared.is_being_copied() && (self.shared.slice_bytes().is_none() || !self.has_starting_run());
         let is_runnable = |job: &Job| match job.is_merge() {

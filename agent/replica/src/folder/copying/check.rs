@@ -139,7 +139,7 @@ fn check_whole_disk(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Re
 fn rebuild_leaf_hashes(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     let Some(index) = HashIndex::open(&layout.index(&disk.target))? else { return Ok(()) };
     let path = layout.path(&disk.leaves);
-    // The format level is unknown here, but if the old file is thin (sparse), the level allows that.
+    // The site's feature level is unknown here. If the old file is thin (sparse), the level must allow that format.
     let thin = HashIndex::open(&path)?.is_some_and(|damaged| damaged.is_thin());
     // Unlink first: the path may be a hard link to a damaged file outside this copy.
     durable::remove(&path)?;

@@ -141,7 +141,7 @@ impl Import {
     /// Returns the start and length of the next range to request at or after `offset`, or `None` at the end of the
     /// file.
     pub(super) fn next_range(&self, name: &str, size: u64, offset: u64) -> Option<(u64, u32)> {
-        // A log's header is mostly a hole, and trailing zeroes of a chunk are not transferred.
+        // Request a journal log's header separately: it is mostly a hole, and a chunk's trailing zeroes are not sent.
         let size = if offset == 0 && is_log(name) { size.min(HEADER_BYTES) } else { size };
         let range = self.fetch_ranges.get(name).map_or(Some(offset..size), |ranges| ranges.next_range(offset))?;
         (!range.is_empty()).then(|| (range.start, (range.end - range.start).min(EXTENT_MAX as u64) as u32))

@@ -45,7 +45,7 @@ impl ReplicaStore {
     /// With `freeze`, the store accepts no new data until the source is dropped. Freezing fails while a change set is
     /// fully staged, because the copy would lack it.
     pub fn copy_source(&mut self, freeze: bool) -> Result<CopySource, Refusal> {
-        // An unfinished commit also has merges pending, which would change files during the copy.
+        // A change set that is still being applied is followed by merges, which would change files during the copy.
         if self.applying.is_some() || (freeze && self.state().staged_whole) {
             return Err(Refusal::new(
                 Class::Failed,

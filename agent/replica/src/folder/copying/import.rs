@@ -298,7 +298,7 @@ impl Import {
         old_images::copy_record(to, from)?;
         if !branches_in(to).is_empty() {
             // Branches must survive, and they need the old folder's files. The two renames are not atomic, but an
-            // importing node is not in the in-sync set, so a crash between them costs at most another copy.
+            // importing node does not count as an up-to-date copy yet, so a crash between them only repeats the import.
             let former_folder = new_former_path(to);
             durable::rename(to, &former_folder)?;
             durable::rename(from, to)?;

@@ -1,8 +1,9 @@
 //! Detects changes that other programs made to a replica's files, before new data is applied on top.
 //!
-//! Between commits every file of a point is read-only, and the store keeps a stamp of each. If a stamp has changed, the
-//! newest point is verified. If it no longer matches, it is marked as *doubted*, and the next change set must be a
-//! resync. Older points are marked as suspect, to be verified soon.
+//! Between change sets, every file of a point is read-only, and the store keeps a *stamp* of each: its size, inode and
+//! timestamps. If a stamp has changed, the newest point is verified. If it no longer matches its hashes, it is marked
+//! as *doubted*, and the next change set must be a resync. Older points are marked as suspect, to be verified
+//! soon.
 
 use landfall_proto::Refusal;
 

@@ -166,7 +166,7 @@ impl ReplicaStore {
     /// Returns the number of repaired leaves. Fails while the replica is being read or written. Performs blocking I/O.
     pub fn repair(&mut self, damage: &[Damage], source: &mut dyn LeafSource) -> Result<u64, Refusal> {
         self.ensure_not_overwritten()?;
-        // A failed commit is not writing, and this very damage may have caused the failure.
+        // A change set that failed to apply does not block the repair, since this damage may have caused the failure.
         let is_writing = self.applying.is_some() && self.fault().is_none();
         if self.shared.has_pins() || is_writing {
             return Err(Refusal::new(
@@ -183,7 +183,7 @@ impl ReplicaStore {
             for range in confirm_damage(self.layout(), &point, &damage)? {
                 for (leaf, data) in self.fetch_valid_leaves(&point, &range, source, false)? {
                     if self.manifest.doubted {
-                        // The received parts were verified against the damaged content.
+                        // The batches (parts) received so far were verified against the damaged content.
                         self.drop_parts()?;
                     }
                     repaired += u64::from(self.repair_leaf(&point, &leaf, data)?);
@@ -241,8 +241,8 @@ impl ReplicaStore {
         let Some(entry) = point.disk(&leaf.disk) else { return Ok(false) };
         let Ok(names) = chain::chain(&layout, &entry.file) else { return Ok(false) };
         let mut layer_index = self.count_candidate_layers(point, leaf, &names)? - 1;
-        // Write the whole leaf to the topmost layer that has any of it. Every point that reads that piece from this
-        // layer also reads the rest of the leaf through it.
+        // Write the whole leaf to the topmost layer that has any of it. Every point that reads some of the leaf from
+        // this layer also reads the rest of the leaf through it.
         let range = leaf.offset..leaf.offset + leaf.length;
         for (at, name) in names[..layer_index].iter().enumerate() {
             if OwnClusters::open(&layout.path(name))?.has_any(&range)? {
@@ -254,8 +254,8 @@ impl ReplicaStore {
         Ok(true)
     }
 
-    /// Returns how many of the topmost `names` may receive a leaf of `point`, at least one. Excludes the files of any
-    /// older point in which the leaf differs, regardless of what damaged tables say.
+    /// Returns how many files at the top of the chain `names` the repaired `leaf` may be written to, at least one.
+    /// Excludes the files of any older point in which the leaf differs, regardless of what damaged tables say.
     fn count_candidate_layers(
         &self,
         point: &PointEntry,
@@ -299,7 +299,7 @@ impl ReplicaStore {
         }
     }
 
-    /// Applies `patch` to the topmost file of `names`, which is a chain down to its base.
+    /// Applies `patch` to the topmost file of `names`, which is a chain down to its base. `bytes` is the disk's size.
     fn apply_patch(&mut self, names: &[String], bytes: u64, patch: &Patch) -> Result<(), Refusal> {
         self.merge_queue.abandon();
         let layout = self.layout();

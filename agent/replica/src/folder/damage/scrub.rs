@@ -25,7 +25,7 @@ use crate::image::tree::{self, LEAF_BYTES};
 /// Maximum leaves per slice (1 GiB of a disk). Holes are not read, but their hashes are.
 const SLICE_LEAVES_MAX: u64 = 16_384;
 
-/// The progress of the scrub. Stored in its own file, because older versions discard proofs with unknown fields.
+/// The progress of the scrub. It has its own file, because older versions discard a `proofs` file with unknown fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::folder) struct Sweep {
     /// Every byte was read or written at this time or later.
@@ -129,8 +129,8 @@ impl ReplicaStore {
     }
 }
 
-/// Returns true if the `leaves` of `entry` match their hashes, skipping those inherited from the previous point,
-/// `below`. Shortens `leaves` once `budget` is spent, and adds the amount read to `bytes`.
+/// Returns true if the `leaves` of `entry` match their hashes, skipping those inherited from `below`, the same disk in
+/// the previous point. Shortens `leaves` once `budget` bytes have been read, and adds the amount read to `bytes`.
 fn leaves_match(
     layout: &Layout,
     (entry, below): (&DiskEntry, Option<&DiskEntry>),

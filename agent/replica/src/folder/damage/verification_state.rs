@@ -41,7 +41,7 @@ pub struct Proof {
     pub verified_at: Option<UnixMillis>,
     /// The ranges that do not match their hashes.
     pub damage: Vec<Damage>,
-    /// Whether the point's files may have changed since. A suspect point is verified again soon.
+    /// Whether the point's files may have changed since it was last verified. If so, it is verified again soon.
     pub suspect: bool,
 }
 

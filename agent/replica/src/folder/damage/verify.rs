@@ -161,7 +161,7 @@ impl ReplicaStore {
         self.proofs.save(&layout)?;
         let newest = self.manifest.newest().map(|newest| newest.sequence);
         if newest.is_some_and(|newest| damaged.contains(&newest)) {
-            // Keep parts (batches) that repair known damage when the same damage is found again.
+            // If the damage was already known, keep the batches (parts) of the resync that is repairing it.
             if !self.manifest.doubted || newest_damage(self) != previous_damage {
                 self.drop_damaged_parts()?;
             }

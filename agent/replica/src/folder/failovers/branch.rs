@@ -108,7 +108,7 @@ pub(in crate::folder) fn load_branches(shared: &Arc<Shared>) -> Result<Branches,
     ids.into_iter().map(|id| Ok((id, retain_base(shared, id)?))).collect()
 }
 
-/// Retains a branch's base point. Unlike a pin, this does not hold up newer points, as a branch may last months.
+/// Keeps a branch's base point listed. Unlike a reader's pin, this does not block folds, as a branch may last months.
 fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
     Ok(read_base_point(&shared.layout.path(&folder_name(id)))?.map(|point| BranchPin::new(shared, point)))
 }
@@ -197,7 +197,8 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
 }
 
 impl ReplicaStore {
-    /// Turns a run into a branch, keeping its writes and its base point. With `in_place`, the files keep their paths.
+    /// Turns a run (failover or test) into a branch, keeping its writes and its base point. With `in_place`, the files
+    /// keep their paths.
     pub(super) fn keep_run_as_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
         let Some(state) = self.runs.get(&id) else { return Ok(()) };
         let (run, branch) = (run_name(id, state.is_test), self.layout().path(&folder_name(id)));

@@ -145,7 +145,8 @@ pub(super) fn origin_branch(layout: &Layout, id: PromotionId) -> Result<Option<B
 }
 
 impl ReplicaStore {
-    /// Makes the run `id`, which is about to be committed, start from the disks of `branch` instead of its point.
+    /// Makes the failover or test `id` start from the disks of `branch` instead of its recovery point. Call before the
+    /// site commits to that run. `own_disks` names Landfall's internal disks.
     pub fn begin_from(&self, id: PromotionId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
         if !self.branches.contains_key(&branch.id) {
             let remedy =

@@ -1,4 +1,4 @@
-//! Shortens the backing chain of a run's overlay so that libvirt can open it. Performs blocking I/O.
+//! Shortens the backing chain of a run (failover or test) so that libvirt can open it. Performs blocking I/O.
 //!
 //! Routine folds normally keep chains short enough. This handles chains that they have not reached yet, such as right
 //! after an upgrade.
@@ -18,7 +18,7 @@ use crate::image::room;
 /// Maximum number of backing files of a run's overlay.
 ///
 /// With json-c's default nesting limit, libvirt (for example 11.3) can parse QEMU's description of 25 files. The
-/// overlay, a backup job and an operator's snapshot may each take one.
+/// run's overlay, a backup job and an operator's snapshot may each add one file to the chain.
 pub(in crate::folder) const BACKING_FILES_MAX: usize = 22;
 
 impl RunFolder {

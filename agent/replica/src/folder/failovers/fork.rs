@@ -13,8 +13,8 @@ use crate::image::IndexFolder;
 use crate::image::tree::{BLOCK_BYTES, Hash};
 
 impl ReplicaStore {
-    /// Settles any staged change set and returns the sequence number for a new fork. One number is skipped, because
-    /// another copy may have staged a change set that this copy lacks.
+    /// Applies or drops any staged change set and returns the sequence number for a new fork. One number is skipped,
+    /// because another copy may have staged a change set that this copy lacks.
     pub fn fork_number(&mut self) -> Result<u64, Refusal> {
         self.settle_staged()?;
         Ok(self.points().last().map_or(0, |point| point.sequence).saturating_add(2))
@@ -96,8 +96,8 @@ impl ReplicaStore {
 
     /// Copies the newest point's indexes to a sender on this host, which saves the sender from reading its disks.
     ///
-    /// Returns that point, or `None` if it is doubted or has parts (batches) on top. `check_room` is called with each
-    /// disk and the size of its data.
+    /// Returns that point, or `None` if it failed verification or has parts (batches) on top. `check_room` is called
+    /// with each disk and the size of its data, and can refuse for lack of disk space.
     pub fn lend_indexes(
         &mut self,
         sender: &IndexFolder,

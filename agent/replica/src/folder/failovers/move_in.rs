@@ -98,7 +98,8 @@ impl ReplicaStore {
         self.record_taken(next, false, &run.image_stamps())
     }
 
-    /// Returns the still open run whose images became the point of failover `id`, with the reason for ending it.
+    /// Returns the earlier failover whose images were saved as the starting point of failover `id`, if it has not
+    /// ended yet, with the reason for ending it.
     pub fn moved_out_for(&self, id: PromotionId) -> Result<Option<(PromotionId, End)>, Refusal> {
         let earlier =
             self.runs.iter().find(|(other, run)| **other != id && !run.is_test).filter(|_| self.has_taken(id));

@@ -52,9 +52,9 @@ fn disk_image(folder: &Path, disk: &DiskSpec) -> Image {
 impl ReplicaStore {
     /// Starts or resumes the upload of a branch with these `disks`.
     ///
-    /// The branch is based on a point with identical disks if there is one, otherwise on `near` or the newest point.
-    /// `start` is the point from which the failed-over VM started. The branch expires at `expires_at` if it is never
-    /// completed, or if `start` already has its content.
+    /// The branch is based on a point with identical disks if there is one, otherwise on the point numbered `near` or
+    /// the newest. `start` is the point from which the failed-over VM started. The branch expires at `expires_at` if it
+    /// is never completed, or if `start` already has its content.
     pub fn begin_upload(
         &mut self,
         disks: Vec<(DiskSpec, Root)>,

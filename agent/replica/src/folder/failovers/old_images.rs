@@ -1,8 +1,8 @@
 //! Tracks the images that a VM left behind on this node, and updates them to a recovery point for its return.
 //!
-//! A record stores which point each image contains. The entry is cleared before the first write, and names the new
-//! point only after all written data has been read back from disk. After a crash, the image is compared with the point
-//! leaf by leaf. All functions perform blocking I/O.
+//! The file `old-images` records which point each image contains. An entry is cleared before the first write, and
+//! names the new point only after all written data has been read back from disk. After a crash, the image is compared
+//! with the point leaf by leaf. All functions perform blocking I/O.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -72,7 +72,7 @@ pub struct Writing<'a> {
     pub earlier: &'a [PinnedPoint],
     /// The other users of this host's files, as returned by [`with_neighbours`].
     pub uses: &'a Uses,
-    /// The volumes that are still held from an earlier update.
+    /// The block devices that are still open exclusively from an earlier update.
     pub volumes: &'a mut Volumes,
 }
 
@@ -238,7 +238,7 @@ impl OldImages {
     /// Assigns `disk` a new, empty image at `path`. The previous image file is left unchanged.
     pub fn replace(&mut self, disk: &DiskSpec, path: PathBuf, why: String) -> Result<(), Refusal> {
         let image = Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes };
-        // Once dropped from the record, a partly written image would no longer block a start.
+        // Once dropped from this record, a partly written image would no longer prevent its VM from starting.
         if let Some(unfinished) = self.unfinished().iter().find(|old| old.target == disk.target) {
             return Err(unusable_image_error(unfinished, "is half written"));
         }

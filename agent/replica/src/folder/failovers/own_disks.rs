@@ -27,7 +27,7 @@ pub struct OwnDisks {
     pub new: BTreeMap<DiskTarget, PathBuf>,
 }
 
-/// Reads the record of the run in `folder`. An unreadable record is an error, since a wrong guess loses writes.
+/// Reads the `own` file of the run in `folder`. An unreadable file is an error, since a wrong guess loses writes.
 pub(super) fn read_own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
     let path = folder.join(OWN_DISKS_FILE);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };

@@ -9,7 +9,7 @@
 //!   run-<id>/seed.img    the image that passes those settings to the guest
 //!   branch-<id>/         a former run whose data is kept: see `branch`
 //!   origin-<id>          the branch from whose disks run <id> starts: see `branch_disks`
-//!   taken-<id>           records that the disks used here before failover <id> are a point: see `closing`
+//!   taken-<id>           records that the disks used here before failover <id> are a point: see `run_end`
 //! ```
 //!
 //! An overlay is available immediately and keeps its point listed. A raw image, for commands that support no other
@@ -274,8 +274,8 @@ impl ReplicaStore {
         self.runs.keys().copied().collect()
     }
 
-    /// Unlists all points except `sequence`, held points, those used by a test, and those from `first_own` on, which
-    /// are of the failed-over VM. Call once a failover is final.
+    /// Unlists all points except `sequence`, held points, those used by a test, and those numbered `first_own` or
+    /// later, which were made of the failed-over VM. Call once a failover is final.
     pub fn retain_only_and_from(&mut self, sequence: u64, first_own: u64) -> Result<(), Refusal> {
         let shared = std::sync::Arc::clone(&self.shared);
         let is_tested = |point: &u64| {

@@ -92,7 +92,7 @@ impl ReplicaStore {
             }
             Err(why) => why,
         };
-        // Set no expiry if another VM uses an image: its writes were never announced for deletion.
+        // Set no expiry if another VM uses an image: nobody was warned that this VM's writes would be deleted.
         if let (End::Test(at) | End::Cancelled(at), false) = (end, why.code == IN_USE)
             && let Err(refusal) = set_expiry(&folder, Some(*at))
         {
@@ -104,7 +104,7 @@ impl ReplicaStore {
         self.remove_origin_file(id, end).map(|()| Some(why))
     }
 
-    /// Removes the record of the run's origin branch, unless the run has no images yet and will be retried.
+    /// Removes the file that names the run's origin branch, unless the run has no images yet and will be retried.
     fn remove_origin_file(&self, id: PromotionId, end: &End) -> Result<(), Refusal> {
         if matches!(end, End::Unmade) { Ok(()) } else { durable::remove(&origin_file(self.layout(), id)) }
     }
@@ -120,6 +120,7 @@ impl ReplicaStore {
     }
 
     /// Records that the images with `stamps`, which the VM used here until failover `id`, were saved as a point.
+    /// Set `is_branch` if the other site never received their data, so that they are kept as a branch.
     pub fn record_taken(&mut self, id: PromotionId, is_branch: bool, stamps: &[FileStamp]) -> Result<(), Refusal> {
         let name = format!("{TAKEN_PREFIX}{id}");
         let path = self.layout().path(&name);

@@ -56,7 +56,8 @@ impl Offer {
         leaves.filter(fits).ok_or_else(|| self.point.damaged_error(disk, 0..disk.bytes, "the block hashes are lost"))
     }
 
-    /// Returns the next batch of a disk's section, page or leaf hashes, starting at node `first`.
+    /// Returns the next batch of a disk's hashes, starting at node `first`. `node_bytes` selects sections (1 GiB),
+    /// pages (8 MiB) or leaves (64 KiB).
     pub fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
         if ![1, PAGE_LEAVES, SECTION_LEAVES].map(|leaves| leaves * LEAF_BYTES).contains(&node_bytes) {
             return Err(Refusal::invalid("node_bytes", &node_bytes.to_string(), "request leaves, pages or sections"));

@@ -118,7 +118,7 @@ fn read_parallel<T: Send>(
     })
 }
 
-/// A disk whose runs are whole leaves, and whose reads never fail: unreadable leaves are recorded instead.
+/// Wraps a disk so that its holes are whole leaves and its reads never fail: unreadable leaves are recorded instead.
 struct LeafReader<'a> {
     content: &'a dyn Readable,
     errors: Mutex<LeafErrors>,

@@ -41,7 +41,8 @@ impl ReplicaStore {
     /// Applies the fully staged change set, lists its point and applies retention.
     ///
     /// [`ChangeSet::stays`] decides whether the point remains listed once a newer one exists, or is absorbed into that
-    /// point. The holder sets the flag before the first extent and forwards it, so all copies list the same points.
+    /// point. The replica host sets the flag before the first extent and forwards it, so all copies list the same
+    /// points.
     ///
     /// A commit that has started is completed by this call, a later call or [`ReplicaStore::open`]. A failure leaves
     /// the listed points intact, except that an in-place rewrite must complete before its point can be read.
@@ -249,7 +250,8 @@ impl ReplicaStore {
             before.disk(&spec.target).or_else(|| before.disk(self.renamed_disks.get(&spec.target)?))
         });
         if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !was_filling {
-            // The index still describes the content from before a fork, and is updated on demand.
+            // The disk is unchanged, but its index still describes the content from before a fork. It is updated on
+            // demand.
             return Ok(());
         }
         let is_trusted = self.trusted_indexes.remove(&spec.target);

@@ -45,7 +45,7 @@ impl ReplicaStore {
         Some(Epochs { assignment, cluster: seen.cluster, sender: seen.epoch })
     }
 
-    /// Returns the progress counter of long operations, which is used to notify a waiting sender.
+    /// Returns the progress counter of long operations, which tells a waiting sender that the store is not hung.
     pub fn pulse(&self) -> &Pulse {
         &self.layout().pulse
     }
@@ -60,7 +60,7 @@ impl ReplicaStore {
         self.shared.thaw();
     }
 
-    /// Durably records the current holder and sender epochs. Older epochs are rejected from now on.
+    /// Durably records the current assignment and sender epochs. Older epochs are rejected from now on.
     pub fn take_up(&mut self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_epochs(epochs)?;
         let before = self.manifest.clone();
@@ -75,7 +75,7 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Reconciles this copy with the holder's `epochs`, its `newest` point and its fully `staged` change set.
+    /// Reconciles this copy with the replica host's `epochs`, its `newest` point and its fully `staged` change set.
     ///
     /// A change set staged here is committed if it produces `newest`, and kept if it is `staged`. Any other complete
     /// part (batch) is committed too. Everything else was never acknowledged and is dropped.
@@ -89,7 +89,7 @@ impl ReplicaStore {
     ) -> Result<(Option<Tip>, Option<Tip>), Refusal> {
         self.take_up(epochs)?;
         let local_staged = self.staging.as_ref().filter(|staging| staging.is_complete()).map(|staging| staging.set.tip);
-        // A part is not a recovery point, so it can be committed without the holder's confirmation.
+        // A part is not a recovery point, so it can be committed without the replica host's confirmation.
         if self.applying.is_some()
             || local_staged.is_some_and(|local_staged| {
                 local_staged == newest || (local_staged.is_part() && Some(local_staged) != staged)
@@ -102,7 +102,7 @@ impl ReplicaStore {
             self.drop_staged()?;
         }
         let local_staged = self.staging.as_ref().map(Staging::staged).map(|staged| staged.tip);
-        // Report even a doubted point: a change set based on it is rejected later, and a resync repairs it.
+        // Report the point even if it failed verification: a change set based on it is rejected, and a resync follows.
         Ok((self.manifest().newest().map(PointEntry::tip), local_staged))
     }
 

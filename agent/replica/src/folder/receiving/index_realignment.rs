@@ -1,4 +1,5 @@
-//! Realigns a disk's index with the newest content after a fork or dropped parts. Performs blocking I/O.
+//! Realigns a disk's index with the newest content after a fork, or after parts (batches) were dropped.
+//! Performs blocking I/O.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;

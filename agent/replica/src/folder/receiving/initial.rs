@@ -97,7 +97,8 @@ impl ReplicaStore {
             return Ok(Vec::new());
         }
         let mut hashes = index.node_hashes(node_bytes, first, count)?;
-        // Growing a disk zeroes its short last block. Older versions do not, so they are sent the block.
+        // Growing a disk zeroes its short last block, so report that block as zeroes. Copies on older versions do not
+        // zero it; the real hash then makes the sender resend the block.
         let grown = self.session_disks.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
         let last_block = index.disk_bytes() / BLOCK_BYTES;
         if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.shared.supports_parts())
@@ -160,7 +161,7 @@ impl ReplicaStore {
             self.trusted_indexes.insert(entry.target.clone());
             root
         } else {
-            // The index describes the parts on top of this point, so leave it alone.
+            // The index describes the parts (batches) on top of this point, so leave it alone.
             let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
             Root(root_hash.unwrap_or_default())
         };

@@ -43,7 +43,7 @@ pub(super) fn parts_lost_error() -> Refusal {
 }
 
 impl ReplicaStore {
-    /// Loads the parts record, which has the manifest format. If the record is damaged, the parts are sent again.
+    /// Loads the `parts` file, which has the manifest format. If the file is damaged, the parts are sent again.
     pub(in crate::folder) fn load_parts(&mut self) {
         let record = Manifest::load(&self.layout().path(PARTS)).ok().flatten();
         self.parts = record.and_then(|mut record| {
@@ -61,7 +61,7 @@ impl ReplicaStore {
         if std::mem::take(&mut self.manifest.filling).is_empty() { Ok(()) } else { self.save_manifest() }
     }
 
-    /// Removes the parts record once a point has completed the transfer. The caller must sync the folder.
+    /// Removes the `parts` file once a point has completed the transfer. The caller must sync the folder.
     pub(super) fn remove_finished_parts(&mut self) -> Result<(), Refusal> {
         if self.parts.is_some() && self.last_part().is_none() {
             durable::remove(&self.layout().path(PARTS))?;
@@ -86,8 +86,8 @@ impl ReplicaStore {
         self.manifest.points.iter().chain(self.last_part())
     }
 
-    /// Returns true if the newest content needs a resync. Parts on top of a doubted point do not, because they were
-    /// verified against its actual content.
+    /// Returns true if the newest content needs a resync. Parts on top of a point that failed verification do not,
+    /// because they were verified against its actual content.
     pub(in crate::folder) fn is_top_doubted(&self) -> bool {
         self.manifest.doubted && self.last_part().is_none()
     }
@@ -163,7 +163,7 @@ impl ReplicaStore {
             return Ok(());
         }
         self.drop_staged()?;
-        // Remove the record first, so that a partly overwritten base never counts as complete.
+        // Remove the `parts` file first, so that a partly overwritten base never counts as complete.
         durable::remove(&self.layout().path(PARTS))?;
         self.parts = None;
         self.trusted_indexes.clear();
@@ -173,7 +173,7 @@ impl ReplicaStore {
         if self.overwritten.is_empty() { self.remove_unused_files() } else { Ok(()) }
     }
 
-    /// Abandons the commit in progress, if any. It must not have modified a file of a listed point.
+    /// Abandons the change set that is being applied, if any. It must not have modified a file of a listed point.
     pub(super) fn abandon_commit(&mut self) -> Result<(), Refusal> {
         let Some(set) = &self.applying else { return Ok(()) };
         let targets: Vec<DiskTarget> = set.disks.iter().map(|(disk, _)| disk.target.clone()).collect();

@@ -27,7 +27,7 @@ use crate::image::zeroes;
 /// Blocks in a leaf.
 const LEAF_BLOCKS: u64 = LEAF_BYTES / BLOCK_BYTES;
 /// An unchanged page is rewritten once in this many points, so that damage in a recycled file does not persist. The
-/// number is prime so that the refresh reaches each of the files in rotation.
+/// number is prime so that, as the hash files are recycled in turn, the refresh reaches each of them.
 pub(super) const REFRESH_INTERVAL: u64 = 251;
 
 /// Returns the pages that point `sequence` refreshes: at most one section, so a huge disk takes more points.
@@ -52,7 +52,7 @@ impl ReplicaStore {
         let index = self.content_index(&spec.target)?;
         let mut old = OldHashes::new(&index, self.open_old_leaves(spec)?, spec.bytes);
         let path = self.layout().path(&leaves_name(&spec.target, set.tip.sequence));
-        // A node that has just started may not know the format level yet.
+        // A node that has just started may not know the site's feature level yet, so keep a thin (sparse) file thin.
         let thin = self.shared.supports_thin_replicas() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
         let mut writer =
             LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_leaves_name(&spec.target)))?;

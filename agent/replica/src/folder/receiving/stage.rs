@@ -157,7 +157,7 @@ impl ReplicaStore {
             let message = format!("the interrupted transfer cannot be resumed at extent {}", set.resume_at);
             return Err(refused_error(Code::BadResume.word(), message, "send the change set again from extent 0"));
         }
-        // An abandoned commit may have used this number, and its files would be mistaken for complete ones.
+        // An abandoned change set may have had this sequence number, and its files would be taken as complete.
         let files = set.disks.iter().map(|(disk, _)| point_name(&disk.target, set.tip.sequence));
         for file in files.filter(|file| !self.overwritten.contains(file)) {
             durable::remove(&self.layout().path(&file))?;
@@ -270,7 +270,7 @@ impl ReplicaStore {
         ((clusters + tables).saturating_mul(cluster)).saturating_sub(data)
     }
 
-    /// Returns the total padding of the extents that this process has staged for the current change set.
+    /// Returns the sum of `padding_of` over the extents that this process has staged for the current change set.
     pub fn staged_padding(&self) -> u64 {
         self.staging.as_ref().map_or(0, |staging| staging.padding)
     }

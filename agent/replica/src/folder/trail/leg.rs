@@ -186,7 +186,7 @@ impl Leg {
 
     /// Prunes the segment before it expires, and records the truncation. On error, the segment is still intact.
     pub fn give_way(&self, now: UnixMillis) -> Result<(), Refusal> {
-        // Record first, so that a crash cannot hide the loss. On full storage, that succeeds only after the deletion.
+        // Record the truncation first, so that a crash cannot hide it. On full storage, retry after the deletion.
         let is_recorded = write_truncation_time(&self.folder, now).is_ok();
         durable::remove(&self.path(TICKS_EXTENSION))?;
         remove_leftovers(&self.folder, self.base);

@@ -64,7 +64,8 @@ impl Trail {
         usable.filter(|tick| tick.at <= time && filter(tick.tip.sequence)).last()
     }
 
-    /// Returns true if `time` is ambiguous because the clock was set back. Ticks are at most `pause_ms` apart.
+    /// Returns true if `time` is ambiguous because the clock was set back. `pause_ms` is the longest normal interval
+    /// between two rewind points.
     pub fn has_shown_twice(&self, time: UnixMillis, pause_ms: u64) -> bool {
         let is_just_before = |tick: Tick| (time.0.saturating_sub(pause_ms)..=time.0).contains(&tick.at.0);
         let last_near = self.tick_statuses(&[]).filter(|status| is_just_before(status.tick)).last();

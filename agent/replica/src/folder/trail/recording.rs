@@ -22,7 +22,8 @@ const LEGS_MAX: usize = 12;
 /// If the clock goes back by at most this much, the previous timestamp is reused. A larger step starts a new segment,
 /// so that timestamps within each segment are ordered.
 const CLOCK_SLACK_MS: u64 = 60_000;
-/// A long pause ages the journal by only `rewind` divided by this number, since the clock may have jumped ahead.
+/// For expiry, a long pause between rewind points counts as only `rewind` divided by this number, since the clock may
+/// have jumped ahead.
 const PAUSE_DIVISOR: u64 = 4;
 /// Minimum length of a long pause, which starts a new segment.
 const LONG_PAUSE_MS: u64 = 3_600_000;
@@ -69,7 +70,7 @@ impl ReplicaStore {
     }
 
     /// Adds a rewind point for the newly listed `set`, which changed `bytes` of the point `before`. Idempotent. A
-    /// failure only leaves a gap in the journal, and does not fail the commit.
+    /// failure only leaves a gap in the journal, and the change set is still applied.
     pub(in crate::folder) fn record_tick(&mut self, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
         if self.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !self.shared.has_trail() {
             return;
@@ -108,7 +109,7 @@ impl ReplicaStore {
             if leg.last.tip != tick.tip {
                 leg.append(tick, &self.layout().path(APPLYING))?;
             }
-            // Wait up to twice as long for a base point that retention keeps anyway.
+            // Prefer to start a segment at a point that retention keeps anyway, and wait up to twice as long for one.
             starts_leg = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS_PER_WINDOW * if stays { 1 } else { 2 };
         }
         if starts_leg && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {

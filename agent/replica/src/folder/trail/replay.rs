@@ -28,7 +28,7 @@ use crate::image::room::Allowance;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};
 
-/// Marks the file names of a replayed point. A later point may still use the tick's original file names.
+/// Distinguishes the file names of a replayed point, because a later point may still use files with the same number.
 pub(in crate::folder) const REPLAY_INFIX: &str = ".tick.";
 
 /// Maximum number of replayed points listed at a time, unless more are in use.
