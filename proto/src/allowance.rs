@@ -41,13 +41,13 @@ impl Allowance {
     }
 
     fn refill(&mut self, quota: Quota, now: Time) {
-        let steps = now.since(self.refilled_at).as_nanos() / quota.every.as_nanos().max(1);
-        let missing = u128::from(quota.at_once.saturating_sub(self.tokens));
-        if steps >= missing {
+        let earned_tokens = now.since(self.refilled_at).as_nanos() / quota.every.as_nanos().max(1);
+        let missing_tokens = u128::from(quota.at_once.saturating_sub(self.tokens));
+        if earned_tokens >= missing_tokens {
             (self.tokens, self.refilled_at) = (quota.at_once, now.max(self.refilled_at));
-        } else if let Ok(steps) = u32::try_from(steps) {
-            self.tokens += steps;
-            self.refilled_at = self.refilled_at.after(quota.every * steps);
+        } else if let Ok(earned_tokens) = u32::try_from(earned_tokens) {
+            self.tokens += earned_tokens;
+            self.refilled_at = self.refilled_at.after(quota.every * earned_tokens);
         }
     }
 }

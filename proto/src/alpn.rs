@@ -53,7 +53,7 @@ impl Alpn {
 
     /// Returns the protocol with the given ALPN name.
     pub fn from_name(name: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|alpn| alpn.names().any(|known| known == name))
+        Self::ALL.into_iter().find(|alpn| alpn.names().any(|supported_name| supported_name == name))
     }
 
     /// Parses the level at the end of an ALPN name.

@@ -38,15 +38,15 @@ pub fn folder_of(path: &Path) -> &Path {
 
 /// Writes `bytes` to the new file `temporary`, created with `mode` (subject to the umask), and renames it to `path`.
 ///
-/// Calls `before` ahead of each step, and aborts if the callback returns an error.
+/// Calls `before_step` ahead of each step, and aborts if the callback returns an error.
 pub fn replace(
     [path, temporary]: [&Path; 2],
     bytes: &[u8],
     mode: u32,
     durability: AfterPowerCut,
-    mut before: impl FnMut(Step) -> io::Result<()>,
+    mut before_step: impl FnMut(Step) -> io::Result<()>,
 ) -> io::Result<()> {
-    before(Step::Create)?;
+    before_step(Step::Create)?;
     let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(temporary);
     let mut file = match create() {
         // Do not reuse a file left by a killed writer: it may have wider permissions.
@@ -55,16 +55,16 @@ pub fn replace(
         }
         created => created,
     }?;
-    before(Step::Write)?;
+    before_step(Step::Write)?;
     file.write_all(bytes)?;
     if durability != AfterPowerCut::Anything {
-        before(Step::Sync)?;
+        before_step(Step::Sync)?;
         file.sync_all()?;
     }
-    before(Step::Rename)?;
+    before_step(Step::Rename)?;
     fs::rename(temporary, path)?;
     if durability == AfterPowerCut::New {
-        before(Step::SyncFolder)?;
+        before_step(Step::SyncFolder)?;
         File::open(folder_of(path))?.sync_all()?;
     }
     Ok(())

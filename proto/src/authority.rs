@@ -52,12 +52,12 @@ impl Authority {
         };
         let key = NodeKey::from_pkcs8(pkcs8).map_err(|_| unusable_error("its key is malformed"))?;
         let der = CertificateDer::from(certificate);
-        let parsed =
+        let parsed_certificate =
             webpki::EndEntityCert::try_from(&der).map_err(|_| unusable_error("its certificate is malformed"))?;
-        if certificate::key_fingerprint(&parsed) != key.fingerprint() {
+        if certificate::key_fingerprint(&parsed_certificate) != key.fingerprint() {
             return Err(unusable_error("its key belongs to another certificate"));
         }
-        let mut names = parsed.valid_dns_names();
+        let mut names = parsed_certificate.valid_dns_names();
         let cap = match (names.next().map(str::parse), names.next()) {
             (Some(Ok(cap)), None) => cap,
             _ => return Err(unusable_error("its certificate does not name exactly one CAP")),

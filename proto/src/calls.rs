@@ -146,11 +146,11 @@ impl Calls {
         deadline: Duration,
     ) -> Result<A, CallError> {
         let frame = frame::encode(request, alpn.frame_max()).map_err(|error| CallError::Protocol(error.to_string()))?;
-        let needs = frame::level(&frame).max(min_level);
-        let end = Instant::now() + deadline;
+        let required_level = frame::level(&frame).max(min_level);
+        let expires_at = Instant::now() + deadline;
         let attempts = async {
             let (link, was_pooled) = self.link_or_dial(to, alpn).await?;
-            check_level(&link, needs)?;
+            check_level(&link, required_level)?;
             let answer = tokio::select! {
                 answer = exchange(&link, &frame, max) => answer,
                 () = wait_until_unresponsive(&link), if was_pooled => Err(CallError::Silent),
@@ -159,19 +159,19 @@ impl Calls {
                 Err(error) if was_pooled && should_redial(&link, &error) => {
                     self.remove_from_pool(to, alpn, &link);
                     let (link, _) = self.link_or_dial(to, alpn).await?;
-                    check_level(&link, needs)?;
+                    check_level(&link, required_level)?;
                     exchange(&link, &frame, max).await
                 }
                 answer => answer,
             }
         };
-        let bytes = timeout_at(end, attempts).await.unwrap_or(Err(CallError::Late(deadline)))?;
+        let bytes = timeout_at(expires_at, attempts).await.unwrap_or(Err(CallError::Late(deadline)))?;
         crate::codec::decode(&bytes).map_err(|error| CallError::Protocol(error.to_string()))
     }
 
     /// Opens a dedicated stream to `to`, for protocols that send several requests on one stream.
     pub async fn open(&self, to: &Target, alpn: Alpn, deadline: Duration) -> Result<Session, CallError> {
-        let end = Instant::now() + deadline;
+        let expires_at = Instant::now() + deadline;
         let attempts = async {
             let (link, was_pooled) = self.link_or_dial(to, alpn).await?;
             match link.connection().open_bi().await {
@@ -190,7 +190,7 @@ impl Calls {
                 }
             }
         };
-        timeout_at(end, attempts).await.unwrap_or(Err(CallError::Late(deadline)))
+        timeout_at(expires_at, attempts).await.unwrap_or(Err(CallError::Late(deadline)))
     }
 
     /// Returns the pooled connection to `to`, dialling if there is none. Only the handshake timeout applies.
@@ -227,22 +227,22 @@ impl Calls {
 
     /// Replaces each pooled connection over TCP with a UDP connection, if UDP now works.
     pub async fn return_to_udp(&self) {
-        let over_tcp = |(key, slot): (&PoolKey, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
-        let keys: Vec<PoolKey> = self.0.slots.lock().iter().filter_map(over_tcp).collect();
-        let tries = keys.into_iter().map(async |(to, alpn)| {
-            let dialled = dial(self.endpoint(alpn), self.candidate_routes(&to, alpn).without_tcp(), &to, alpn).await;
-            let Some((link, route)) = dialled.ok().filter(|(_, route)| *route != Route::Tcp) else { return };
+        let key_if_over_tcp = |(key, slot): (&PoolKey, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
+        let keys: Vec<PoolKey> = self.0.slots.lock().iter().filter_map(key_if_over_tcp).collect();
+        let attempts = keys.into_iter().map(async |(to, alpn)| {
+            let dial_result = dial(self.endpoint(alpn), self.candidate_routes(&to, alpn).without_tcp(), &to, alpn).await;
+            let Some((link, route)) = dial_result.ok().filter(|(_, route)| *route != Route::Tcp) else { return };
             let old = self.0.slots.lock().insert((to, alpn), Slot::Open(link, route));
             if let Some(Slot::Open(old, _)) = old {
                 old.close(Close::Replaced, "UDP works again");
             }
         });
-        futures_util::future::join_all(tries).await;
+        futures_util::future::join_all(attempts).await;
     }
 
     fn candidate_routes(&self, to: &Target, alpn: Alpn) -> Ways {
-        let (role, calls_back) = (Role::of(alpn), self.0.dials_observed.load(Ordering::Relaxed));
-        Ways::to_peer(self.endpoint(alpn), role, to, calls_back).unwrap_or_else(|| {
+        let (role, dials_observed) = (Role::of(alpn), self.0.dials_observed.load(Ordering::Relaxed));
+        Ways::to_peer(self.endpoint(alpn), role, to, dials_observed).unwrap_or_else(|| {
             Ways::listed(
                 self.0.redirects.alternate_address(to.key.as_ref(), role, to.address).into_iter().chain([to.address]),
             )
@@ -251,15 +251,15 @@ impl Calls {
 
     /// Closes the pooled connections whose remote end matches `predicate`.
     pub fn drop_where(&self, predicate: impl Fn(&Caller) -> bool) {
-        let mut dropped = Vec::new();
+        let mut dropped_links = Vec::new();
         self.0.slots.lock().retain(|_, slot| match slot {
             Slot::Open(link, _) if predicate(&link.caller()) => {
-                dropped.push(link.clone());
+                dropped_links.push(link.clone());
                 false
             }
             Slot::Open(_, _) | Slot::Dialling(_) => true,
         });
-        for link in dropped {
+        for link in dropped_links {
             link.close(Close::Done, "no longer needed");
         }
     }
@@ -269,8 +269,8 @@ impl Calls {
         match self.slot_or_dial(to, alpn)? {
             Slot::Open(link, _) => Ok((link, true)),
             Slot::Dialling(mut result) => {
-                let dialled = result.wait_for(Option::is_some).await.map(|dialled| dialled.clone());
-                match dialled {
+                let dial_result = result.wait_for(Option::is_some).await.map(|dial_result| dial_result.clone());
+                match dial_result {
                     Ok(Some(Ok(link))) => Ok((link, false)),
                     Ok(Some(Err(error))) => Err(error.into()),
                     Ok(None) | Err(_) => Err(DialError::Lost.into()),
@@ -297,9 +297,9 @@ impl Calls {
             }
         }
         let (sender, result) = watch::channel(None);
-        let stale = slots.insert(key, Slot::Dialling(result.clone()));
+        let stale_slot = slots.insert(key, Slot::Dialling(result.clone()));
         drop(slots);
-        drop(stale);
+        drop(stale_slot);
         self.start_dialling(to.clone(), alpn, sender);
         Ok(Slot::Dialling(result))
     }
@@ -311,32 +311,32 @@ impl Calls {
         let runtime = endpoint.outside().net.runtime();
         let routes = self.candidate_routes(&to, alpn);
         runtime.spawn(Box::pin(async move {
-            let dialled = dial(&endpoint, routes, &to, alpn).await;
+            let dial_result = dial(&endpoint, routes, &to, alpn).await;
             if let Some(pool) = pool.upgrade() {
                 let mut slots = pool.slots.lock();
                 let key = (to, alpn);
                 let owns_slot =
                     matches!(slots.get(&key), Some(Slot::Dialling(current)) if current.same_channel(&result.subscribe()));
                 if owns_slot {
-                    match &dialled {
+                    match &dial_result {
                         Ok((link, route)) => drop(slots.insert(key, Slot::Open(link.clone(), *route))),
                         Err(_) => drop(slots.remove(&key)),
                     }
                 }
             }
-            result.send_replace(Some(dialled.map(|(link, _)| link)));
+            result.send_replace(Some(dial_result.map(|(link, _)| link)));
         }));
     }
 
     fn remove_from_pool(&self, to: &Target, alpn: Alpn, link: &Link) {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
-        let removed = match slots.get(&key) {
+        let removed_slot = match slots.get(&key) {
             Some(Slot::Open(pooled, _)) if pooled.is(link) => slots.remove(&key),
             _ => None,
         };
         drop(slots);
-        drop(removed);
+        drop(removed_slot);
     }
 }
 
@@ -394,13 +394,13 @@ fn connection_lost_error(link: &Link, detail: &str) -> CallError {
 /// A response may take hours, during which only keep-alives are acknowledged. Later checks therefore add [`KEEP_ALIVE`]
 /// to the timeout: a false alarm would make the peer execute the request twice.
 async fn wait_until_unresponsive(link: &Link) {
-    let received = || link.connection().stats().udp_rx.datagrams;
-    let (mut before, mut timeout) = (received(), SILENT_AFTER);
+    let count_datagrams = || link.connection().stats().udp_rx.datagrams;
+    let (mut previous_count, mut timeout) = (count_datagrams(), SILENT_AFTER);
     loop {
         sleep(timeout + 2 * link.connection().rtt()).await;
-        match received() {
-            now if now == before => return,
-            now => before = now,
+        match count_datagrams() {
+            count if count == previous_count => return,
+            count => previous_count = count,
         }
         timeout = KEEP_ALIVE + SILENT_AFTER;
     }

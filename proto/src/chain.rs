@@ -21,15 +21,15 @@ pub fn prove_invited(
     ca: &Fingerprint,
     now: UnixMillis,
 ) -> Result<Proven, Distrust> {
-    let named = chain.iter().take(1 + 2 * succession::CHAIN_MAX).find(|cert| ca_fingerprint(cert) == *ca);
-    let authority = named.ok_or(Distrust::UnknownIssuer)?;
+    let invited_ca = chain.iter().take(1 + 2 * succession::CHAIN_MAX).find(|cert| ca_fingerprint(cert) == *ca);
+    let authority = invited_ca.ok_or(Distrust::UnknownIssuer)?;
     let leaf = CertificateDer::from(leaf);
-    let parsed = EndEntityCert::try_from(&leaf).map_err(|error| Distrust::Malformed(error.to_string()))?;
+    let parsed_leaf = EndEntityCert::try_from(&leaf).map_err(|error| Distrust::Malformed(error.to_string()))?;
     let successions = succession::parse_successions(chain, cap);
     for ca in
         std::iter::once(authority.as_ref()).chain(succession::verified_successors(authority, &successions, cap, now))
     {
-        match verify_leaf(&parsed, ca, Side::Server, now) {
+        match verify_leaf(&parsed_leaf, ca, Side::Server, now) {
             Err(Distrust::UnknownIssuer) => {}
             Err(distrust) => return Err(distrust),
             Ok(()) => return Ok(Proven::Invited { leaf: read_pinned_leaf(&leaf, cap)? }),
@@ -38,11 +38,11 @@ pub fn prove_invited(
     Err(Distrust::UnknownIssuer)
 }
 
-pub(crate) fn read_pinned_leaf(der: &[u8], pinned: &Fqdn) -> Result<Leaf, Distrust> {
+pub(crate) fn read_pinned_leaf(der: &[u8], pinned_cap: &Fqdn) -> Result<Leaf, Distrust> {
     let leaf = Leaf::read(der).map_err(Distrust::Malformed)?;
-    match leaf.cap == *pinned {
+    match leaf.cap == *pinned_cap {
         true => Ok(leaf),
-        false => Err(Distrust::WrongCap { pinned: pinned.clone(), claimed: leaf.cap }),
+        false => Err(Distrust::WrongCap { pinned: pinned_cap.clone(), claimed: leaf.cap }),
     }
 }
 

@@ -129,20 +129,20 @@ impl BrokerClient {
 
     /// Returns the location of the VM's replica. Rejects responses older than `at_least` or than the client has seen.
     pub async fn locate(&self, vm: VmId, at_least: Position, deadline: Duration) -> Result<Location, Refusal> {
-        let make = |position: Position| BrokerRequest::Locate { vm, at_least: at_least.max(position) };
-        self.send_with_retries(&make, deadline, |answer| match answer {
-            BrokerAnswer::Located(at) => {
+        let build_request = |position: Position| BrokerRequest::Locate { vm, at_least: at_least.max(position) };
+        self.send_with_retries(&build_request, deadline, |answer| match answer {
+            BrokerAnswer::Located(location) => {
                 let mut state = self.state.lock();
-                if state.epochs.get(&vm).is_some_and(|seen| at.epoch < *seen) || at.position < at_least {
-                    let behind = Refusal::new(
+                if state.epochs.get(&vm).is_some_and(|seen_epoch| location.epoch < *seen_epoch) || location.position < at_least {
+                    let behind_error = Refusal::new(
                         Class::Failed,
                         codes::BEHIND,
                         format!("an agent of {} does not know the current replica host yet", self.cap),
                     );
-                    return Err(Box::new(BrokerAnswer::Refused(behind)));
+                    return Err(Box::new(BrokerAnswer::Refused(behind_error)));
                 }
-                state.record_location(vm, &at);
-                Ok(at)
+                state.record_location(vm, &location);
+                Ok(location)
             }
             other => Err(Box::new(other)),
         })
@@ -155,7 +155,7 @@ impl BrokerClient {
     pub async fn locate_newest(&self, vm: VmId, deadline: Duration) -> Result<Location, Refusal> {
         let request = BrokerRequest::Locate { vm, at_least: Position::default() };
         let parse = |answer| match answer {
-            BrokerAnswer::Located(at) => Ok(at),
+            BrokerAnswer::Located(location) => Ok(location),
             other => Err(Box::new(other)),
         };
         let agents = self.agents();
@@ -163,8 +163,8 @@ impl BrokerClient {
         let (mut newest, mut last_error) = (None::<Location>, None);
         for answer in futures_util::future::join_all(attempts).await {
             match answer {
-                Ok(AttemptOutcome::Done(at)) if newest.as_ref().is_none_or(|newest| newest.epoch < at.epoch) => {
-                    newest = Some(at)
+                Ok(AttemptOutcome::Done(location)) if newest.as_ref().is_none_or(|newest| newest.epoch < location.epoch) => {
+                    newest = Some(location)
                 }
                 Ok(AttemptOutcome::Done(_) | AttemptOutcome::Refer(_)) => {}
                 Ok(AttemptOutcome::Failed(refusal)) | Err(refusal) => last_error = Some(refusal),
@@ -187,8 +187,8 @@ impl BrokerClient {
 
     /// Reports that the VM's disks or adapters changed. Returns the log position of the commit.
     pub async fn respecify(&self, vm: &VmSpec, deadline: Duration) -> Result<Position, Refusal> {
-        let make = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
-        self.send_mutation(make, deadline, |answer| self.parse_commit(answer)).await
+        let build_request = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
+        self.send_mutation(build_request, deadline, |answer| self.parse_commit(answer)).await
     }
 
     fn parse_commit(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
@@ -204,7 +204,7 @@ impl BrokerClient {
     /// Sends a mutating request. Such requests are serialized, and retries reuse the request ID.
     async fn send_mutation<T>(
         &self,
-        make: impl Fn(RequestId) -> BrokerRequest,
+        build_request: impl Fn(RequestId) -> BrokerRequest,
         deadline: Duration,
         parse: impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
     ) -> Result<T, Refusal> {
@@ -212,16 +212,16 @@ impl BrokerClient {
         let mut request_id =
             timeout_at(end, self.request_id.lock()).await.map_err(|_| self.unreachable_error(None, deadline))?;
         request_id.sequence += 1;
-        let sent = AtomicU32::new(0);
-        let send = |_| {
-            sent.fetch_add(1, Ordering::Relaxed);
-            make(*request_id)
+        let attempt_count = AtomicU32::new(0);
+        let build_attempt = |_| {
+            attempt_count.fetch_add(1, Ordering::Relaxed);
+            build_request(*request_id)
         };
-        let answer = self.send_with_retries(&send, end.saturating_duration_since(Instant::now()), &parse).await;
+        let answer = self.send_with_retries(&build_attempt, end.saturating_duration_since(Instant::now()), &parse).await;
         match answer {
-            Err(refusal) if refusal.never_applied(sent.into_inner()) => {
+            Err(refusal) if refusal.never_applied(attempt_count.into_inner()) => {
                 *request_id = RequestId { session: self.random.u128(), sequence: 1 };
-                self.send_with_retries(&|_| make(*request_id), end.saturating_duration_since(Instant::now()), &parse)
+                self.send_with_retries(&|_| build_request(*request_id), end.saturating_duration_since(Instant::now()), &parse)
                     .await
             }
             answer => answer,
@@ -231,10 +231,10 @@ impl BrokerClient {
     /// Sends a request to one agent after another, until `parse` accepts a response, an agent returns a permanent
     /// error, or `deadline` passes.
     ///
-    /// `make` builds the request from the highest position seen. If an agent is slow, the next is asked in parallel.
+    /// `build_request` builds the request from the highest position seen. If an agent is slow, the next is asked in parallel.
     async fn send_with_retries<T>(
         &self,
-        make: &impl Fn(Position) -> BrokerRequest,
+        build_request: &impl Fn(Position) -> BrokerRequest,
         deadline: Duration,
         parse: impl Fn(BrokerAnswer) -> Result<T, Box<BrokerAnswer>>,
     ) -> Result<T, Refusal> {
@@ -243,32 +243,32 @@ impl BrokerClient {
         let (mut wait, mut referrals) = (RETRY_WAIT, 0);
         let (mut attempts, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         // When to ask the next agent. `None` means immediately, which avoids waiting for a timer tick.
-        let (mut untried, mut next_at) = (self.shuffled_agents(), None);
+        let (mut untried_agents, mut next_at) = (self.shuffled_agents(), None);
         loop {
-            let (agent, step, was_cut_short) = tokio::select! {
+            let (agent, outcome, was_cut_short) = tokio::select! {
                 biased;
-                Some(answered) = attempts.next() => answered,
+                Some(finished_attempt) = attempts.next() => finished_attempt,
                 () = sleep_until_some(next_at.map(|at: Instant| at.min(end))) => {
                     let now = Instant::now();
-                    let left = end.saturating_duration_since(now);
-                    if left.is_zero() {
+                    let time_left = end.saturating_duration_since(now);
+                    if time_left.is_zero() {
                         return Err(self.unreachable_error(last_error, deadline));
                     }
-                    match untried.pop() {
+                    match untried_agents.pop() {
                         Some(agent) if in_flight.insert(agent) => {
                             // Give an unresponsive agent at most half of the remaining time, so it can be retried.
-                            let share = (left / 2).clamp(ATTEMPT_TIME_MIN, ATTEMPT_TIME).min(left);
-                            let (request, parse) = (make(self.position()), &parse);
+                            let attempt_timeout = (time_left / 2).clamp(ATTEMPT_TIME_MIN, ATTEMPT_TIME).min(time_left);
+                            let (request, parse) = (build_request(self.position()), &parse);
                             attempts.push(async move {
-                                let step = self.ask_agent(agent, &request, share, parse).await;
-                                (agent, step, share < ATTEMPT_TIME && now.elapsed() >= share)
+                                let outcome = self.ask_agent(agent, &request, attempt_timeout, parse).await;
+                                (agent, outcome, attempt_timeout < ATTEMPT_TIME && now.elapsed() >= attempt_timeout)
                             });
                             next_at = Some(now + HEDGE_AFTER);
                         }
                         // Skip an agent that already has a request in flight.
                         Some(_) => next_at = None,
                         None => {
-                            (untried, referrals) = (self.shuffled_agents(), 0);
+                            (untried_agents, referrals) = (self.shuffled_agents(), 0);
                             next_at = Some(now + self.jittered(wait));
                             wait = (wait * 2).min(RETRY_WAIT_MAX);
                         }
@@ -278,7 +278,7 @@ impl BrokerClient {
             };
             in_flight.remove(&agent);
             next_at = None;
-            match step? {
+            match outcome? {
                 AttemptOutcome::Done(value) => {
                     self.state.lock().preferred = Some(agent);
                     return Ok(value);
@@ -286,7 +286,7 @@ impl BrokerClient {
                 AttemptOutcome::Refer(owner) if referrals < REFERRALS_MAX && owner != agent => {
                     referrals += 1;
                     self.state.lock().preferred = Some(owner);
-                    untried.push(owner);
+                    untried_agents.push(owner);
                 }
                 AttemptOutcome::Refer(_) => {}
                 AttemptOutcome::Failed(refusal) => {
@@ -332,9 +332,9 @@ impl BrokerClient {
         let mut agents: Vec<SocketAddr> =
             state.candidates().into_iter().filter(|agent| Some(*agent) != preferred).collect();
         drop(state);
-        for at in (1..agents.len()).rev() {
-            let other = usize::try_from(self.random.u64() % (at as u64 + 1)).unwrap_or(0);
-            agents.swap(at, other);
+        for index in (1..agents.len()).rev() {
+            let other_index = usize::try_from(self.random.u64() % (index as u64 + 1)).unwrap_or(0);
+            agents.swap(index, other_index);
         }
         agents.extend(preferred);
         agents
@@ -384,9 +384,9 @@ async fn sleep_until_some(at: Option<Instant>) {
 
 impl ClientState {
     fn candidates(&self) -> Vec<SocketAddr> {
-        let mut all = self.agents.clone();
-        all.extend(self.initial_agents.iter().filter(|agent| !self.agents.contains(agent)));
-        all
+        let mut addresses = self.agents.clone();
+        addresses.extend(self.initial_agents.iter().filter(|agent| !self.agents.contains(agent)));
+        addresses
     }
 
     fn set_agents(&mut self, agents: &[SocketAddr]) {

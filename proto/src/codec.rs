@@ -67,9 +67,9 @@ pub fn encode_answer<T: Serialize + ?Sized>(value: &T, max_level: Level) -> Resu
     }
     let mut bytes = Vec::with_capacity(128);
     match encode_at_level(value, max_level, true, &mut bytes)? {
-        needed if needed <= max_level => Ok(bytes),
-        needed => Err(CodecError::Unencodable(format!(
-            "it needs format level {needed}, but the other host only supports level {max_level}"
+        required_level if required_level <= max_level => Ok(bytes),
+        required_level => Err(CodecError::Unencodable(format!(
+            "it needs format level {required_level}, but the other host only supports level {max_level}"
         ))),
     }
 }
@@ -83,10 +83,10 @@ pub fn level_of(bytes: &[u8]) -> Level {
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
     let start = bytes.len();
     // The required level is only known after encoding. Try level 1 first, which suffices for most values.
-    let needed = encode_at_level(value, Level::FIRST, false, bytes)?;
-    if needed > Level::FIRST {
+    let required_level = encode_at_level(value, Level::FIRST, false, bytes)?;
+    if required_level > Level::FIRST {
         bytes.truncate(start);
-        encode_at_level(value, needed, false, bytes)?;
+        encode_at_level(value, required_level, false, bytes)?;
     }
     Ok(())
 }
@@ -101,9 +101,9 @@ fn encode_at_level<T: Serialize + ?Sized>(
     let start = bytes.len();
     bytes.push(level.0);
     let serialize = || bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard());
-    let (written, needed) = level::with_level(level, omit_newer, serialize);
-    match written.map_err(|error| CodecError::Unencodable(error.to_string())) {
-        Ok(_) if bytes.len() - start <= VALUE_MAX => Ok(needed),
+    let (write_result, required_level) = level::with_level(level, omit_newer, serialize);
+    match write_result.map_err(|error| CodecError::Unencodable(error.to_string())) {
+        Ok(_) if bytes.len() - start <= VALUE_MAX => Ok(required_level),
         Ok(_) => {
             let size = bytes.len() - start;
             bytes.truncate(start);
@@ -130,13 +130,13 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     // Use a single limit instead, and spend the excess budget of a shorter input up front.
     let config = bincode::config::standard().with_limit::<DECODE_BUDGET_MAX>();
     let mut decoder = DecoderImpl::new(SliceReader(body), config, ());
-    let claimed = decoder.claim_bytes_read(DECODE_BUDGET_MAX - DECODE_BUDGET_PER_BYTE * body.len());
-    let (decoded, _) = level::with_level(level, false, || claimed.and_then(|()| Compat::decode(&mut decoder)));
+    let budget_claim = decoder.claim_bytes_read(DECODE_BUDGET_MAX - DECODE_BUDGET_PER_BYTE * body.len());
+    let (decoded, _) = level::with_level(level, false, || budget_claim.and_then(|()| Compat::decode(&mut decoder)));
     let Compat(value) = decoded.map_err(|error| CodecError::Malformed(crate::refusal::quoted(&error.to_string())))?;
     match decoder.reader().0.len() {
         0 => Ok(value),
         _ if planted::is(Bug::LeftOverBytesTaken) => Ok(value),
-        left => Err(CodecError::LeftOver(left)),
+        trailing_bytes => Err(CodecError::LeftOver(trailing_bytes)),
     }
 }
 

@@ -138,9 +138,9 @@ pub fn encode<T: Serialize>(message: &T, max: usize) -> Result<Vec<u8>, FrameErr
     encode_about(0, message, max)
 }
 
-/// Like `encode`, but preallocates `expected` bytes to avoid copying as the frame grows.
-pub fn encode_about<T: Serialize>(expected: usize, message: &T, max: usize) -> Result<Vec<u8>, FrameError> {
-    let mut bytes = Vec::with_capacity(PREFIX_LEN + expected);
+/// Like `encode`, but preallocates `expected_bytes` bytes to avoid copying as the frame grows.
+pub fn encode_about<T: Serialize>(expected_bytes: usize, message: &T, max: usize) -> Result<Vec<u8>, FrameError> {
+    let mut bytes = Vec::with_capacity(PREFIX_LEN + expected_bytes);
     bytes.resize(PREFIX_LEN, 0);
     codec::encode_into(message, &mut bytes)?;
     let length = bytes.len() - PREFIX_LEN;

@@ -235,20 +235,20 @@ pub const VM_NAME_MAX: usize = 100;
 
 fn parse_dns_label(text: &str) -> Option<String> {
     let bytes = text.as_bytes();
-    let inner = |b: &u8| b.is_ascii_alphanumeric() || *b == b'-';
-    let outer = |b: &u8| b.is_ascii_alphanumeric();
-    let ok = (1..=63).contains(&bytes.len())
-        && bytes.iter().all(inner)
-        && outer(&bytes[0])
-        && outer(&bytes[bytes.len() - 1]);
-    ok.then(|| text.to_ascii_lowercase())
+    let is_inner_byte = |b: &u8| b.is_ascii_alphanumeric() || *b == b'-';
+    let is_edge_byte = |b: &u8| b.is_ascii_alphanumeric();
+    let is_valid = (1..=63).contains(&bytes.len())
+        && bytes.iter().all(is_inner_byte)
+        && is_edge_byte(&bytes[0])
+        && is_edge_byte(&bytes[bytes.len() - 1]);
+    is_valid.then(|| text.to_ascii_lowercase())
 }
 
 fn parse_fqdn(text: &str) -> Option<String> {
-    let ok = text.len() <= 253
+    let is_valid = text.len() <= 253
         && text.split('.').count() >= 2
         && text.split('.').all(|part| parse_dns_label(part).is_some());
-    ok.then(|| text.to_ascii_lowercase())
+    is_valid.then(|| text.to_ascii_lowercase())
 }
 
 fn parse_pattern(text: &str) -> Option<String> {
@@ -263,28 +263,28 @@ fn parse_pattern(text: &str) -> Option<String> {
 }
 
 fn parse_identifier(text: &str) -> Option<String> {
-    let ok = (1..=64).contains(&text.len())
+    let is_valid = (1..=64).contains(&text.len())
         && !text.starts_with('.')
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-    ok.then(|| text.to_owned())
+    is_valid.then(|| text.to_owned())
 }
 
 /// Validates an interface name like the kernel's `dev_valid_name`: at most 15 bytes, and a valid sysfs directory name.
 fn parse_interface_name(text: &str) -> Option<String> {
-    let ok = (1..=15).contains(&text.len())
+    let is_valid = (1..=15).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':')
         && text != "."
         && text != "..";
-    ok.then(|| text.to_owned())
+    is_valid.then(|| text.to_owned())
 }
 
 fn parse_vm_name(text: &str) -> Option<String> {
     let length = text.chars().count();
-    let ok = (1..=VM_NAME_MAX).contains(&length)
+    let is_valid = (1..=VM_NAME_MAX).contains(&length)
         && !text.chars().any(|c| c.is_control() || c == '/' || c == '\\')
         && text != "."
         && text != "..";
-    ok.then(|| text.to_owned())
+    is_valid.then(|| text.to_owned())
 }
 
 impl Fqdn {

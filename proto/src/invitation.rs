@@ -80,11 +80,11 @@ pub fn from_text(purpose: Purpose, text: &str) -> Result<Invitation, Refusal> {
             },
         );
     };
-    let mistyped = || refuse("the text is mistyped or cut short", &paste_remedy);
-    let bytes = BASE64URL_NOPAD.decode(body.as_bytes()).map_err(|_| mistyped())?;
-    let (bytes, sum) = bytes.split_last_chunk::<CHECKSUM_LEN>().ok_or_else(mistyped)?;
+    let mistyped_error = || refuse("the text is mistyped or cut short", &paste_remedy);
+    let bytes = BASE64URL_NOPAD.decode(body.as_bytes()).map_err(|_| mistyped_error())?;
+    let (bytes, sum) = bytes.split_last_chunk::<CHECKSUM_LEN>().ok_or_else(mistyped_error)?;
     if checksum(purpose, bytes) != *sum {
-        return Err(mistyped());
+        return Err(mistyped_error());
     }
     let invitation: Invitation = codec::decode(bytes).map_err(|error| {
         refuse(&error.to_string(), &format!("{recreate_remedy} on a host that runs this version of Landfall"))

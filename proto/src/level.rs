@@ -89,11 +89,11 @@ pub(crate) fn check_decodable<E: serde::de::Error>(needed: Level) -> Result<(), 
 /// `level`, in which case the caller must encode a fallback.
 pub(crate) fn try_require(level: Level) -> bool {
     let context = CONTEXT.get();
-    let admitted = context.level >= level || !context.omit_newer;
-    if admitted {
+    let is_encodable = context.level >= level || !context.omit_newer;
+    if is_encodable {
         require(level);
     }
-    admitted
+    is_encodable
 }
 
 /// A field that was added in level `N`. At lower levels it decodes as its default.

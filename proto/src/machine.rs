@@ -43,8 +43,8 @@ impl Clock for MachineClock {
     }
 
     fn wall(&self) -> UnixMillis {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        UnixMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        UnixMillis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -130,9 +130,9 @@ impl Net for MachineNet {
 
     fn addresses(&self) -> Vec<IpAddr> {
         let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
-        let mut found = parse_ipv4_addresses(&read("/proc/net/fib_trie"));
-        found.extend(parse_ipv6_addresses(&read("/proc/net/if_inet6")));
-        found
+        let mut addresses = parse_ipv4_addresses(&read("/proc/net/fib_trie"));
+        addresses.extend(parse_ipv6_addresses(&read("/proc/net/if_inet6")));
+        addresses
     }
 
     fn resolve(&self, name: &str) -> futures_util::future::BoxFuture<'static, Vec<IpAddr>> {
@@ -150,12 +150,12 @@ fn tune_for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
 /// Parses the distinct local addresses from `/proc/net/fib_trie`. Each is an address line followed by a `host LOCAL`
 /// line (see fib_trie_seq_show in net/ipv4/fib_trie.c).
 fn parse_ipv4_addresses(table: &str) -> Vec<IpAddr> {
-    let mut found: Vec<IpAddr> = Vec::new();
+    let mut addresses: Vec<IpAddr> = Vec::new();
     for (line, next) in table.lines().zip(table.lines().skip(1)) {
         let address = line.trim().strip_prefix("|-- ").and_then(|address| address.parse().ok());
-        found.extend(address.filter(|address| next.trim() == "/32 host LOCAL" && !found.contains(address)));
+        addresses.extend(address.filter(|address| next.trim() == "/32 host LOCAL" && !addresses.contains(address)));
     }
-    found
+    addresses
 }
 
 /// Parses the addresses from `/proc/net/if_inet6`, where each line starts with 32 hex digits (see if6_seq_show in

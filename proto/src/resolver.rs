@@ -12,16 +12,16 @@ use tokio::process::Command;
 pub(crate) async fn resolve(name: String) -> Vec<IpAddr> {
     let mut getent = Command::new("getent");
     getent.args(["ahosts", &name]).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let mut found: Vec<IpAddr> = match getent.output().await {
+    let mut addresses: Vec<IpAddr> = match getent.output().await {
         Ok(output) => {
             let text = String::from_utf8_lossy(&output.stdout);
             text.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
         }
-        Err(_) => tokio::net::lookup_host((name, 0)).await.into_iter().flatten().map(|found| found.ip()).collect(),
+        Err(_) => tokio::net::lookup_host((name, 0)).await.into_iter().flatten().map(|address| address.ip()).collect(),
     };
     // `getent` repeats each address for every socket type.
-    found.dedup();
-    found
+    addresses.dedup();
+    addresses
 }
 
 #[cfg(test)]

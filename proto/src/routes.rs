@@ -107,15 +107,15 @@ impl Ways {
             |member: &&Member| target.key.map_or(address_of(member) == target.address, |key| key == member.key);
         let member = list.members.iter().find(is_target)?;
         let is_from_target = |link: &&Link| {
-            let is_from = matches!(&*link.caller(), Caller::PeerNode { member: from, .. } if from.key == member.key);
-            dials_observed && is_from && link.direction() == Direction::Inbound
+            let is_same_node = matches!(&*link.caller(), Caller::PeerNode { member: from, .. } if from.key == member.key);
+            dials_observed && is_same_node && link.direction() == Direction::Inbound
         };
         let mut observed: Vec<SocketAddr> =
             endpoint.links().iter().rev().filter(is_from_target).map(Link::remote).collect();
         observed.dedup();
         // If both sites use the same subnet, the listed address may belong to a local node.
-        let is_own = view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
-        Some(Self::new(role, (!is_own).then_some(target.address), &member.outside.0, &observed))
+        let is_local_address = view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
+        Some(Self::new(role, (!is_local_address).then_some(target.address), &member.outside.0, &observed))
     }
 
     fn push_unique(&mut self, route: Route, destination: Destination) {
@@ -124,7 +124,7 @@ impl Ways {
             Destination::Address(address) => Destination::Address((address.ip().to_canonical(), address.port()).into()),
             host @ Destination::Host(_) => host.clone(),
         };
-        if self.0.iter().all(|(_, known)| canonical(known) != canonical(&destination)) {
+        if self.0.iter().all(|(_, existing)| canonical(existing) != canonical(&destination)) {
             self.0.push((route, destination));
         }
     }
@@ -186,8 +186,8 @@ async fn resolve_destination(endpoint: &Endpoint, destination: Destination) -> R
         Destination::Address(address) => return Ok(vec![address]),
         Destination::Host(host) => host,
     };
-    let found = timeout(HANDSHAKE_TIME, endpoint.outside().net.resolve(host.host())).await.unwrap_or_default();
-    if found.is_empty() {
+    let addresses = timeout(HANDSHAKE_TIME, endpoint.outside().net.resolve(host.host())).await.unwrap_or_default();
+    if addresses.is_empty() {
         let remedy = format!("check the name and this host's DNS: `getent ahosts {}`", host.host());
         return Err(Refusal::new(
             Class::Unreachable,
@@ -197,7 +197,7 @@ async fn resolve_destination(endpoint: &Endpoint, destination: Destination) -> R
         .remedy(remedy)
         .into());
     }
-    Ok(found.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, host.port())).collect())
+    Ok(addresses.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, host.port())).collect())
 }
 
 /// Returns the most informative error: a rejection, then a timeout, then a route that could not be tried.
@@ -225,8 +225,8 @@ async fn first_success<T, E, F: Future<Output = Result<T, E>>>(
         let next = waiting.last().map(|(_, (after, _))| start + *after);
         tokio::select! {
             biased;
-            Some(ended) = running.next() => match ended {
-                Ok(done) => return Ok(done),
+            Some(result) = running.next() => match result {
+                Ok(value) => return Ok(value),
                 Err(error) => errors.push(error),
             },
             () = sleep_until(next.unwrap_or(start)), if next.is_some() => {}

@@ -98,8 +98,8 @@ fn parse_warrant(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
     })
 }
 
-/// Verifies that the CA `before` (DER) of `cap` endorsed `step` as its successor. Returns the warrant's log position.
-pub fn verify(before: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> Result<Position, Unfit> {
+/// Verifies that the CA `previous_ca` (DER) of `cap` endorsed `step` as its successor. Returns the warrant's log position.
+pub fn verify(previous_ca: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> Result<Position, Unfit> {
     let warrant = CertificateDer::from(step.warrant.as_slice());
     let claims = parse_warrant(&warrant)?;
     if claims.cap != *cap {
@@ -109,16 +109,16 @@ pub fn verify(before: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> 
         return Err(Unfit::OtherCa);
     }
     let ca = CertificateDer::from(step.ca.as_slice());
-    let named = EndEntityCert::try_from(&ca).map_err(|error| Unfit::Malformed(error.to_string()))?;
-    if named.valid_dns_names().collect::<Vec<_>>() != [cap.as_str()] {
+    let successor = EndEntityCert::try_from(&ca).map_err(|error| Unfit::Malformed(error.to_string()))?;
+    if successor.valid_dns_names().collect::<Vec<_>>() != [cap.as_str()] {
         return Err(Unfit::Malformed("the certificate of the CA does not name exactly that CAP".to_owned()));
     }
-    let before = CertificateDer::from(before);
-    let anchor = webpki::anchor_from_trusted_cert(&before).map_err(|error| Unfit::Malformed(error.to_string()))?;
-    let parsed = EndEntityCert::try_from(&warrant).map_err(|error| Unfit::Malformed(error.to_string()))?;
+    let previous_ca = CertificateDer::from(previous_ca);
+    let anchor = webpki::anchor_from_trusted_cert(&previous_ca).map_err(|error| Unfit::Malformed(error.to_string()))?;
+    let parsed_warrant = EndEntityCert::try_from(&warrant).map_err(|error| Unfit::Malformed(error.to_string()))?;
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(now.0));
     let usage = KeyUsage::required(WARRANT_USAGE_DER);
-    match parsed.verify_for_usage(&[webpki::ring::ED25519], &[anchor], &[], now, usage, None, None) {
+    match parsed_warrant.verify_for_usage(&[webpki::ring::ED25519], &[anchor], &[], now, usage, None, None) {
         Ok(_) => Ok(claims.at),
         Err(_) if planted::is(Bug::SuccessorUnsigned) => Ok(claims.at),
         Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => Err(Unfit::Unsigned),
@@ -135,8 +135,8 @@ pub(crate) fn verified_successors<'a>(
 ) -> Vec<&'a [u8]> {
     let mut successors: Vec<&[u8]> = Vec::new();
     for step in steps.iter().take(CHAIN_MAX) {
-        let before = successors.last().copied().unwrap_or(from);
-        if verify(before, step, cap, now).is_ok() {
+        let previous_ca = successors.last().copied().unwrap_or(from);
+        if verify(previous_ca, step, cap, now).is_ok() {
             successors.push(&step.ca);
         }
     }
@@ -146,13 +146,13 @@ pub(crate) fn verified_successors<'a>(
 /// Extracts the pairs of CA and warrant for `cap` from a presented chain, ignoring other certificates.
 pub(crate) fn parse_successions(chain: &[CertificateDer<'_>], cap: &Fqdn) -> Vec<Succession> {
     let pairs = chain.windows(2).take(2 * CHAIN_MAX + 1);
-    let named = pairs.filter(|pair| match pair {
+    let matching_pairs = pairs.filter(|pair| match pair {
         [ca, warrant] => {
             parse_warrant(warrant).is_ok_and(|claims| claims.cap == *cap && claims.next == ca_fingerprint(ca))
         }
         _ => false,
     });
-    named.map(|pair| Succession { ca: pair[0].to_vec(), warrant: pair[1].to_vec() }).collect()
+    matching_pairs.map(|pair| Succession { ca: pair[0].to_vec(), warrant: pair[1].to_vec() }).collect()
 }
 
 /// Checks that the CA chain `received` from a cluster may replace the `known` chain.
@@ -167,27 +167,27 @@ pub fn check(known: &CaLine, received: &CaLine, cap: &Fqdn, now: UnixMillis) -> 
         return Err(Unfit::TooMany(received.after.len()));
     }
     let trusted = known.trusted();
-    let mut before: Option<&[u8]> = None;
-    let mut accepted = Vec::new();
-    let mut signed = Ok(());
+    let mut previous_ca: Option<&[u8]> = None;
+    let mut acceptances = Vec::new();
+    let mut last_rejection = Ok(());
     for (index, ca) in received.all().enumerate() {
-        let verified = match (before, index.checked_sub(1).and_then(|step| received.after.get(step))) {
-            (Some(before), Some(step)) => verify(before, step, cap, now).map(drop),
+        let verification = match (previous_ca, index.checked_sub(1).and_then(|step| received.after.get(step))) {
+            (Some(previous_ca), Some(step)) => verify(previous_ca, step, cap, now).map(drop),
             _ => Err(Unfit::Unconnected),
         };
-        let is_accepted = verified.is_ok() || trusted.iter().any(|known_ca| known_ca == ca);
-        if let (Err(unfit), false) = (verified, is_accepted) {
-            signed = Err(unfit);
+        let is_accepted = verification.is_ok() || trusted.iter().any(|known_ca| known_ca == ca);
+        if let (Err(unfit), false) = (verification, is_accepted) {
+            last_rejection = Err(unfit);
         }
-        accepted.push(is_accepted);
-        before = is_accepted.then_some(ca);
+        acceptances.push(is_accepted);
+        previous_ca = is_accepted.then_some(ca);
     }
-    let wanted = 1 + usize::from(received.rotating);
-    if accepted.len() < wanted || !accepted.iter().rev().take(wanted).all(|is_accepted| *is_accepted) {
-        return Err(signed.err().unwrap_or(Unfit::Unconnected));
+    let trusted_count = 1 + usize::from(received.rotating);
+    if acceptances.len() < trusted_count || !acceptances.iter().rev().take(trusted_count).all(|is_accepted| *is_accepted) {
+        return Err(last_rejection.err().unwrap_or(Unfit::Unconnected));
     }
-    let next = known.next().filter(|next| received.all().all(|ca| ca != next.ca));
-    match next {
+    let dropped_successor = known.next().filter(|next| received.all().all(|ca| ca != next.ca));
+    match dropped_successor {
         Some(_) if received.changed.incarnation() <= known.changed.incarnation() => Err(Unfit::Rival),
         _ => Ok(()),
     }

@@ -48,12 +48,12 @@ struct Membership {
 }
 
 impl Membership {
-    /// Returns the chain to present: the node's certificate, then the successor CAs with their warrants. `with_first`
+    /// Returns the chain to present: the node's certificate, then the successor CAs with their warrants. `with_oldest_ca`
     /// adds the oldest CA, for a joining node that only knows a fingerprint.
-    fn chain(&self, with_first: bool) -> Vec<&[u8]> {
-        let first = with_first.then_some(self.ca.as_slice());
-        let after = self.successors.iter().flat_map(|step| [step.ca.as_slice(), step.warrant.as_slice()]);
-        std::iter::once(self.certificate.as_slice()).chain(first).chain(after).collect()
+    fn chain(&self, with_oldest_ca: bool) -> Vec<&[u8]> {
+        let oldest_ca = with_oldest_ca.then_some(self.ca.as_slice());
+        let successors = self.successors.iter().flat_map(|step| [step.ca.as_slice(), step.warrant.as_slice()]);
+        std::iter::once(self.certificate.as_slice()).chain(oldest_ca).chain(successors).collect()
     }
 }
 
@@ -185,7 +185,7 @@ pub(crate) fn client_config(
     expect: ExpectedServer,
     verdict: Arc<OnceLock<Distrust>>,
 ) -> Result<Arc<QuicClientConfig>, Refusal> {
-    let presented = match (&identity.membership, alpn) {
+    let client_key = match (&identity.membership, alpn) {
         (Some(membership), Alpn::Gossip | Alpn::Raft | Alpn::Control | Alpn::Broker | Alpn::Data) => {
             certified_key(outside, &identity.key, &membership.chain(false))?
         }
@@ -206,7 +206,7 @@ pub(crate) fn client_config(
             .map_err(|error| config_error(&error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(Arc::new(ClientCertificate(presented)));
+            .with_client_cert_resolver(Arc::new(ClientCertificate(client_key)));
     config.alpn_protocols = alpn.names().collect();
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_early_data = false;
@@ -215,13 +215,13 @@ pub(crate) fn client_config(
 }
 
 fn certified_key(outside: &Outside, key: &NodeKey, chain: &[&[u8]]) -> Result<Arc<CertifiedKey>, Refusal> {
-    let signing = outside
+    let signing_key = outside
         .crypto
         .key_provider
         .load_private_key(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()).into())
         .map_err(|error| config_error(&error))?;
     let chain = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
-    Ok(Arc::new(CertifiedKey::new(chain, signing)))
+    Ok(Arc::new(CertifiedKey::new(chain, signing_key)))
 }
 
 fn time_provider(outside: &Outside, trust: &Trust) -> Arc<dyn TimeProvider> {

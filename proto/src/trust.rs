@@ -311,16 +311,16 @@ impl TrustView {
         side: Side,
         now: UnixMillis,
     ) -> Result<Option<Proven>, Distrust> {
-        let claimed = (!chain.is_empty()).then(|| Leaf::read(der).ok()).flatten();
-        let Some(cluster) = claimed.as_ref().and_then(|claimed| self.cluster(&claimed.cap)) else { return Ok(None) };
+        let unverified_leaf = (!chain.is_empty()).then(|| Leaf::read(der).ok()).flatten();
+        let Some(cluster) = unverified_leaf.as_ref().and_then(|leaf| self.cluster(&leaf.cap)) else { return Ok(None) };
         let successions = succession::parse_successions(chain, &cluster.cap);
         for ca in succession::verified_successors(cluster.newest_ca(), &successions, &cluster.cap, now) {
             match verify_leaf(leaf, ca, side, now) {
                 Err(Distrust::UnknownIssuer) => {}
                 Err(distrust) => return Err(distrust),
                 Ok(()) => {
-                    let (leaf, under) = (read_pinned_leaf(der, &cluster.cap)?, ca_fingerprint(cluster.newest_ca()));
-                    return Ok(Some(Proven::Node { leaf, ca: ca_fingerprint(ca), under }));
+                    let (leaf, pinned_ca) = (read_pinned_leaf(der, &cluster.cap)?, ca_fingerprint(cluster.newest_ca()));
+                    return Ok(Some(Proven::Node { leaf, ca: ca_fingerprint(ca), under: pinned_ca }));
                 }
             }
         }
@@ -334,14 +334,14 @@ impl TrustView {
 
     /// Looks up the subject of a verified certificate in the member lists.
     pub fn identify(&self, proven: &Proven) -> Result<Caller, Distrust> {
-        let (leaf, ca, under) = match proven {
+        let (leaf, ca, pinned_ca) = match proven {
             Proven::Stranger { key } => return Ok(Caller::Stranger { key: *key }),
             Proven::Invited { leaf } => return Ok(unlisted_caller(leaf)),
-            Proven::Node { leaf, ca, under } => (leaf, ca, under),
+            Proven::Node { leaf, ca, under: pinned_ca } => (leaf, ca, pinned_ca),
         };
         let cluster = self.cluster(&leaf.cap).ok_or_else(|| Distrust::Unpaired { cap: leaf.cap.clone() })?;
         let is_trusted = cluster.cas.iter().any(|cert| ca_fingerprint(cert) == *ca);
-        if !is_trusted && ca_fingerprint(cluster.newest_ca()) != *under {
+        if !is_trusted && ca_fingerprint(cluster.newest_ca()) != *pinned_ca {
             return Err(Distrust::Retired { cap: leaf.cap.clone() });
         }
         let mismatch = |what| {

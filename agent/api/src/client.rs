@@ -90,9 +90,9 @@ impl Client {
     ) -> Result<Answer, Refusal> {
         let exchange = async {
             let (response, _connection) = self.open(method, path, body).await?;
-            let failed = !response.status().is_success();
+            let is_error = !response.status().is_success();
             let answer = Answer { bytes: self.read_body(response).await? };
-            if failed { Err(answer.to_refusal()) } else { Ok(answer) }
+            if is_error { Err(answer.to_refusal()) } else { Ok(answer) }
         };
         let limit = match patience {
             Patience::Quick => DEFAULT_TIMEOUT,
@@ -104,8 +104,8 @@ impl Client {
 
     /// Opens an event stream.
     pub async fn feed(&self, path: &str) -> Result<Feed, Refusal> {
-        let opened = tokio::time::timeout(DEFAULT_TIMEOUT, self.open(Method::GET, path, Bytes::new())).await;
-        let (response, connection) = opened.unwrap_or_else(|_| Err(self.timeout_error(DEFAULT_TIMEOUT)))?;
+        let open_result = tokio::time::timeout(DEFAULT_TIMEOUT, self.open(Method::GET, path, Bytes::new())).await;
+        let (response, connection) = open_result.unwrap_or_else(|_| Err(self.timeout_error(DEFAULT_TIMEOUT)))?;
         if !response.status().is_success() {
             return Err(Answer { bytes: self.read_body(response).await? }.to_refusal());
         }
@@ -118,14 +118,14 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(Response<Incoming>, Connection), Refusal> {
-        let sent = async {
+        let exchange = async {
             let request = transport::request(method, path, body)?;
             match &self.agent {
                 Some(agent) => transport::send_on(agent.connect(), request).await,
                 None => transport::send(&self.socket, request).await,
             }
         };
-        sent.await.map_err(|error| self.transport_error(error))
+        exchange.await.map_err(|error| self.transport_error(error))
     }
 
     async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes, Refusal> {

@@ -40,11 +40,11 @@ impl EventHistory {
     /// Returns true if `event` is informational and repeats the latest event about its VM. Frequent retries would
     /// otherwise push their own cause out of the log.
     fn is_repeat(&self, event: &Event) -> bool {
-        let last = self.recent.iter().rev().find(|previous| previous.vm == event.vm);
+        let last_event = self.recent.iter().rev().find(|previous| previous.vm == event.vm);
         let is_recent = |previous: &Event| event.at.0.0.saturating_sub(previous.at.0.0) < REPEAT_WINDOW_MS;
         event.vm.is_some()
             && event.severity == Severity::Info
-            && last.is_some_and(|previous| {
+            && last_event.is_some_and(|previous| {
                 let content = |event: &Event| (event.kind.clone(), event.message.clone(), event.fields.clone());
                 is_recent(previous) && content(previous) == content(event)
             })
@@ -114,9 +114,9 @@ impl Events {
         let mut history = self.history.lock();
         let (id, at) = (history.last_id + 1, self.clock.wall().into());
         let event = Event { id, at, severity, kind: kind.to_owned(), node, vm, message, fields };
-        let repeats = history.is_repeat(&event);
-        log_event(&event, repeats || history.recent.back().is_some_and(|last| last.message == event.message));
-        if repeats {
+        let is_repeat = history.is_repeat(&event);
+        log_event(&event, is_repeat || history.recent.back().is_some_and(|last| last.message == event.message));
+        if is_repeat {
             return;
         }
         history.last_id = id;
@@ -141,11 +141,11 @@ impl Events {
     }
 
     fn record_refusal(&self, kind: &'static str, peer: &str, why: &str, field: Option<&str>, remedy: Option<&str>) {
-        let admitted = {
+        let admission = {
             let mut history = self.history.lock();
             history.limit.admit(kind, peer, self.clock.now())
         };
-        let Some(suppressed) = admitted else { return };
+        let Some(suppressed_count) = admission else { return };
         let sanitize = |text: &str| text.chars().filter(|c| !c.is_control()).take(PEER_TEXT_MAX).collect::<String>();
         let (peer, why) = (sanitize(peer), sanitize(why));
         let remedy = remedy.map(sanitize);
@@ -157,22 +157,22 @@ impl Events {
                 happening = happening.with(name, value);
             }
         }
-        if suppressed > 0 {
-            happening = happening.with("left_out", &suppressed);
+        if suppressed_count > 0 {
+            happening = happening.with("left_out", &suppressed_count);
         }
         self.record(happening);
     }
 
-    /// Returns the last `recent` events, oldest first, and a receiver that continues from them without a gap.
-    pub fn follow(&self, recent: usize) -> (Vec<Event>, broadcast::Receiver<Event>) {
+    /// Returns the last `count` events, oldest first, and a receiver that continues from them without a gap.
+    pub fn follow(&self, count: usize) -> (Vec<Event>, broadcast::Receiver<Event>) {
         let history = self.history.lock();
-        let skip = history.recent.len().saturating_sub(recent);
+        let skip = history.recent.len().saturating_sub(count);
         (history.recent.iter().skip(skip).cloned().collect(), self.subscribers.subscribe())
     }
 }
 
 /// Logs an event at its severity, or at info level if it is a repetition.
-fn log_event(event: &Event, repeats: bool) {
+fn log_event(event: &Event, is_repeat: bool) {
     let Event { kind, message, .. } = event;
     let vm = event.vm.map(tracing::field::display);
     // Omit fields whose text is already part of the message.
@@ -180,8 +180,8 @@ fn log_event(event: &Event, repeats: bool) {
     let fields: BTreeMap<_, _> = fields.collect();
     let fields = (!fields.is_empty()).then(|| tracing::field::debug(&fields));
     match event.severity {
-        Severity::Critical if !repeats => tracing::error!(kind, vm, fields, "{message}"),
-        Severity::Warning if !repeats => tracing::warn!(kind, vm, fields, "{message}"),
+        Severity::Critical if !is_repeat => tracing::error!(kind, vm, fields, "{message}"),
+        Severity::Warning if !is_repeat => tracing::warn!(kind, vm, fields, "{message}"),
         _ => tracing::info!(kind, vm, fields, "{message}"),
     }
 }

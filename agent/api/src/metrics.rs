@@ -55,7 +55,7 @@ type VmMetric = (&'static str, &'static str, fn(&VmStatus) -> Option<f64>);
 
 const VM_METRICS: [VmMetric; 13] = [
     ("vm_health", "0 normal, 1 warning, 2 critical.", |vm| {
-        [Health::Normal, Health::Warning, Health::Critical].iter().position(|one| *one == vm.health).map(|at| at as f64)
+        [Health::Normal, Health::Warning, Health::Critical].iter().position(|health| *health == vm.health).map(|rank| rank as f64)
     }),
     ("vm_copies", "Number of hosts that have an up-to-date copy of the replica.", |vm| Some(vm.in_sync.len() as f64)),
     ("vm_last_point_timestamp_seconds", "Time of the newest recovery point.", |vm| vm.last_point_at.map(unix_seconds)),
@@ -109,48 +109,48 @@ impl MetricsWriter {
         );
         let expiry = operations.certificate_expiry().map(unix_seconds);
         self.write_scalar("certificate_expiry_timestamp_seconds", "When this host's certificate expires.", expiry);
-        let (mut up, mut free) = (Vec::new(), Vec::new());
+        let (mut up_samples, mut free_space_samples) = (Vec::new(), Vec::new());
         for member in &cluster.members {
-            up.push((
+            up_samples.push((
                 format_labels([("node", &member.node)]),
                 matches!(member.state, NodeState::Up | NodeState::Drained).into(),
             ));
             for storage in operations.node_show(member.node.clone()).await.into_iter().flat_map(|node| node.storage) {
-                free.push((
+                free_space_samples.push((
                     format_labels([("node", &member.node), ("storage", &storage.name)]),
                     storage.free_bytes as f64,
                 ));
             }
         }
-        self.write_family("node_up", "Whether a member is up, or drained on purpose.", up);
-        self.write_family("storage_free_bytes", "Free space at a storage location.", free);
+        self.write_family("node_up", "Whether a member is up, or drained on purpose.", up_samples);
+        self.write_family("storage_free_bytes", "Free space at a storage location.", free_space_samples);
         let peers = operations.peer_list().await.unwrap_or_default().into_iter();
         let peers = peers.map(|peer| (format_labels([("peer", &peer.cap)]), peer.silent_since.is_some().into()));
         self.write_family("peer_silent", "Whether all hosts of a paired site are unreachable.", peers);
     }
 
     fn write_site(&mut self, site: &SiteStatus) {
-        let unprotected = site.unprotected.iter().filter(|vm| !vm.is_exempt).count();
+        let unprotected_count = site.unprotected.iter().filter(|vm| !vm.is_exempt).count();
         self.write_scalar(
             "vms_unprotected",
             "Number of VMs at this site without a replica, excluding exempt VMs.",
-            Some(unprotected as f64),
+            Some(unprotected_count as f64),
         );
         let per_peer = |value: fn(&SitePeer) -> Option<f64>| {
             site.peers.iter().filter_map(move |peer| Some((format_labels([("peer", &peer.cap)]), value(peer)?)))
         };
-        let failed = per_peer(|peer| {
-            let failed = peer.drill.as_ref().is_some_and(|drill| drill.state == RunState::Failed);
-            (peer.received > 0).then(|| failed.into())
+        let failed_samples = per_peer(|peer| {
+            let has_failed = peer.drill.as_ref().is_some_and(|drill| drill.state == RunState::Failed);
+            (peer.received > 0).then(|| has_failed.into())
         });
-        self.write_family("drill_failed", "Whether the last drill of a paired site's VMs failed.", failed);
-        let overdue = per_peer(|peer| (peer.received > 0).then(|| peer.drill_overdue_since.is_some().into()));
-        self.write_family("drill_overdue", "Whether a scheduled drill is overdue.", overdue);
-        let recovery = per_peer(|peer| Some(peer.drill.as_ref()?.recovery_seconds? as f64));
+        self.write_family("drill_failed", "Whether the last drill of a paired site's VMs failed.", failed_samples);
+        let overdue_samples = per_peer(|peer| (peer.received > 0).then(|| peer.drill_overdue_since.is_some().into()));
+        self.write_family("drill_overdue", "Whether a scheduled drill is overdue.", overdue_samples);
+        let recovery_samples = per_peer(|peer| Some(peer.drill.as_ref()?.recovery_seconds? as f64));
         self.write_family(
             "drill_recovery_seconds",
             "How long the VMs took to become ready in the last drill.",
-            recovery,
+            recovery_samples,
         );
     }
 
@@ -174,8 +174,8 @@ impl MetricsWriter {
     }
 
     fn write_vms(&mut self, vms: &[VmStatus]) {
-        let replicated = || vms.iter().filter_map(|vm| Some((vm, vm.connection_point.as_ref()?)));
-        let names = replicated().map(|(vm, peer)| {
+        let replicated_vms = || vms.iter().filter_map(|vm| Some((vm, vm.connection_point.as_ref()?)));
+        let names = replicated_vms().map(|(vm, peer)| {
             let role = if vm.role == VmRole::Primary { "primary" } else { "replica" };
             (format_labels([("uuid", &vm.uuid), ("vm", &vm.name), ("role", &role), ("peer", peer)]), 1.0)
         });
@@ -184,16 +184,16 @@ impl MetricsWriter {
             self.write_family(
                 name,
                 help,
-                replicated().filter_map(|(vm, _)| Some((format_labels([("uuid", &vm.uuid)]), value(vm)?))),
+                replicated_vms().filter_map(|(vm, _)| Some((format_labels([("uuid", &vm.uuid)]), value(vm)?))),
             );
         }
     }
 }
 
 fn format_labels<const N: usize>(pairs: [(&str, &dyn Display); N]) -> String {
-    let escaped =
+    let escape_value =
         |value: &dyn Display| value.to_string().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    format!("{{{}}}", pairs.map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).join(","))
+    format!("{{{}}}", pairs.map(|(name, value)| format!("{name}=\"{}\"", escape_value(value))).join(","))
 }
 
 fn unix_seconds(time: Utc) -> f64 {

@@ -85,35 +85,35 @@ impl<T: JsonSchema> Events for Stream<T> {
 }
 
 macro_rules! argument {
-    ($all:ident, path $name:ident: $shape:ty) => {
-        $all.path(stringify!($name))
+    ($spec:ident, path $name:ident: $shape:ty) => {
+        $spec.path(stringify!($name))
     };
-    ($all:ident, query $name:ident: $shape:ty) => {
-        $all.query::<$shape>()
+    ($spec:ident, query $name:ident: $shape:ty) => {
+        $spec.query::<$shape>()
     };
-    ($all:ident, caller $name:ident: $shape:ty) => {
+    ($spec:ident, caller $name:ident: $shape:ty) => {
         let _: Option<$shape> = None;
     };
-    ($all:ident, $body:ident $name:ident: $shape:ty) => {
-        $all.body::<$shape>()
+    ($spec:ident, $body:ident $name:ident: $shape:ty) => {
+        $spec.body::<$shape>()
     };
 }
 
 macro_rules! describe {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        |all: &mut SpecBuilder| {$(
-            all.begin(stringify!($name), &[$($doc),*], &[$($command)?]);
-            $(argument!(all, $kind $argument: $shape);)*
-            all.$how::<$answer>();
-            all.end(stringify!($method), $path);
+        |spec: &mut SpecBuilder| {$(
+            spec.begin(stringify!($name), &[$($doc),*], &[$($command)?]);
+            $(argument!(spec, $kind $argument: $shape);)*
+            spec.$how::<$answer>();
+            spec.end(stringify!($method), $path);
         )*}
     };
 }
 
 /// Returns the OpenAPI 3.1 description of the local API.
 pub fn description() -> Value {
-    let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
+    let settings = SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut spec = SpecBuilder {
         requests: settings.clone().for_deserialize().into_generator(),
         responses: settings.for_serialize().into_generator(),

@@ -110,7 +110,7 @@ async fn handle_request(
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
             // Keep the connection to the agent open while its response is being streamed.
-            let _held = &connection;
+            let _connection = &connection;
             frame
         }))
     }))

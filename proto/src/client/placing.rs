@@ -63,12 +63,12 @@ impl BrokerClient {
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
         let ReplicaRequest { vm, frequency, recovery_points, instead_of, lineage } = replica;
         let (id, allocated) = (vm.id, Since(allocated));
-        let make = |request| {
+        let build_request = |request| {
             let vm = vm.clone();
             let place = Place { request, vm, frequency, recovery_points, instead_of, lineage, allocated };
             wrap_request(Box::new(place))
         };
-        self.send_mutation(make, deadline, |answer| match answer {
+        self.send_mutation(build_request, deadline, |answer| match answer {
             BrokerAnswer::Placed { at, passed_over } => {
                 self.state.lock().record_location(id, &at);
                 Ok((at, passed_over))

@@ -89,8 +89,8 @@ impl Controller for BoundedController {
     }
 
     fn window(&self) -> u64 {
-        let used = WINDOW_GROWTH * self.peaks[0].max(self.peaks[1]);
-        self.bbr.window().min(used.max(self.bbr.initial_window())).min(self.queue.window())
+        let usage_cap = WINDOW_GROWTH * self.peaks[0].max(self.peaks[1]);
+        self.bbr.window().min(usage_cap.max(self.bbr.initial_window())).min(self.queue.window())
     }
 
     fn metrics(&self) -> ControllerMetrics {

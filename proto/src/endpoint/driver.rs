@@ -37,12 +37,12 @@ impl Driver {
         key: &NodeKey,
         socket: Arc<dyn AsyncUdpSocket>,
     ) -> std::io::Result<Self> {
-        let (sender, ended) = watch::channel(false);
+        let (sender, exited) = watch::channel(false);
         let runtime =
             MonitoredRuntime { inner: outside.net.runtime(), exited: sender, started: AtomicBool::new(false) };
         let config = transport::endpoint_config(role, key, &*outside.random);
         let quinn = quinn::Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(runtime))?;
-        Ok(Self { quinn, exited: ended })
+        Ok(Self { quinn, exited })
     }
 
     /// Connects to `address`, periodically starting another attempt and returning the first result.
@@ -59,7 +59,7 @@ impl Driver {
             attempts.push(self.quinn.connect_with(config.clone(), address, tls::SERVER_NAME)?);
             tokio::select! {
                 biased;
-                Some(ended) = attempts.next() => return Ok(ended),
+                Some(result) = attempts.next() => return Ok(result),
                 () = sleep(DIAL_ANEW_AFTER) => {}
             }
         }

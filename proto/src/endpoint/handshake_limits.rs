@@ -32,16 +32,16 @@ pub(crate) struct Load {
     pub(crate) open: usize,
 }
 
-/// Decides whether to admit a connection attempt. `validated` is true if its source address is validated.
-pub(crate) fn decide_admission(load: Load, validated: bool) -> Verdict {
-    let full = load.handshakes >= HANDSHAKES_MAX || load.open >= CONNECTIONS_MAX;
-    let crowded = load.from_address >= HANDSHAKES_PER_ADDRESS;
-    match validated {
-        true if full || crowded => Verdict::Refuse,
+/// Decides whether to admit a connection attempt. `is_validated` is true if its source address is validated.
+pub(crate) fn decide_admission(load: Load, is_validated: bool) -> Verdict {
+    let is_endpoint_full = load.handshakes >= HANDSHAKES_MAX || load.open >= CONNECTIONS_MAX;
+    let is_address_at_limit = load.from_address >= HANDSHAKES_PER_ADDRESS;
+    match is_validated {
+        true if is_endpoint_full || is_address_at_limit => Verdict::Refuse,
         true => Verdict::Accept,
         // Never reject an unvalidated address for its own load: it may be spoofed to lock out its real owner.
-        false if full => Verdict::Ignore,
-        false if crowded || load.handshakes >= RETRY_ABOVE => Verdict::Retry,
+        false if is_endpoint_full => Verdict::Ignore,
+        false if is_address_at_limit || load.handshakes >= RETRY_ABOVE => Verdict::Retry,
         false => Verdict::Accept,
     }
 }

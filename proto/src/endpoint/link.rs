@@ -154,7 +154,7 @@ impl LinkTable {
         // The remote address never changes, because connection migration is disabled.
         let remote = connection.remote_address();
         let remote = if socket::is_virtual(remote) { remote } else { socket::real_address(remote) };
-        let mut older = Vec::new();
+        let mut older_links = Vec::new();
         let link = {
             let mut open = self.open.lock();
             if is_stranger && direction == Direction::Inbound {
@@ -166,7 +166,7 @@ impl LinkTable {
                 }
             }
             if direction == Direction::Inbound {
-                older = open.inbound_from(alpn, &key);
+                older_links = open.inbound_from(alpn, &key);
             }
             let number = open.next;
             open.next += 1;
@@ -178,9 +178,9 @@ impl LinkTable {
             open.links.insert(number, entry);
             Link(link)
         };
-        older.retain(|old| !old.is_closed());
-        let surplus = older.len().saturating_sub(max_older_connections(alpn));
-        for old in &older[..surplus] {
+        older_links.retain(|old| !old.is_closed());
+        let surplus = older_links.len().saturating_sub(max_older_connections(alpn));
+        for old in &older_links[..surplus] {
             old.close(Close::Replaced, "the same host has opened a newer connection");
         }
         Ok(link)
@@ -193,8 +193,8 @@ impl LinkTable {
 
     /// Returns the open connections with `remote`, oldest first.
     pub(crate) fn links_to(&self, remote: SocketAddr) -> Vec<Link> {
-        let of_remote = |entry: &Entry| (entry.remote == remote).then(|| entry.link.upgrade().map(Link))?;
-        let mut links: Vec<Link> = self.open.lock().links.values().filter_map(of_remote).collect();
+        let link_if_to_remote = |entry: &Entry| (entry.remote == remote).then(|| entry.link.upgrade().map(Link))?;
+        let mut links: Vec<Link> = self.open.lock().links.values().filter_map(link_if_to_remote).collect();
         links.retain(|link| !link.is_closed());
         links
     }

@@ -199,8 +199,8 @@ impl Endpoint {
 
     /// Dials a node. The caller keeps the link; see [`crate::calls::Calls`] for a pool.
     pub async fn dial(&self, target: &Target, alpn: Alpn) -> Result<Link, DialError> {
-        let expect = ExpectedServer::Node { cap: target.cap.clone(), key: target.key };
-        self.0.dial(target.address, alpn, expect).await
+        let expected_server = ExpectedServer::Node { cap: target.cap.clone(), key: target.key };
+        self.0.dial(target.address, alpn, expected_server).await
     }
 
     /// Dials an agent of the cluster that an invitation names, on `landfall-join/1`.
@@ -299,9 +299,9 @@ impl Inner {
     }
 
     fn examine(&self) -> usize {
-        let ended = self.table.recheck_trust(&self.trust.view());
-        let count = ended.len();
-        ended.into_iter().for_each(|ended| self.report_rejection(ended));
+        let rejections = self.table.recheck_trust(&self.trust.view());
+        let count = rejections.len();
+        rejections.into_iter().for_each(|rejection| self.report_rejection(rejection));
         count
     }
 
@@ -313,8 +313,8 @@ impl Inner {
     fn admit_incoming(self: Arc<Self>, incoming: quinn::Incoming) {
         let remote = socket::real_address(incoming.remote_address());
         // The TCP handshake has already validated a stream's address.
-        let validated = incoming.remote_address_validated() || socket::is_virtual(incoming.remote_address());
-        match handshake_limits::decide_admission(self.gate.load(remote.ip(), self.table.len()), validated) {
+        let is_validated = incoming.remote_address_validated() || socket::is_virtual(incoming.remote_address());
+        match handshake_limits::decide_admission(self.gate.load(remote.ip(), self.table.len()), is_validated) {
             Verdict::Accept => {}
             Verdict::Retry => {
                 if let Err(error) = incoming.retry() {

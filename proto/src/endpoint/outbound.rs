@@ -15,7 +15,7 @@ use crate::transport;
 use crate::trust::{Caller, Distrust, Proven};
 
 impl Inner {
-    pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expect: ExpectedServer) -> Result<Link, DialError> {
+    pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expected_server: ExpectedServer) -> Result<Link, DialError> {
         let driver = self.driver.load_full();
         if driver.has_exited() {
             return Err(DialError::Lost);
@@ -23,15 +23,15 @@ impl Inner {
         let identity = self.identity.load_full();
         let distrust = Arc::new(OnceLock::new());
         let verdict = Arc::clone(&distrust);
-        let crypto = tls::client_config(&self.outside, &self.trust, &identity, alpn, expect.clone(), verdict)?;
+        let crypto = tls::client_config(&self.outside, &self.trust, &identity, alpn, expected_server.clone(), verdict)?;
         let config = transport::client_config(alpn, crypto, &self.outside.random);
         let address = socket::real_address(to);
-        let failed = |error: String| DialError::Failed { address, error };
-        self.socket.ensure_socket_for(&*self.outside.net, to).map_err(failed)?;
+        let failed_error = |error: String| DialError::Failed { address, error };
+        self.socket.ensure_socket_for(&*self.outside.net, to).map_err(failed_error)?;
         self.choose_source_address(to);
         let connection = match timeout(HANDSHAKE_TIME, driver.connect(&config, to)).await {
             Err(_) | Ok(Ok(Err(ConnectionError::TimedOut))) => return Err(DialError::Silent(address)),
-            Ok(Err(error)) => return Err(failed(error.to_string())),
+            Ok(Err(error)) => return Err(failed_error(error.to_string())),
             Ok(Ok(Err(error))) => {
                 return Err(match distrust.get() {
                     Some(distrust) => DialError::Untrusted { address, distrust: distrust.clone() },
@@ -40,21 +40,21 @@ impl Inner {
             }
             Ok(Ok(Ok(connection))) => connection,
         };
-        let Some((_, level)) = Alpn::negotiated(&connection).filter(|(agreed, _)| *agreed == alpn) else {
+        let Some((_, level)) = Alpn::negotiated(&connection).filter(|(negotiated_alpn, _)| *negotiated_alpn == alpn) else {
             return Err(DialError::Unwanted { address, alert: Alert::NO_PROTOCOL });
         };
-        let proven = self.verify_server(&connection, &expect).map_err(|distrust| {
+        let proven = self.verify_server(&connection, &expected_server).map_err(|distrust| {
             Close::NotAllowed.apply(&connection, "not the host that was called");
             DialError::Untrusted { address, distrust }
         })?;
         let view = self.trust.view();
         let caller = view.identify(&proven).map_err(|distrust| DialError::Untrusted { address, distrust })?;
-        let refused = |close: Close| DialError::Refused { address, close, reason: String::new() };
+        let refused_error = |close: Close| DialError::Refused { address, close, reason: String::new() };
         let link =
-            self.table.insert(connection, (alpn, level), Direction::Outbound, proven, caller).map_err(refused)?;
+            self.table.insert(connection, (alpn, level), Direction::Outbound, proven, caller).map_err(refused_error)?;
         match link.recheck_trust(&self.trust.view()) {
             None => Ok(link),
-            Some(_) => Err(refused(Close::Removed)),
+            Some(_) => Err(refused_error(Close::Removed)),
         }
     }
 
@@ -77,9 +77,9 @@ impl Inner {
         self.socket.set_source_ip(to, local_ip, |other| !self.table.links_to(other).is_empty());
     }
 
-    fn verify_server(&self, connection: &quinn::Connection, expect: &ExpectedServer) -> Result<Proven, Distrust> {
+    fn verify_server(&self, connection: &quinn::Connection, expected_server: &ExpectedServer) -> Result<Proven, Distrust> {
         let chain = peer_certificates(connection);
         let (leaf, rest) = chain.split_first().ok_or(Distrust::UnknownIssuer)?;
-        tls::verify_server(&self.trust, expect, leaf, rest, self.trust.time(self.outside.clock.wall()))
+        tls::verify_server(&self.trust, expected_server, leaf, rest, self.trust.time(self.outside.clock.wall()))
     }
 }

@@ -135,8 +135,8 @@ impl AsyncUdpSocket for Socket {
     ) -> Poll<io::Result<usize>> {
         self.recv_waker.register(cx.waker());
         let first = self.next_transport.fetch_add(1, Ordering::Relaxed) % 3;
-        for source in first..first + 3 {
-            let received = match (source % 3, self.ipv6.get()) {
+        for transport in first..first + 3 {
+            let received = match (transport % 3, self.ipv6.get()) {
                 (0, _) => poll_recv_udp(&*self.udp, cx, bufs, meta),
                 (1, Some(socket)) => poll_recv_udp(&**socket, cx, bufs, meta),
                 (1, None) => Poll::Pending,

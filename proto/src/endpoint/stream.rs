@@ -85,7 +85,7 @@ impl Streams {
     /// connection in `table` uses it.
     pub(crate) fn add(
         self: &Arc<Self>,
-        bytes: Box<dyn ByteStream>,
+        tcp_stream: Box<dyn ByteStream>,
         remote: SocketAddr,
         direction: Direction,
         table: Weak<LinkTable>,
@@ -102,11 +102,11 @@ impl Streams {
         open.insert(address, Arc::clone(&stream));
         let streams = Arc::clone(self);
         let task = async move {
-            let (reader, writer) = tokio::io::split(bytes);
+            let (reader, writer) = tokio::io::split(tcp_stream);
             let Err(why) = tokio::select! {
-                ended = stream.read_loop(reader, address, &streams.received_tx) => ended,
-                ended = stream.write_loop(writer) => ended,
-                ended = stream.fail_when_idle(address, &table) => ended,
+                result = stream.read_loop(reader, address, &streams.received_tx) => result,
+                result = stream.write_loop(writer) => result,
+                result = stream.fail_when_idle(address, &table) => result,
             };
             streams.open.lock().remove(&address);
             tracing::debug!(%remote, %why, "a TCP stream closed");

@@ -43,12 +43,12 @@ impl Endpoint {
         });
         let incoming = outside.net.listen_tcp(address);
         let mut incoming = incoming.map_err(|error| errors::tcp_listen_error(address, &error))?;
-        let (runtime, mut shut) = (outside.net.runtime(), self.0.shutdown.subscribe());
+        let (runtime, mut shutdown) = (outside.net.runtime(), self.0.shutdown.subscribe());
         outside.net.runtime().spawn(Box::pin(async move {
             loop {
                 let next = tokio::select! {
                     biased;
-                    _ = shut.wait_for(|shut| *shut) => None,
+                    _ = shutdown.wait_for(|shutdown| *shutdown) => None,
                     next = incoming.next() => next,
                 };
                 match next {
@@ -71,25 +71,25 @@ impl Endpoint {
     /// and [`Endpoint::dial_join`]. An unused stream closes automatically.
     pub async fn stream_to(&self, address: SocketAddr) -> Result<SocketAddr, DialError> {
         let streams = Arc::clone(&self.0.socket.streams);
-        let opened = async {
+        let open_or_reuse = async {
             let lock = streams.dial_lock(address);
             let _guard = lock.lock().await;
             if let Some(virtual_address) = streams.reuse_stream(address) {
                 return Ok(virtual_address);
             }
             let bytes = Box::pin(open_stream(self.outside(), self.0.role, address)).await?;
-            let added = streams.add(bytes, address, Direction::Outbound, Arc::downgrade(&self.0.table));
-            let (virtual_address, task) = added.ok_or_else(|| errors::busy_error("too many TCP streams are open"))?;
+            let registration = streams.add(bytes, address, Direction::Outbound, Arc::downgrade(&self.0.table));
+            let (virtual_address, task) = registration.ok_or_else(|| errors::busy_error("too many TCP streams are open"))?;
             self.outside().net.runtime().spawn(Box::pin(task));
             Ok(virtual_address)
         };
-        timeout(HANDSHAKE_TIME, opened).await.unwrap_or(Err(DialError::Silent(address)))
+        timeout(HANDSHAKE_TIME, open_or_reuse).await.unwrap_or(Err(DialError::Silent(address)))
     }
 }
 
 async fn open_stream(outside: &Outside, role: Role, address: SocketAddr) -> Result<Box<dyn ByteStream>, DialError> {
     let connector = tls_connector(outside)?;
-    let greeted = async {
+    let handshake = async {
         let bytes = outside.net.connect_tcp(address).await?;
         let mut tls = connector.connect(ServerName::from(address.ip()), bytes).await?;
         tls.write_all(&framing::greeting(role)).await?;
@@ -98,7 +98,7 @@ async fn open_stream(outside: &Outside, role: Role, address: SocketAddr) -> Resu
         tls.read_exact(&mut answer).await?;
         if framing::role_of(&answer) == Some(role) { Ok(tls) } else { Err(io::Error::from(io::ErrorKind::InvalidData)) }
     };
-    match greeted.await {
+    match handshake.await {
         Ok(tls) => Ok(Box::new(tls)),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(errors::not_an_agent_error(address).into()),
         Err(error) => {
@@ -128,9 +128,9 @@ impl Listener {
         let stream_permit = self.streams.try_enter(remote.ip(), STREAMS_MAX, STREAMS_PER_ADDRESS)?;
         let listener = Arc::clone(self);
         Some(async move {
-            let greeted = timeout(HANDSHAKE_TIME, Box::pin(listener.exchange_greetings(bytes, remote))).await;
+            let greeting_result = timeout(HANDSHAKE_TIME, Box::pin(listener.exchange_greetings(bytes, remote))).await;
             drop(greeting_permit);
-            match greeted.unwrap_or_else(|late| Err(late.into())) {
+            match greeting_result.unwrap_or_else(|late| Err(late.into())) {
                 Ok(task) => task.await,
                 Err(why) => tracing::debug!(%remote, %why, "a TCP stream was aborted"),
             }
@@ -155,8 +155,8 @@ impl Listener {
         tls.flush().await?;
         let endpoint = endpoint.upgrade().ok_or_else(|| io::Error::other("the endpoint is closed"))?;
         let table = Arc::downgrade(&endpoint.table);
-        let added = endpoint.socket.streams.add(Box::new(tls), remote, Direction::Inbound, table);
-        added.map(|(_, task)| task).ok_or_else(|| io::Error::other("too many TCP streams are open"))
+        let registration = endpoint.socket.streams.add(Box::new(tls), remote, Direction::Inbound, table);
+        registration.map(|(_, task)| task).ok_or_else(|| io::Error::other("too many TCP streams are open"))
     }
 }
 

@@ -28,10 +28,10 @@ pub struct Verdict {
 
 impl Verdict {
     /// Converts the result of a check. An error of class `Refused` becomes the obstacle; other errors are returned.
-    pub fn of_check(checked: Result<(), Refusal>) -> Result<Self, Refusal> {
-        match checked {
+    pub fn of_check(check_result: Result<(), Refusal>) -> Result<Self, Refusal> {
+        match check_result {
             Err(failure) if failure.class != crate::Class::Refused => Err(failure),
-            checked => Ok(Self { obstacle: checked.err(), ..Self::default() }),
+            check_result => Ok(Self { obstacle: check_result.err(), ..Self::default() }),
         }
     }
 

@@ -121,8 +121,8 @@ impl Invitation {
 
     /// Returns the external addresses of `agent`.
     pub fn outside_of(&self, agent: SocketAddr) -> External {
-        let found = self.agents.iter().zip(&self.outside.0).find(|(listed, _)| **listed == agent);
-        found.map(|(_, outside)| outside.clone()).unwrap_or_default()
+        let entry = self.agents.iter().zip(&self.outside.0).find(|(listed, _)| **listed == agent);
+        entry.map(|(_, outside)| outside.clone()).unwrap_or_default()
     }
 }
 

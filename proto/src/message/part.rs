@@ -15,8 +15,8 @@ const PART_COUNTER_BITS: u32 = 28;
 /// Returns the sequence number of the next part of recovery point `point`, given the replica's current `head`.
 pub fn next_number(point: u64, head: Option<Tip>) -> u64 {
     let first = PART_NUMBERS.start.saturating_add(point.saturating_mul(1 << PART_COUNTER_BITS));
-    let following = head.filter(Tip::is_part).map_or(first, |part| part.sequence + 1);
-    first.max(following).min(PART_NUMBERS.end - 1)
+    let after_head = head.filter(Tip::is_part).map_or(first, |part| part.sequence + 1);
+    first.max(after_head).min(PART_NUMBERS.end - 1)
 }
 
 impl Tip {

@@ -328,8 +328,8 @@ pub enum GuestSigns {
 impl GuestSigns {
     /// Returns the result of probing a TCP port of the guest.
     pub fn of_port(port: u16, is_open: bool) -> Self {
-        let what = format!("port {port}");
-        if is_open { Self::Answers(what) } else { Self::Silent(what) }
+        let probe_target = format!("port {port}");
+        if is_open { Self::Answers(probe_target) } else { Self::Silent(probe_target) }
     }
 }
 

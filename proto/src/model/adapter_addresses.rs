@@ -77,11 +77,11 @@ impl Addresses {
     /// Returns only the entries of `family`.
     #[must_use]
     pub fn of(&self, family: Family) -> Self {
-        let same = |address: &&IpAddr| Family::of(address) == family;
+        let is_in_family = |address: &&IpAddr| Family::of(address) == family;
         Self {
             addresses: self.addresses.iter().filter(|address| address.family() == family).copied().collect(),
-            gateways: self.gateways.iter().filter(same).copied().collect(),
-            dns: self.dns.iter().filter(same).copied().collect(),
+            gateways: self.gateways.iter().filter(is_in_family).copied().collect(),
+            dns: self.dns.iter().filter(is_in_family).copied().collect(),
         }
     }
 
@@ -160,11 +160,11 @@ impl Addresses {
 
     /// Returns true if `gateway` is link-local, or a valid host address in one of the adapter's subnets.
     fn is_on_link(&self, gateway: &IpAddr) -> bool {
-        let link_local = matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let is_link_local = matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let in_subnet = |address: &HostAddress| {
             address.subnet().contains(gateway) && HostAddress::new(*gateway, address.length()).is_ok()
         };
-        link_local || self.addresses.iter().any(in_subnet)
+        is_link_local || self.addresses.iter().any(in_subnet)
     }
 }
 

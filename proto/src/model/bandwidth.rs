@@ -123,7 +123,7 @@ impl Window {
 }
 
 fn parse_days(text: &str) -> Option<(u8, u8)> {
-    let day = |name: &str| DAY_NAMES.iter().position(|known| *known == name).and_then(|at| u8::try_from(at).ok());
+    let day = |name: &str| DAY_NAMES.iter().position(|day_name| *day_name == name).and_then(|at| u8::try_from(at).ok());
     match text.split_once('-') {
         Some((first, last)) => Some((day(first)?, day(last)?)),
         None => day(text).map(|day| (day, day)),
@@ -134,8 +134,8 @@ fn parse_hours(text: &str) -> Result<(u16, u16), &'static str> {
     const FORM: &str = "a time of day is HH:MM, and a window has two of them: 08:00-18:00";
     let minute = |text: &str| {
         let (hour, minute) = text.split_once(':')?;
-        let digits = |part: &str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
-        let (hour, minute) = (Some(hour).filter(|part| digits(part))?, Some(minute).filter(|part| digits(part))?);
+        let is_two_digits = |part: &str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
+        let (hour, minute) = (Some(hour).filter(|part| is_two_digits(part))?, Some(minute).filter(|part| is_two_digits(part))?);
         let (hour, minute) = (hour.parse::<u16>().ok()?, minute.parse::<u16>().ok()?);
         (minute < 60 && (hour < 24 || (hour, minute) == (24, 0))).then_some(hour * 60 + minute)
     };

@@ -33,14 +33,14 @@ impl CapAddress {
 
     /// Fails if there is no address, a family has several, an address is link-local, or the port is 0.
     pub fn new(addresses: Vec<HostAddress>, interface: InterfaceName, port: u16) -> Result<Self, Refusal> {
-        let all = || addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let format_addresses = || addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         if addresses.is_empty() {
             return Err(Refusal::invalid(ERROR_FIELD, "", "give an address with its mask, such as 10.0.0.50/24"));
         }
         for family in Family::BOTH {
             if addresses.iter().filter(|address| address.family() == family).count() > 1 {
                 let remedy = format!("give at most one {family} address, such as 10.0.0.50/24,fd00::50/64");
-                return Err(Refusal::invalid(ERROR_FIELD, &all(), &remedy));
+                return Err(Refusal::invalid(ERROR_FIELD, &format_addresses(), &remedy));
             }
         }
         if let Some(address) = addresses.iter().find(|address| is_link_local(&address.ip())) {

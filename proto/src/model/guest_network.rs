@@ -58,8 +58,8 @@ impl GuestNetwork {
     }
 }
 
-/// Returns the entries of `all` that together pass [`Addresses::check`].
-fn valid_entries(all: &Addresses) -> Addresses {
+/// Returns the entries of `reported` that together pass [`Addresses::check`].
+fn valid_entries(reported: &Addresses) -> Addresses {
     fn push_valid<T: Copy>(kept: &mut Addresses, values: &[T], list: fn(&mut Addresses) -> &mut Vec<T>) {
         for value in values.iter().take(2 * Addresses::ADDRESSES_MAX) {
             list(kept).push(*value);
@@ -69,7 +69,7 @@ fn valid_entries(all: &Addresses) -> Addresses {
         }
     }
     let mut kept = Addresses::default();
-    for given in Family::BOTH.map(|family| all.of(family)) {
+    for given in Family::BOTH.map(|family| reported.of(family)) {
         push_valid(&mut kept, &given.addresses, |kept| &mut kept.addresses);
         push_valid(&mut kept, &given.gateways, |kept| &mut kept.gateways);
         push_valid(&mut kept, &given.dns, |kept| &mut kept.dns);

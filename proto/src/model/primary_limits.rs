@@ -60,7 +60,7 @@ fn parse_size(text: &str) -> Option<u64> {
     let unit = match unit.as_bytes() {
         [] | b"b" => 1,
         [prefix, rest @ ..] => {
-            let power = b"kmgtp".iter().zip(1..).find(|(known, _)| *known == prefix)?.1;
+            let power = b"kmgtp".iter().zip(1..).find(|(unit_letter, _)| *unit_letter == prefix)?.1;
             match rest {
                 [] | b"i" | b"ib" => 1024_u128.pow(power),
                 b"b" => 1000_u128.pow(power),

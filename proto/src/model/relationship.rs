@@ -167,9 +167,9 @@ impl Replica {
 
     /// Returns the log position at which `member` was assigned to copy the replica, as a joiner or for a hand-over.
     pub fn copying_since(&self, member: MemberId) -> Option<Position> {
-        let joining = self.joiner.filter(|joiner| joiner.member == member).map(|joiner| joiner.begun);
-        let taking = self.handover.as_ref().filter(|handover| handover.to == member).map(|handover| handover.begun);
-        joining.or(taking)
+        let join_position = self.joiner.filter(|joiner| joiner.member == member).map(|joiner| joiner.begun);
+        let handover_position = self.handover.as_ref().filter(|handover| handover.to == member).map(|handover| handover.begun);
+        join_position.or(handover_position)
     }
 }
 

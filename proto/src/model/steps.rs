@@ -57,14 +57,14 @@ impl StepOutcome {
 
     /// Returns the error to report in the run if the script failed at `moment`.
     pub fn fault(&self, moment: Moment) -> Option<Refusal> {
-        let how = match self.code {
+        let outcome = match self.code {
             Some(0) => return None,
             Some(code) => format!("exited with status {code}"),
             None => "failed".to_owned(),
         };
-        let last = self.output.lines().map(str::trim).rfind(|line| !line.is_empty());
-        let last = last.map(|line| format!(": {:.200}", line.replace(char::is_control, " "))).unwrap_or_default();
-        let message = format!("the hook script {} {how} at {}{last}", quoted(&self.name), moment.word());
+        let last_line = self.output.lines().map(str::trim).rfind(|line| !line.is_empty());
+        let last_line = last_line.map(|line| format!(": {:.200}", line.replace(char::is_control, " "))).unwrap_or_default();
+        let message = format!("the hook script {} {outcome} at {}{last_line}", quoted(&self.name), moment.word());
         let remedy = "run `landfall site report` at the site where the VMs start to see the script's output";
         Some(Refusal::new(Class::Failed, codes::STEP_FAILED, message).remedy(remedy))
     }

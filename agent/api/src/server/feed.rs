@@ -49,7 +49,7 @@ pub(super) fn response<T: StreamEvent + Send + 'static>(
     mut stopping: watch::Receiver<bool>,
     slot: OwnedSemaphorePermit,
 ) -> Response {
-    let stopped = async move {
+    let stop_signal = async move {
         // An error means that the server was dropped, which also closes the stream.
         let _ = stopping.wait_for(|stopping| *stopping).await;
     };
@@ -60,7 +60,7 @@ pub(super) fn response<T: StreamEvent + Send + 'static>(
             Err(refusal) => Some((error_frame(refusal), None)),
         }
     });
-    let frames = events.take_until(Box::pin(stopped)).map(Ok::<_, Infallible>);
+    let frames = events.take_until(Box::pin(stop_signal)).map(Ok::<_, Infallible>);
     Sse::new(frames).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
 }
 
@@ -68,7 +68,7 @@ fn event_frame<T: StreamEvent>(event: &T) -> Frame {
     // Compact JSON contains no line breaks, so it fits in a single `data` line.
     let frame = Frame::default().event(event.name()).data(serde_json::to_string(event).unwrap_or_default());
     match event.mark() {
-        Some(mark) => frame.id(mark.to_string()),
+        Some(position) => frame.id(position.to_string()),
         None => frame,
     }
 }

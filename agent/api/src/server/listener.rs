@@ -33,12 +33,12 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
     let mut shutdown = pin!(shutdown);
     let mut has_warned = false;
     loop {
-        let accepted = tokio::select! {
+        let accept_result = tokio::select! {
             () = &mut shutdown => break,
             Some(_) = connections.join_next() => continue,
-            accepted = socket.listener.accept() => accepted,
+            accept_result = socket.listener.accept() => accept_result,
         };
-        match accepted {
+        match accept_result {
             Ok((stream, _)) => {
                 has_warned = false;
                 let (Some(slot), Ok(peer)) = (slots.try_acquire(), stream.peer_cred()) else { continue };
@@ -60,8 +60,8 @@ pub async fn serve(socket: LocalSocket, operations: Arc<dyn Operations>, shutdow
     }
     drop(socket);
     stop.send_replace(true);
-    let drained = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_GRACE, drained).await.is_err() {
+    let drain_connections = async { while connections.join_next().await.is_some() {} };
+    if tokio::time::timeout(SHUTDOWN_GRACE, drain_connections).await.is_err() {
         connections.shutdown().await;
     }
 }
@@ -116,8 +116,8 @@ enum ConnectionSlot {
 impl ConnectionSlots {
     /// Acquires a slot for a new connection, or returns `None` if all are taken.
     fn try_acquire(&self) -> Option<ConnectionSlot> {
-        let served = Arc::clone(&self.served).try_acquire_owned().map(ConnectionSlot::Served);
-        served.or_else(|_| Arc::clone(&self.rejected).try_acquire_owned().map(ConnectionSlot::TurnedAway)).ok()
+        let served_slot = Arc::clone(&self.served).try_acquire_owned().map(ConnectionSlot::Served);
+        served_slot.or_else(|_| Arc::clone(&self.rejected).try_acquire_owned().map(ConnectionSlot::TurnedAway)).ok()
     }
 }
 
@@ -134,11 +134,11 @@ async fn serve_connection(
     router: Router,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let served = matches!(slot, ConnectionSlot::Served(_));
+    let is_within_limit = matches!(slot, ConnectionSlot::Served(_));
     let routes = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(caller);
-        let answer = served.then(|| routes.call(request));
+        let answer = is_within_limit.then(|| routes.call(request));
         async move {
             Ok::<Response, Infallible>(match answer {
                 Some(answer) => answer.await?,

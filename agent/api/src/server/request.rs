@@ -46,16 +46,16 @@ impl Extractor {
     /// Parses the query string, rejecting unknown parameters.
     pub(super) async fn query<T: FromQuery>(&mut self) -> Result<T, ErrorResponse> {
         let mut parameters = Parameters::from_uri(&self.head.uri)?;
-        let read = T::take(&mut parameters)?;
-        let known: Vec<&str> = T::PARAMETERS.iter().map(|parameter| parameter.name).collect();
-        parameters.reject_unknown(&format!("this route accepts {}", known.join(" and ")))?;
-        Ok(read)
+        let argument = T::take(&mut parameters)?;
+        let accepted_names: Vec<&str> = T::PARAMETERS.iter().map(|parameter| parameter.name).collect();
+        parameters.reject_unknown(&format!("this route accepts {}", accepted_names.join(" and ")))?;
+        Ok(argument)
     }
 
     /// Returns the identity of the process that opened the connection.
     pub(super) async fn caller(&mut self) -> Result<Caller, ErrorResponse> {
-        let unknown = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
-        self.head.extensions.get().copied().ok_or_else(unknown)
+        let unknown_caller_error = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
+        self.head.extensions.get().copied().ok_or_else(unknown_caller_error)
     }
 
     /// Parses the JSON body. An empty body counts as `{}`, so a request that uses only defaults needs none.
@@ -174,8 +174,8 @@ fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ErrorResponse> {
         let (path, cause) = (error.path().to_string(), error.into_inner());
         let message = cause.to_string();
         // Syntax errors have no field. The name of a missing field is only in the message, not in the path.
-        let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
-        let field = missing.map(str::to_owned).or_else(|| (cause.is_data() && path != ".").then_some(path));
+        let missing_field = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
+        let field = missing_field.map(str::to_owned).or_else(|| (cause.is_data() && path != ".").then_some(path));
         let refusal = Refusal::new(Class::Usage, codes::INVALID_BODY, message.clone());
         match field {
             Some(field) => refusal.field(&field),
@@ -198,12 +198,12 @@ impl Parameters {
             .map_err(|rejection| Refusal::new(Class::Usage, codes::INVALID_QUERY, rejection.body_text()))
     }
 
-    /// Removes the parameter `name` and parses it with `read`. Fails if it occurs more than once.
-    fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, Refusal>) -> Result<Option<T>, Refusal> {
-        let mut found = self.0.extract_if(.., |(key, _)| key == name).map(|(_, value)| value).collect::<Vec<_>>();
-        match (found.pop(), found.is_empty()) {
+    /// Removes the parameter `name` and parses it with `parse`. Fails if it occurs more than once.
+    fn take<T>(&mut self, name: &str, parse: impl FnOnce(&str) -> Result<T, Refusal>) -> Result<Option<T>, Refusal> {
+        let mut values = self.0.extract_if(.., |(key, _)| key == name).map(|(_, value)| value).collect::<Vec<_>>();
+        match (values.pop(), values.is_empty()) {
             (None, _) => Ok(None),
-            (Some(value), true) => read(&value).map(Some),
+            (Some(value), true) => parse(&value).map(Some),
             (Some(value), false) => Err(Refusal::invalid(name, &value, "specify the parameter only once")),
         }
     }
@@ -220,13 +220,13 @@ impl Parameters {
         self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "specify true or false")))
     }
 
-    /// Fails if any parameter was not consumed. `known` lists the valid parameters for the error's remedy.
-    fn reject_unknown(self, known: &str) -> Result<(), Refusal> {
+    /// Fails if any parameter was not consumed. `remedy` lists the valid parameters for the error's remedy.
+    fn reject_unknown(self, remedy: &str) -> Result<(), Refusal> {
         match self.0.first() {
             None => Ok(()),
             Some((key, _)) => {
                 let message = format!("this route has no parameter {}", quoted(key));
-                Err(Refusal::new(Class::Usage, codes::UNKNOWN_PARAMETER, message).field(key).remedy(known))
+                Err(Refusal::new(Class::Usage, codes::UNKNOWN_PARAMETER, message).field(key).remedy(remedy))
             }
         }
     }

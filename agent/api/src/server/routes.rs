@@ -71,7 +71,7 @@ impl Api {
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
         T: Serialize + Send + 'static,
     {
-        let (_listening, disconnected) = tokio::sync::oneshot::channel::<()>();
+        let (_connection_guard, disconnected) = tokio::sync::oneshot::channel::<()>();
         self.call(|agent| {
             let work = operation(agent);
             async {
@@ -104,9 +104,9 @@ type Route = (MethodFilter, &'static str, fn(Api, Extractor) -> BoxFuture<'stati
 macro_rules! routes {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        vec![$((MethodFilter::$method, $path, |api: Api, #[allow(unused, reason = "not all take arguments")] mut asked: Extractor| {
+        vec![$((MethodFilter::$method, $path, |api: Api, #[allow(unused, reason = "not all take arguments")] mut request: Extractor| {
             Box::pin(async move {
-                $(let $argument: $shape = asked.$kind().await?;)*
+                $(let $argument: $shape = request.$kind().await?;)*
                 api.$how(move |agent| async move { reach(&*agent)?.$name($($argument),*).await }).await
             })
         })),*]

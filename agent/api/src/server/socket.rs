@@ -36,12 +36,12 @@ impl LocalSocket {
     /// Fails with `socket_in_use` if another agent uses `path`, or with `not_a_socket` if it is another kind of file.
     pub fn bind(path: &Path) -> Result<Self, Refusal> {
         let address = SocketAddrUnix::new(path).map_err(|_| {
-            let shown = path.display().to_string();
-            Refusal::invalid("socket", &shown, "use a path of at most 107 bytes, the limit of the kernel")
+            let path_text = path.display().to_string();
+            Refusal::invalid("socket", &path_text, "use a path of at most 107 bytes, the limit of the kernel")
         })?;
         if let Some(folder) = path.parent() {
-            let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-            created.map_err(|error| socket_error("create the directory for", path, &error))?;
+            let create_result = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+            create_result.map_err(|error| socket_error("create the directory for", path, &error))?;
         }
         let lock = acquire_lock(path)?;
         remove_stale_socket(path, &address)?;
@@ -76,8 +76,8 @@ impl LocalSocket {
 
 impl Drop for LocalSocket {
     fn drop(&mut self) {
-        let ours = fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity);
-        if ours && let Err(error) = fs::remove_file(&self.path) {
+        let is_own_socket = fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity);
+        if is_own_socket && let Err(error) = fs::remove_file(&self.path) {
             tracing::warn!(socket = %self.path.display(), err = %error, "failed to remove the agent's socket file");
         }
     }
@@ -93,8 +93,8 @@ fn acquire_lock(path: &Path) -> Result<File, Refusal> {
     let mut lock_path = path.as_os_str().to_owned();
     lock_path.push(".lock");
     let lock_path = PathBuf::from(lock_path);
-    let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&lock_path);
-    let file = opened.map_err(|error| socket_error("open the lock file for", path, &error))?;
+    let open_result = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&lock_path);
+    let file = open_result.map_err(|error| socket_error("open the lock file for", path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(in_use_error(path)),

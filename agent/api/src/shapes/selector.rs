@@ -49,21 +49,21 @@ impl VmSelector {
     pub fn resolve<'a>(&self, vms: impl IntoIterator<Item = (VmId, &'a str)>) -> Result<VmId, Refusal> {
         let vms: Vec<(VmId, &str)> = vms.into_iter().collect();
         let id = self.0.parse::<VmId>().ok();
-        let mut matching = Vec::new();
+        let mut matching_vms = Vec::new();
         for &(vm, name) in &vms {
             if Some(vm) == id {
                 return Ok(vm);
             }
             if name == self.0 {
-                matching.push(vm);
+                matching_vms.push(vm);
             }
         }
-        if matching.is_empty() && self.0.len() >= UUID_PREFIX_MIN {
-            matching.extend(vms.iter().map(|(vm, _)| *vm).filter(|vm| self.is_prefix_of(*vm)));
+        if matching_vms.is_empty() && self.0.len() >= UUID_PREFIX_MIN {
+            matching_vms.extend(vms.iter().map(|(vm, _)| *vm).filter(|vm| self.is_prefix_of(*vm)));
         }
-        matching.sort_unstable();
-        matching.dedup();
-        match matching.as_slice() {
+        matching_vms.sort_unstable();
+        matching_vms.dedup();
+        match matching_vms.as_slice() {
             [] => Err(self.not_found_error(&vms)),
             [only] => Ok(*only),
             candidates => Err(self.ambiguous_error(candidates)),
@@ -76,12 +76,12 @@ impl VmSelector {
 
     /// Returns a not-found error that suggests the closest match. Commands never act on such a guess.
     fn not_found_error(&self, vms: &[(VmId, &str)]) -> Refusal {
-        let typed = self.0.to_lowercase();
+        let selector = self.0.to_lowercase();
         let distance = |(vm, name): &(VmId, &str)| {
             let name = name.to_lowercase();
-            let edits = strsim::osa_distance(&typed, &name);
-            let is_substring = typed.len() >= 3 && (name.contains(&typed) || self.is_prefix_of(*vm));
-            (is_substring || edits <= typed.len().div_ceil(3)).then_some(edits)
+            let edits = strsim::osa_distance(&selector, &name);
+            let is_substring = selector.len() >= 3 && (name.contains(&selector) || self.is_prefix_of(*vm));
+            (is_substring || edits <= selector.len().div_ceil(3)).then_some(edits)
         };
         let nearest = vms.iter().filter_map(|vm| Some((distance(vm)?, vm))).min();
         let guess = nearest

@@ -40,8 +40,8 @@ pub struct SettingsSet {
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-fn deserialize_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<String>>, D::Error> {
-    let text = |(key, value): (String, Value)| match value {
+fn deserialize_as_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, Option<String>>, D::Error> {
+    let to_text = |(key, value): (String, Value)| match value {
         Value::Null => Ok((key, None)),
         Value::String(text) => Ok((key, Some(text))),
         Value::Bool(flag) => Ok((key, Some(flag.to_string()))),
@@ -51,7 +51,7 @@ fn deserialize_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<St
             Err(D::Error::custom(Refusal::invalid(&key, &other.to_string(), remedy)))
         }
     };
-    BTreeMap::<String, Value>::deserialize(from)?.into_iter().map(text).collect()
+    BTreeMap::<String, Value>::deserialize(deserializer)?.into_iter().map(to_text).collect()
 }
 
 /// A change to one setting. A null value means unset with no default.

@@ -43,8 +43,8 @@ impl fmt::Display for TokenId {
 impl FromStr for TokenId {
     type Err = Refusal;
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        digits.then(|| u64::from_str_radix(text, 16).ok()).flatten().map(Self).ok_or_else(|| {
+        let is_valid_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_valid_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten().map(Self).ok_or_else(|| {
             Refusal::invalid("id", text, "specify the token's ID, the 16 hex digits shown by `landfall token list`")
         })
     }

@@ -183,9 +183,9 @@ impl VmStatus {
     /// is reachable. Returns `None` if the VM is not replicated or is in a failover.
     pub fn exposure(&self) -> Option<u64> {
         use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
-        let counts = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)
+        let has_data_at_risk = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)
             && !matches!(self.phase, Some(Phase::Branched | Phase::Left));
-        counts.then(|| self.recoverable_rpo_seconds.unwrap_or(u64::MAX))
+        has_data_at_risk.then(|| self.recoverable_rpo_seconds.unwrap_or(u64::MAX))
     }
 }
 
@@ -406,8 +406,8 @@ pub fn replication_target(text: &str) -> Result<Fqdn, Refusal> {
     text.parse::<Fqdn>().map_err(|refusal| refusal.field("to"))
 }
 
-fn deserialize_target<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fqdn, D::Error> {
-    let text = String::deserialize(from)?;
+fn deserialize_target<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Fqdn, D::Error> {
+    let text = String::deserialize(deserializer)?;
     replication_target(&text).map_err(serde::de::Error::custom)
 }
 
