@@ -55,11 +55,11 @@ impl<const DEFAULT: u64> WaitArgs<DEFAULT> {
 }
 
 /// Formats seconds in the largest unit that divides them, as [`parse_duration`] accepts: 30s, 5m, 1h.
-pub(super) fn whole_units(count: u64) -> String {
-    match (count % HOUR, count % MINUTE) {
-        (0, _) => format!("{}h", count / HOUR),
-        (_, 0) => format!("{}m", count / MINUTE),
-        _ => format!("{count}s"),
+pub(super) fn whole_units(total_seconds: u64) -> String {
+    match (total_seconds % HOUR, total_seconds % MINUTE) {
+        (0, _) => format!("{}h", total_seconds / HOUR),
+        (_, 0) => format!("{}m", total_seconds / MINUTE),
+        _ => format!("{total_seconds}s"),
     }
 }
 
@@ -98,10 +98,10 @@ pub(super) fn seconds(count: u64) -> String {
     }
 }
 
-/// Formats the average rate of `count` bytes over `millis` in bits per second, like bandwidth limits.
-pub(super) fn format_rate(count: u64, millis: u64) -> Option<String> {
-    Some(match count.saturating_mul(8).checked_div(millis)? {
-        0 if count > 0 => "below 1 kbit/s".to_owned(),
+/// Formats the average rate of `byte_count` bytes over `millis` in bits per second, like bandwidth limits.
+pub(super) fn format_rate(byte_count: u64, millis: u64) -> Option<String> {
+    Some(match byte_count.saturating_mul(8).checked_div(millis)? {
+        0 if byte_count > 0 => "below 1 kbit/s".to_owned(),
         kbit @ 0..1000 => format!("{kbit} kbit/s"),
         kbit => format!("{}.{} Mbit/s", kbit / 1000, kbit % 1000 / 100),
     })
@@ -113,10 +113,10 @@ pub(super) fn format_progress(
     CopyProgress { done_bytes, total_bytes, bytes_per_second }: CopyProgress,
 ) -> String {
     // The rate of the first second is too low for an estimate.
-    let left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
-    let left = left.filter(|_| done_bytes > bytes_per_second);
-    let left = left.map(|left| format!(", about {} left", seconds(left))).unwrap_or_default();
-    format!("{label}: {} of {}, {}/s{left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
+    let time_left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
+    let time_left = time_left.filter(|_| done_bytes > bytes_per_second);
+    let time_left = time_left.map(|time_left| format!(", about {} left", seconds(time_left))).unwrap_or_default();
+    format!("{label}: {} of {}, {}/s{time_left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
 }
 
 #[cfg(test)]

@@ -95,8 +95,8 @@ impl Console {
 
     /// Selects JSON for errors if JSON output was requested or standard output is not a terminal.
     pub(super) fn choose_failure_format(&mut self, asks_for_json: bool) {
-        let script = asks_for_json || !self.stdout_is_terminal;
-        self.failure_format = if script { FailureFormat::Json } else { FailureFormat::Plain };
+        let is_for_script = asks_for_json || !self.stdout_is_terminal;
+        self.failure_format = if is_for_script { FailureFormat::Json } else { FailureFormat::Plain };
     }
 
     /// Writes to standard output and flushes it.
@@ -168,8 +168,8 @@ impl Console {
             return Ok(argument);
         }
         let mut line = String::new();
-        let read = (&mut self.stdin).take(INPUT_LINE_MAX).read_line(&mut line);
-        read.map_err(|error| {
+        let read_result = (&mut self.stdin).take(INPUT_LINE_MAX).read_line(&mut line);
+        read_result.map_err(|error| {
             Refusal::new(Class::Failed, codes::NO_INPUT, format!("cannot read standard input: {error}"))
         })?;
         match line.trim() {

@@ -22,17 +22,17 @@ fn help_line(command: &Command) -> String {
 
 /// Sets a help template on `program` that lists its commands by group.
 pub(crate) fn with_grouped_help(program: Command) -> Command {
-    let mut listed = String::new();
+    let mut command_list = String::new();
     for (heading, names) in GROUPS {
-        listed += &format!("\n{heading}:\n");
-        listed.extend(names.iter().filter_map(|name| program.find_subcommand(name)).map(help_line));
+        command_list += &format!("\n{heading}:\n");
+        command_list.extend(names.iter().filter_map(|name| program.find_subcommand(name)).map(help_line));
     }
     let has_group = |command: &Command| GROUPS.iter().any(|(_, names)| names.contains(&command.get_name()));
-    listed.extend(
+    command_list.extend(
         program.get_subcommands().filter(|command| !command.is_hide_set() && !has_group(command)).map(help_line),
     );
     program.help_template(format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{listed}\nOptions:\n{{options}}{{after-help}}"
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{command_list}\nOptions:\n{{options}}{{after-help}}"
     ))
 }
 

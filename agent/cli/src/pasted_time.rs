@@ -46,8 +46,8 @@ fn set_once<T>(field: &mut Option<T>, value: T) -> Option<()> {
 
 /// Returns the 1-based index of the name that `word` matches, in full or as a three-letter abbreviation.
 fn name_index(names: &[&str], word: &str) -> Option<i8> {
-    let found = names.iter().position(|name| *name == word || name[..3] == *word)?;
-    i8::try_from(found + 1).ok()
+    let index = names.iter().position(|name| *name == word || name[..3] == *word)?;
+    i8::try_from(index + 1).ok()
 }
 
 fn is_number(word: &str) -> bool {

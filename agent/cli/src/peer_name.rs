@@ -59,8 +59,8 @@ fn resolve_cap_or_name(text: Fqdn, field: &str, peers: &[PeerStatus]) -> Result<
 
 /// Returns the CAP of the peer called `name`, ignoring case. Fails if several peers have that name.
 fn find_by_name(name: &str, field: &str, peers: &[PeerStatus]) -> Result<Option<Fqdn>, Refusal> {
-    let named = peers.iter().filter(|peer| peer.cluster.as_str().eq_ignore_ascii_case(name));
-    let mut caps: Vec<Fqdn> = named.map(|peer| peer.cap.clone()).collect();
+    let matching_peers = peers.iter().filter(|peer| peer.cluster.as_str().eq_ignore_ascii_case(name));
+    let mut caps: Vec<Fqdn> = matching_peers.map(|peer| peer.cap.clone()).collect();
     if caps.len() > 1 {
         let message = format!("{} paired sites have the name {}", caps.len(), quoted(name));
         let remedy = format!("specify the site by its fully qualified name (CAP): {}", joined(&caps));

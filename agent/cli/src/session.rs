@@ -192,15 +192,15 @@ impl<'a> Session<'a> {
         label: &str,
     ) -> Result<T, EarlyExit> {
         let (catches_ctrl_c, started) = (in_background && self.console.can_prompt(), Instant::now());
-        let done = tokio::select! {
-            done = work => Some(done),
+        let output = tokio::select! {
+            output = work => Some(output),
             never = self.show_progress(label) => match never {},
             Ok(()) = tokio::signal::ctrl_c(), if catches_ctrl_c => None,
         };
         if started.elapsed() >= PROGRESS_INTERVAL {
             self.console.progress("");
         }
-        done.ok_or_else(|| {
+        output.ok_or_else(|| {
             self.console
                 .hint(&format!("Stopped waiting, but the agent continues in the background. {}.", self.progress_hint));
             EarlyExit::Exit(EXIT_INTERRUPTED)

@@ -64,8 +64,8 @@ impl Style {
 
     /// Returns the heading to display for `name`. Piped output keeps the older headings, which scripts may depend on.
     pub(super) fn heading<'a>(&self, name: &'a str) -> &'a str {
-        let plain = TERMINAL_HEADINGS.iter().find(|(older, _)| *older == name);
-        plain.filter(|_| self.is_terminal()).map_or(name, |(_, plain)| plain)
+        let replacement = TERMINAL_HEADINGS.iter().find(|(older, _)| *older == name);
+        replacement.filter(|_| self.is_terminal()).map_or(name, |(_, replacement)| replacement)
     }
 
     /// Converts the UTC timestamps in `text` to local time. Works on text because the agent's messages contain times.
@@ -83,20 +83,20 @@ impl Style {
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
         let (text, indent) = (self.localize_times(&self.vm_names.substitute(text)), label.chars().count());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };
-        let (mut out, mut used, mut quoted) = (label.to_owned(), indent, false);
+        let (mut out, mut column, mut in_backquotes) = (label.to_owned(), indent, false);
         let ends_word = |letter: char| {
-            quoted ^= letter == '`';
-            letter == ' ' && !quoted
+            in_backquotes ^= letter == '`';
+            letter == ' ' && !in_backquotes
         };
         for word in text.split_inclusive(ends_word) {
             let length = word.trim_end().chars().count();
-            if used + length > width && used > 0 {
-                used = indent.min(width.saturating_sub(length));
+            if column + length > width && column > 0 {
+                column = indent.min(width.saturating_sub(length));
                 out.truncate(out.trim_end_matches(' ').len());
-                out += &format!("\n{:used$}", "");
+                out += &format!("\n{:column$}", "");
             }
             out += word;
-            used += word.chars().count();
+            column += word.chars().count();
         }
         format!("{}\n", out.trim_end())
     }

@@ -45,9 +45,9 @@ impl Summary {
 }
 
 /// Returns the VM argument for a suggested command: the user's own text, or the UUID if that text needs quoting.
-pub(super) fn vm_argument(typed: &VmSelector, uuid: VmId) -> String {
-    let typed = typed.to_string();
-    if is_plain_word(&typed) { typed } else { uuid.to_string() }
+pub(super) fn vm_argument(selector: &VmSelector, uuid: VmId) -> String {
+    let selector = selector.to_string();
+    if is_plain_word(&selector) { selector } else { uuid.to_string() }
 }
 
 /// Formats a count with its noun: 1 host, 2 hosts.

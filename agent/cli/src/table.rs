@@ -54,7 +54,7 @@ impl Table {
             |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
         let mut columns: Vec<(usize, usize)> =
             (0..head.len()).map(|column| (column, width(column).unwrap_or(0))).collect();
-        let mut below = Vec::new();
+        let mut overflow_columns = Vec::new();
         while style
             .width
             .is_some_and(|max_width| columns.iter().map(|(_, width)| width + 2).sum::<usize>() > max_width + 2)
@@ -62,7 +62,7 @@ impl Table {
             let position_of = |name: &&str| columns.iter().position(|(column, _)| head[*column] == *name);
             match (OPTIONAL_COLUMNS.iter().find_map(position_of), (1..columns.len()).max_by_key(|at| columns[*at].1)) {
                 (Some(optional), _) => _ = columns.remove(optional),
-                (None, Some(widest)) => below.push(columns.remove(widest).0),
+                (None, Some(widest)) => overflow_columns.push(columns.remove(widest).0),
                 (None, None) => break,
             }
         }
@@ -71,7 +71,7 @@ impl Table {
             let cell = |column: usize| row.get(column).map_or("", String::as_str);
             let line: Vec<String> = columns.iter().map(|(column, width)| format!("{:width$}", cell(*column))).collect();
             text += &format!("{}\n", line.join("  ").trim_end());
-            for column in below.iter().filter(|column| number > 0 && cell(**column) != "-") {
+            for column in overflow_columns.iter().filter(|column| number > 0 && cell(**column) != "-") {
                 text += &style.paragraph(&format!("  {}: ", head[*column].to_lowercase()), cell(*column));
             }
         }

@@ -31,8 +31,8 @@ fn parse_past_at(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
 
 /// Rewrites `text` into a format that [`parse_time`] accepts. Returns it unchanged if that is unnecessary or impossible.
 fn normalize(text: &str, now: &Zoned, direction: i16) -> String {
-    let pasted = || pasted_time::normalize(text, now.date(), direction);
-    parse_time(text, now, direction.into()).is_none().then(pasted).flatten().unwrap_or_else(|| text.to_owned())
+    let normalize_pasted = || pasted_time::normalize(text, now.date(), direction);
+    parse_time(text, now, direction.into()).is_none().then(normalize_pasted).flatten().unwrap_or_else(|| text.to_owned())
 }
 
 /// Fails for a past local time that a daylight saving change repeated or skipped. A guess could be an hour off.

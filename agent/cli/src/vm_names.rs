@@ -45,11 +45,11 @@ impl VmNames {
 
     /// Replaces the UUIDs in the commands that `text` quotes.
     pub(super) fn substitute(&self, text: &str) -> String {
-        let named = |command: &str| {
+        let with_vm_name = |command: &str| {
             let (vm, name) = self.0.get()?.get_key_value(&find_vm_id(command)?)?;
             Some(command.replace(&format!(" {vm}"), &format!(" {name}")))
         };
-        text.split('`').map(|part| named(part).unwrap_or_else(|| part.to_owned())).collect::<Vec<_>>().join("`")
+        text.split('`').map(|part| with_vm_name(part).unwrap_or_else(|| part.to_owned())).collect::<Vec<_>>().join("`")
     }
 }
 

@@ -22,10 +22,10 @@ pub fn fault_beside_encrypted(
 ) -> Option<Refusal> {
     let is_waived = |field: &str| {
         let Some(disk) = field.strip_prefix("disk.") else { return false };
-        let encrypted = disk.strip_suffix(ENCRYPTION_SUFFIX);
+        let encrypted_disk = disk.strip_suffix(ENCRYPTION_SUFFIX);
         let mut accepted = decrypted.iter().flat_map(|vm| &vm.disks);
-        excluded.iter().any(|target| target.as_str() == encrypted.unwrap_or(disk))
-            || accepted.any(|accepted| Some(accepted.target.as_str()) == encrypted)
+        excluded.iter().any(|target| target.as_str() == encrypted_disk.unwrap_or(disk))
+            || accepted.any(|accepted| Some(accepted.target.as_str()) == encrypted_disk)
     };
     fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_waived)))
 }
@@ -34,7 +34,7 @@ pub fn fault_beside_encrypted(
 pub fn concerns(fault: &Refusal, disk: &DiskTarget) -> bool {
     let mut disks =
         fault.field.iter().flat_map(|fields| fields.split(", ")).filter_map(|field| field.strip_prefix("disk."));
-    disks.any(|named| named.strip_suffix(ENCRYPTION_SUFFIX).unwrap_or(named) == disk.as_str())
+    disks.any(|name| name.strip_suffix(ENCRYPTION_SUFFIX).unwrap_or(name) == disk.as_str())
 }
 
 /// Like [`fault_without`], but also accepts large untracked disks, which are read in full for each recovery point.

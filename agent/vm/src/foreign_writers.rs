@@ -50,9 +50,9 @@ pub(crate) type FileUsers = BTreeMap<FileId, Vec<FileUser>>;
 /// Returns the other processes and the loop devices that have any of `files` open for writing.
 pub(crate) fn find_writers(files: &BTreeSet<FileId>) -> FileUsers {
     static WRITABLE: CoalescedRead<Arc<[WritableFd]>> = CoalescedRead::new();
-    let mut found = FileUsers::new();
+    let mut writers = FileUsers::new();
     if files.is_empty() {
-        return found;
+        return writers;
     }
     let inodes: BTreeSet<u64> = files.iter().map(|file| file.inode).collect();
     let descriptors = WRITABLE.read_fresh(list_writable_fds).unwrap_or_default();
@@ -63,16 +63,16 @@ pub(crate) fn find_writers(files: &BTreeSet<FileId>) -> FileUsers {
         let file = fs::metadata(Path::new(&format!("/proc/{}/fd", process.pid)).join(descriptor));
         if let Some(file) = file.ok().as_ref().map(FileId::from).filter(|file| files.contains(file)) {
             let name = format!("process {} ({})", process.pid, Process::name(process.pid));
-            let holder = FileUser { pid: Some(process.pid), session: Some(process.session), name, is_shared: false };
-            found.entry(file).or_default().push(holder);
+            let writer = FileUser { pid: Some(process.pid), session: Some(process.session), name, is_shared: false };
+            writers.entry(file).or_default().push(writer);
         }
     }
     for (file, name) in loop_devices() {
         if files.contains(&file) {
-            found.entry(file).or_default().push(FileUser { pid: None, session: None, name, is_shared: false });
+            writers.entry(file).or_default().push(FileUser { pid: None, session: None, name, is_shared: false });
         }
     }
-    found
+    writers
 }
 
 /// A file descriptor that is open for writing.
@@ -112,56 +112,56 @@ fn list_writable_fds() -> std::io::Result<Arc<[WritableFd]>> {
 /// Returns the backing files of writable loop devices, which the kernel holds open without any process.
 fn loop_devices() -> Vec<(FileId, String)> {
     let Ok(blocks) = fs::read_dir("/sys/block") else { return Vec::new() };
-    let mut found = Vec::new();
+    let mut devices = Vec::new();
     for block in blocks.flatten() {
         let name = block.file_name().to_string_lossy().into_owned();
         let Ok(file) = fs::read_to_string(block.path().join("loop/backing_file")) else { continue };
         let read_only = fs::read_to_string(block.path().join("ro")).is_ok_and(|text| text.trim() == "1");
         if !read_only && let Ok(metadata) = fs::metadata(file.trim_end_matches('\n')) {
-            found.push((FileId::from(&metadata), format!("loop device /dev/{name}")));
+            devices.push((FileId::from(&metadata), format!("loop device /dev/{name}")));
         }
     }
-    found
+    devices
 }
 
 /// Returns the first user of `file` outside `vm_session`.
-pub(crate) fn first_external(holders: &FileUsers, file: FileId, vm_session: Option<i32>) -> Option<&FileUser> {
-    external_users(holders, file, vm_session).next()
+pub(crate) fn first_external(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> Option<&FileUser> {
+    external_users(users, file, vm_session).next()
 }
 
-fn external_users(holders: &FileUsers, file: FileId, vm_session: Option<i32>) -> impl Iterator<Item = &FileUser> {
-    let all = holders.get(&file).into_iter().flatten();
-    all.filter(move |holder| vm_session.is_none() || (holder.session != vm_session && holder.pid != vm_session))
+fn external_users(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> impl Iterator<Item = &FileUser> {
+    let file_users = users.get(&file).into_iter().flatten();
+    file_users.filter(move |user| vm_session.is_none() || (user.session != vm_session && user.pid != vm_session))
 }
 
 /// Returns true if a user of `file` outside `vm_session` is still alive. The table may be stale, and list the VM's own
 /// exited processes.
-pub(crate) fn has_live_external(holders: &FileUsers, file: FileId, vm_session: Option<i32>) -> bool {
+pub(crate) fn has_live_external(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> bool {
     let is_alive = |pid| Process::read(pid).is_some_and(|process| process.alive);
-    external_users(holders, file, vm_session).any(|holder| holder.pid.is_none_or(is_alive))
+    external_users(users, file, vm_session).any(|user| user.pid.is_none_or(is_alive))
 }
 
 /// Returns the first lock holder on `file` outside `vm_session`, unless its lock is shared and the VM only reads.
 pub(crate) fn conflicting_locker(
-    holders: &FileUsers,
+    lockers: &FileUsers,
     file: FileId,
     vm_session: Option<i32>,
     readonly: bool,
 ) -> Option<&FileUser> {
-    first_external(holders, file, vm_session).filter(|holder| !(readonly && holder.is_shared))
+    first_external(lockers, file, vm_session).filter(|locker| !(readonly && locker.is_shared))
 }
 
 /// Returns all other processes that hold flock(2) locks, by file.
 pub(crate) fn find_lockers(processes: &Processes) -> FileUsers {
-    let mut found = FileUsers::new();
+    let mut lockers = FileUsers::new();
     let table = fs::read_to_string("/proc/locks").unwrap_or_default();
     let own_pid = std::process::id() as i32;
-    for (file, pid, shares) in table.lines().filter_map(parse_lock).filter(|(_, pid, _)| *pid != own_pid) {
+    for (file, pid, is_shared) in table.lines().filter_map(parse_lock).filter(|(_, pid, _)| *pid != own_pid) {
         let session = processes.get(pid).map(|process| process.session);
         let name = format!("process {pid} ({})", Process::name(pid));
-        found.entry(file).or_default().push(FileUser { pid: Some(pid), session, name, is_shared: shares });
+        lockers.entry(file).or_default().push(FileUser { pid: Some(pid), session, name, is_shared });
     }
-    found
+    lockers
 }
 
 /// Parses a line of `/proc/locks`, such as `1: FLOCK ADVISORY WRITE 1234 fe:00:5678 0 EOF`. Skips waiters (`->`).
@@ -186,18 +186,18 @@ pub(crate) fn image_error(image: &Path, why: &str) -> Refusal {
 }
 
 /// Returns the error for an image that another process has locked.
-pub(crate) fn locked_error(image: &Path, holder: &str) -> Refusal {
-    Refusal::new(Class::Failed, Code::ImageLocked.word(), format!("image {} is locked by {holder}", image.display()))
+pub(crate) fn locked_error(image: &Path, locker_name: &str) -> Refusal {
+    Refusal::new(Class::Failed, Code::ImageLocked.word(), format!("image {} is locked by {locker_name}", image.display()))
         .field("disk.path")
         .remedy("stop the process that uses the image; the VM can be used once the lock is released")
 }
 
 /// Returns the error for an image that another process has open for writing.
-pub(crate) fn writer_error(image: &Path, holder: &str) -> Refusal {
+pub(crate) fn writer_error(image: &Path, writer_name: &str) -> Refusal {
     Refusal::new(
         Class::Refused,
         codes::STOPPED_ONLY,
-        format!("image {} is open for writing in {holder}", image.display()),
+        format!("image {} is open for writing in {writer_name}", image.display()),
     )
     .field("disk.path")
     .remedy("stop that process; Landfall can read a running VM only if this VM service started it")

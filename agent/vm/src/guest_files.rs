@@ -43,10 +43,10 @@ pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Re
         return Err(refusal.remedy("copy to another directory, or move the existing file away"));
     }
     let mut guestfish = mount_guest(query).await?;
-    let unreadable = |stderr: String| not_found_error(&path, &stderr);
-    let from = quote_argument(&resolve_path(&mut guestfish, &path).await.map_err(unreadable)?);
+    let read_error = |stderr: String| not_found_error(&path, &stderr);
+    let from = quote_argument(&resolve_path(&mut guestfish, &path).await.map_err(read_error)?);
     let Some((folder, destinations)) = destinations else {
-        return Ok(parse_listing(&guestfish.run_commands(&format!("ll {from}")).await.map_err(unreadable)?));
+        return Ok(parse_listing(&guestfish.run_commands(&format!("ll {from}")).await.map_err(read_error)?));
     };
     fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
     let work = tempfile::Builder::new().prefix(".landfall-").tempdir_in(folder);
@@ -54,7 +54,7 @@ pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Re
     let copy = work.path().join("copy");
     let to = quote_argument(&copy.to_string_lossy());
     let (destination, command, note) =
-        match guestfish.run_commands(&format!("is-dir {from}")).await.map_err(unreadable)? == "true" {
+        match guestfish.run_commands(&format!("is-dir {from}")).await.map_err(read_error)? == "true" {
             true => (
                 &destinations[1],
                 format!("tar-out {from} {to} numericowner:true xattrs:true selinux:true acls:true"),
@@ -62,7 +62,7 @@ pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Re
             ),
             false => (&destinations[0], format!("download {from} {to}"), CONTENT_ONLY_HINT),
         };
-    guestfish.run_commands(&command).await.map_err(unreadable)?;
+    guestfish.run_commands(&command).await.map_err(read_error)?;
     Ok(FoundFiles { lines: vec![note.to_owned()], ..finish_copy(&copy, destination)? })
 }
 
@@ -73,8 +73,8 @@ async fn resolve_path(guestfish: &mut Guestfish, path: &str) -> Result<String, S
     if !exact.is_empty() {
         return Ok(exact);
     }
-    let spelled = guestfish.run_commands(&format!("case-sensitive-path {}", quote_argument(path))).await?;
-    guestfish.run_commands(&format!("realpath {}", quote_argument(&spelled))).await
+    let actual_path = guestfish.run_commands(&format!("case-sensitive-path {}", quote_argument(path))).await?;
+    guestfish.run_commands(&format!("realpath {}", quote_argument(&actual_path))).await
 }
 
 fn finish_copy(copy: &Path, destination: &Path) -> Result<FoundFiles, Refusal> {
@@ -84,7 +84,7 @@ fn finish_copy(copy: &Path, destination: &Path) -> Result<FoundFiles, Refusal> {
     file.set_permissions(private).map_err(|error| fault("change", copy, &error))?;
     durable::sync(&file, copy)?;
     durable::rename(copy, destination)?;
-    let bytes = file.metadata().map_or(0, |found| found.len());
+    let bytes = file.metadata().map_or(0, |metadata| metadata.len());
     Ok(FoundFiles { written: Some((destination.to_string_lossy().into_owned(), bytes)), ..FoundFiles::default() })
 }
 
@@ -110,14 +110,14 @@ fn quote_argument(text: &str) -> String {
 
 /// Converts the output of `ll` into a listing of limited size.
 fn parse_listing(output: &str) -> FoundFiles {
-    let all = output.lines().filter(|line| !line.is_empty() && !line.starts_with("total "));
-    let mut found = FoundFiles::default();
+    let entries = output.lines().filter(|line| !line.is_empty() && !line.starts_with("total "));
+    let mut listing = FoundFiles::default();
     let mut bytes = 0;
-    for line in all.map(|line| line.replace(" /sysroot/", " /")) {
+    for line in entries.map(|line| line.replace(" /sysroot/", " /")) {
         bytes += line.len() + 8;
-        if bytes <= LISTING_BYTES_MAX { found.lines.push(line) } else { found.left_out += 1 }
+        if bytes <= LISTING_BYTES_MAX { listing.lines.push(line) } else { listing.left_out += 1 }
     }
-    found
+    listing
 }
 
 fn not_found_error(path: &str, stderr: &str) -> Refusal {
@@ -150,25 +150,25 @@ async fn mount_guest(query: &FilesQuestion) -> Result<Guestfish, Refusal> {
 
 fn mount_error(stderr: &str, file_systems: &str) -> Refusal {
     const EXPORT: &str = "run `landfall point export` to export the whole disks";
-    let found: Vec<&str> =
+    let mountable: Vec<&str> =
         file_systems.lines().filter(|line| !line.ends_with(": unknown") && !line.ends_with(": swap")).collect();
-    let has_ntfs = found.iter().any(|line| line.ends_with(": ntfs"));
+    let has_ntfs = mountable.iter().any(|line| line.ends_with(": ntfs"));
     if has_ntfs && ["unsupported filesystem type", "unknown filesystem type"].iter().any(|words| stderr.contains(words))
     {
         let message = "guestfish on this host cannot read NTFS (RHEL builds it without NTFS support)";
         return Refusal::new(Class::Refused, codes::NTFS_UNSUPPORTED, message)
             .remedy(format!("{EXPORT}, then attach them to a VM"));
     }
-    let remedy = match (found.is_empty(), has_ntfs) {
+    let remedy = match (mountable.is_empty(), has_ntfs) {
         (true, _) => format!("no readable file system was found; {EXPORT}"),
         (_, true) => {
             format!(
                 "choose a file system with --file-system (found {:.1000}). On RHEL, where guestfish cannot read \
                  NTFS, {EXPORT}",
-                found.join(", ")
+                mountable.join(", ")
             )
         }
-        _ => format!("choose a file system with --file-system (found {:.1000})", found.join(", ")),
+        _ => format!("choose a file system with --file-system (found {:.1000})", mountable.join(", ")),
     };
     let message = format!("cannot mount the guest's file systems: {:.300}", stderr.lines().next().unwrap_or_default());
     Refusal::new(Class::NotFound, codes::NO_FILE_SYSTEM, message).field("file_system").remedy(remedy)

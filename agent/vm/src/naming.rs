@@ -44,12 +44,12 @@ fn replace_paths(text: &str, separators: &[&[char]], find: &dyn Fn(&str) -> Opti
         return path;
     }
     let Some(level) = separators.iter().position(|letters| text.contains(*letters)) else { return text.to_owned() };
-    let (first, rest) = (separators[level], &separators[level + 1..]);
+    let (delimiters, rest) = (separators[level], &separators[level + 1..]);
     let mut out = String::with_capacity(text.len());
     let mut begin = 0;
     let mut letters = text.char_indices().peekable();
     while let Some((at, letter)) = letters.next() {
-        if !first.contains(&letter) {
+        if !delimiters.contains(&letter) {
             continue;
         }
         if letter == ',' && letters.next_if(|(_, next)| *next == ',').is_some() {
@@ -88,8 +88,8 @@ pub(crate) fn with_qcow2_format(command: &[String], word: &str) -> Vec<String> {
 /// Returns the disks whose image path does not appear in the command, so that a failover cannot substitute the path.
 /// Empty if `launch` has no command.
 pub fn unnamed(launch: &Launch) -> Vec<DiskTarget> {
-    let named = |path: &str| launch.command.iter().any(|part| contains_path(part, path));
-    let images = launch.images.iter().filter(|image| !launch.command.is_empty() && !named(&image.path));
+    let is_in_command = |path: &str| launch.command.iter().any(|part| contains_path(part, path));
+    let images = launch.images.iter().filter(|image| !launch.command.is_empty() && !is_in_command(&image.path));
     images.map(|image| image.target.clone()).collect()
 }
 

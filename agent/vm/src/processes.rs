@@ -39,13 +39,13 @@ impl<T: Clone> CoalescedRead<T> {
 
     /// Returns the result of a read that started after this call began.
     pub(crate) fn read_fresh(&self, read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let begun = self.reads_started.load(Ordering::SeqCst);
+        let min_sequence = self.reads_started.load(Ordering::SeqCst);
         let mut last = self.last.lock();
-        if let Some((_, found)) = last.as_ref().filter(|(before, _)| *before >= begun) {
-            return Ok(found.clone());
+        if let Some((_, value)) = last.as_ref().filter(|(sequence, _)| *sequence >= min_sequence) {
+            return Ok(value.clone());
         }
-        let before = self.reads_started.fetch_add(1, Ordering::SeqCst);
-        read().inspect(|found| *last = Some((before, found.clone())))
+        let sequence = self.reads_started.fetch_add(1, Ordering::SeqCst);
+        read().inspect(|value| *last = Some((sequence, value.clone())))
     }
 }
 
@@ -114,9 +114,9 @@ impl Process {
 
     /// Returns true if the process was started with `name=value` in its environment.
     pub(crate) fn has_env_variable(pid: i32, name: &str, value: &str) -> bool {
-        let wanted = format!("{name}={value}");
+        let assignment = format!("{name}={value}");
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
+        environment.split(|byte| *byte == 0).any(|variable| variable == assignment.as_bytes())
     }
 
     /// Returns the process's command name, for messages.

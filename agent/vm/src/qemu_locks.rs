@@ -35,9 +35,9 @@ pub(crate) fn lock_byte(file: &File, kind: i32, byte: i64) -> Result<(), Errno> 
 }
 
 pub(crate) fn is_byte_locked(file: &File, byte: i64) -> Result<bool, Errno> {
-    let mut found = single_byte_lock(libc::F_WRLCK, byte);
-    fcntl(file, FcntlArg::F_OFD_GETLK(&mut found))?;
-    Ok(i32::from(found.l_type) != libc::F_UNLCK)
+    let mut lock = single_byte_lock(libc::F_WRLCK, byte);
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+    Ok(i32::from(lock.l_type) != libc::F_UNLCK)
 }
 
 fn single_byte_lock(kind: i32, byte: i64) -> libc::flock {

@@ -36,7 +36,7 @@ pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<S
 pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal> {
     let files = fs::read_dir(replicas.join(RETIRED_FOLDER)).into_iter().flatten().flatten().map(|file| file.path());
     let mut files: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "xml")).collect();
-    files.sort_by_cached_key(|file| fs::metadata(file).and_then(|found| found.modified()).ok());
+    files.sort_by_cached_key(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
     let vm_of = |file: &Path| file.file_name()?.to_str()?.split('.').next()?.parse::<VmId>().ok();
     let newest: BTreeMap<VmId, PathBuf> = files.into_iter().filter_map(|file| Some((vm_of(&file)?, file))).collect();
     newest.values().map(|file| fs::read_to_string(file).map_err(|error| fault("read", file, &error))).collect()
@@ -69,7 +69,7 @@ pub fn retired_images(vm_path: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
 /// Returns the unused images of one retired definition. An image that is newer than the definition is in use again,
 /// perhaps on another host or as a snapshot's backing file.
 fn unused_images(xml_file: &Path) -> Option<Vec<(String, PathBuf)>> {
-    let modified_at = |path: &Path| fs::metadata(path).and_then(|found| found.modified()).ok();
+    let modified_at = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     let disks = definition_disks(&fs::read_to_string(xml_file).ok()?);
     let retired_at = modified_at(xml_file)?;
     let image = |Disk { target, source, shareable, read_only, .. }| match source {

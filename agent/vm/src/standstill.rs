@@ -47,9 +47,9 @@ impl OpenViewGuard {
 
 impl Drop for OpenViewGuard {
     fn drop(&mut self) {
-        let mut open = OPEN_VIEWS.lock();
-        if let Some(index) = open.iter().position(|key| *key == self.0) {
-            open.swap_remove(index);
+        let mut open_views = OPEN_VIEWS.lock();
+        if let Some(index) = open_views.iter().position(|key| *key == self.0) {
+            open_views.swap_remove(index);
         }
     }
 }
@@ -88,11 +88,11 @@ impl Standstill {
         hold: Duration,
         options: Asked,
     ) -> Result<(Self, Instant), Refusal> {
-        let open = OpenViewGuard::register(service, vm);
+        let view_guard = OpenViewGuard::register(service, vm);
         let service = Arc::clone(service);
         let begin = async move {
             let instant = service.instant(vm, hold, &options).await?;
-            Ok((Self { service, freeze: Some((instant.id(), open)) }, instant))
+            Ok((Self { service, freeze: Some((instant.id(), view_guard)) }, instant))
         };
         run_to_completion("freeze", begin).await
     }
@@ -121,10 +121,10 @@ impl Standstill {
     }
 
     async fn thaw(mut self, marks: Option<(Mark, Option<Mark>)>) -> Result<Thawed, Refusal> {
-        let Some((freeze, open)) = self.freeze.take() else { return Err(timeout_error("thaw")) };
+        let Some((freeze, view_guard)) = self.freeze.take() else { return Err(timeout_error("thaw")) };
         let service = Arc::clone(&self.service);
         let thaw = async move {
-            let _open = open;
+            let _view_guard = view_guard;
             match marks {
                 Some((mark, keep)) => service.thaw_as(freeze, mark, keep).await,
                 None => service.thaw(freeze).await,
@@ -136,10 +136,10 @@ impl Standstill {
 
 impl Drop for Standstill {
     fn drop(&mut self) {
-        if let Some((freeze, open)) = self.freeze.take() {
+        if let Some((freeze, view_guard)) = self.freeze.take() {
             let service = Arc::clone(&self.service);
             tokio::spawn(async move {
-                let _open = open;
+                let _view_guard = view_guard;
                 service.thaw(freeze).await
             });
         }

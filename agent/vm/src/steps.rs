@@ -40,20 +40,20 @@ pub struct StepCall {
 
 /// Lists the hook scripts in `folder`, sorted by name. Performs blocking I/O.
 pub fn list(folder: &Path) -> Vec<StepFile> {
-    let unusable = |why: String, remedy: &str| {
+    let folder_error = |why: String, remedy: &str| {
         let fault = Some(script_error(format!("{} {why}", quoted(&folder.to_string_lossy())), remedy));
         vec![StepFile { name: ".".to_owned(), hash: [0; 32], fault }]
     };
     let mut names: Vec<String> = match fs::read_dir(folder) {
         Ok(entries) => entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        Err(error) => return unusable(format!("cannot be read: {error}"), "make it a directory that root can read"),
+        Err(error) => return folder_error(format!("cannot be read: {error}"), "make it a directory that root can read"),
     };
     names.retain(|name| !name.starts_with('.') && !IGNORED_SUFFIXES.iter().any(|end| name.ends_with(end)));
     names.sort();
     let steps: Vec<StepFile> = names.into_iter().filter_map(|name| inspect_script(folder, name)).collect();
     if steps.len() > StepOutcome::STEPS_MAX {
-        return unusable(
+        return folder_error(
             format!("contains {} hook scripts", steps.len()),
             &format!("keep at most {}", StepOutcome::STEPS_MAX),
         );
@@ -69,11 +69,11 @@ fn script_error(message: String, remedy: &str) -> Refusal {
 fn inspect_script(folder: &Path, name: String) -> Option<StepFile> {
     let file = folder.join(&name);
     let quoted_path = quoted(&file.to_string_lossy());
-    let found = fs::metadata(&file);
-    if found.as_ref().is_ok_and(|found| !found.is_file()) {
+    let metadata = fs::metadata(&file);
+    if metadata.as_ref().is_ok_and(|metadata| !metadata.is_file()) {
         return None;
     }
-    let is_executable = found.is_ok_and(|found| found.mode() & 0o100 != 0);
+    let is_executable = metadata.is_ok_and(|metadata| metadata.mode() & 0o100 != 0);
     let (hash, fault) = match fs::read(&file) {
         Ok(content) if !is_executable && !content.starts_with(b"#!") => return None,
         Ok(content) => {
@@ -106,14 +106,14 @@ fn inspect_script(folder: &Path, name: String) -> Option<StepFile> {
 fn find_insecure_path(file: &Path) -> Option<PathBuf> {
     let own_uid = rustix::process::geteuid().as_raw();
     let is_insecure = |path: &&Path| {
-        fs::metadata(path).is_ok_and(|found| {
+        fs::metadata(path).is_ok_and(|metadata| {
             // In a sticky directory, other users can add files but cannot replace existing ones.
-            let is_guarded = found.is_dir() && found.mode() & 0o1000 != 0 && file.parent() != Some(path);
-            ![0, own_uid].contains(&found.uid()) || (found.mode() & 0o022 != 0 && !is_guarded)
+            let is_guarded = metadata.is_dir() && metadata.mode() & 0o1000 != 0 && file.parent() != Some(path);
+            ![0, own_uid].contains(&metadata.uid()) || (metadata.mode() & 0o022 != 0 && !is_guarded)
         })
     };
-    let real = crate::site::canonical_path(file);
-    file.ancestors().chain(real.ancestors()).find(is_insecure).map(Path::to_owned)
+    let real_path = crate::site::canonical_path(file);
+    file.ancestors().chain(real_path.ancestors()).find(is_insecure).map(Path::to_owned)
 }
 
 /// Runs the host's hook scripts, and passes them the path of the agent's socket.
@@ -163,8 +163,8 @@ impl HookRunner {
         if let Some(Refusal { message, remedy, .. }) = step.fault {
             return Err(format!("{message}: {}", remedy.unwrap_or_default()));
         }
-        let failed = |error: std::io::Error| format!("the script cannot be run: {error}");
-        let (mut child, mut output_reader) = self.spawn_script(call).map_err(failed)?;
+        let run_error = |error: std::io::Error| format!("the script cannot be run: {error}");
+        let (mut child, mut output_reader) = self.spawn_script(call).map_err(run_error)?;
         let mut group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let input = child.stdin.take();
         let mut append_output = |bytes: &[u8]| {
@@ -183,7 +183,7 @@ impl HookRunner {
             std::future::pending().await
         };
         let status = tokio::select! {
-            status = child.wait() => status.map_err(failed)?,
+            status = child.wait() => status.map_err(run_error)?,
             () = sleep(call.limit) => return Err(format!("the script timed out after {} s", call.limit.as_secs())),
             never = pump_io => never,
         };

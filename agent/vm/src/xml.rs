@@ -9,15 +9,15 @@ use crate::codes;
 
 /// Parses `text`. Fails unless the root element is `<domain>`.
 pub(crate) fn parse_domain(text: &str) -> Result<Document<'_>, Refusal> {
-    let refused = |why: String| {
+    let parse_error = |why: String| {
         Refusal::new(Class::Failed, codes::DOMAIN_UNREADABLE, format!("the VM's XML definition cannot be read: {why}"))
             .remedy("validate the definition with `virsh dumpxml VM > vm.xml; virt-xml-validate vm.xml domain`")
     };
-    let document = Document::parse(text).map_err(|error| refused(error.to_string()))?;
+    let document = Document::parse(text).map_err(|error| parse_error(error.to_string()))?;
     if document.root_element().has_tag_name("domain") {
         return Ok(document);
     }
-    Err(refused(format!("it begins with <{}>, not with <domain>", document.root_element().tag_name().name())))
+    Err(parse_error(format!("it begins with <{}>, not with <domain>", document.root_element().tag_name().name())))
 }
 
 /// Returns the first child element with the given name and no namespace.

@@ -69,11 +69,11 @@ async fn run_steps(options: &Demo) -> Result<(), Refusal> {
         }
     }
     drop(lab);
-    let removed = scenario.nodes.remove();
-    if removed.is_ok() {
+    let cleanup_result = scenario.nodes.remove();
+    if cleanup_result.is_ok() {
         scenario.output.close(outcome.is_ok());
     }
-    outcome.and(removed)
+    outcome.and(cleanup_result)
 }
 
 /// Completes when a signal asks the process to stop.

@@ -143,9 +143,9 @@ impl Node {
     pub fn vm_service_pid(&self) -> Result<i32, Refusal> {
         let file = self.vms().join(".landfall").join("lock");
         let text = fs::read(&file).map_err(|error| io_error(&file, &error))?;
-        let owner: LockFile = serde_json::from_slice(&text)
+        let lock_file: LockFile = serde_json::from_slice(&text)
             .map_err(|error| step_failed(format!("{} does not name a process: {error}", file.display())))?;
-        Ok(owner.pid)
+        Ok(lock_file.pid)
     }
 
     /// Sends `signal` to the host's VM service.
@@ -171,7 +171,7 @@ impl Node {
 
     /// Waits until the agent responds. Fails if the agent exits first.
     pub async fn wait_until_ready(&self) -> Result<(), Refusal> {
-        let ended = until(&format!("the agent of {} to answer", self.name), AGENT_START_TIMEOUT, async || {
+        let exit_status = until(&format!("the agent of {} to answer", self.name), AGENT_START_TIMEOUT, async || {
             if let Some(status) = self.agent().as_mut().and_then(|child| child.try_wait().ok().flatten()) {
                 return Ok(Some(status));
             }
@@ -182,7 +182,7 @@ impl Node {
             }
         })
         .await?;
-        match ended {
+        match exit_status {
             None => Ok(()),
             Some(status) => {
                 Err(step_failed(format!("the agent of {} ended with {status}; see its log below", self.name)))
@@ -194,10 +194,10 @@ impl Node {
     pub fn kill(&self) -> Result<(), Refusal> {
         let vm_service = self.vm_service_pid().ok();
         if let Some(mut child) = self.agent().take() {
-            let failed =
+            let kill_error =
                 |error: std::io::Error| step_failed(format!("the agent of {} cannot be killed: {error}", self.name));
-            child.kill().map_err(failed)?;
-            child.wait().map_err(failed)?;
+            child.kill().map_err(kill_error)?;
+            child.wait().map_err(kill_error)?;
         }
         vm_service.map_or(Ok(()), processes::kill)
     }
@@ -223,8 +223,8 @@ impl Node {
             .args(words)
             .env(MARKER_VARIABLE, &self.env_marker);
         command.stdin(Stdio::null()).kill_on_drop(true);
-        let ended = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
-        let output = ended
+        let command_result = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+        let output = command_result
             .map_err(|_| {
                 step_failed(format!("landfall {} did not finish within {} s", words[0], COMMAND_TIMEOUT.as_secs()))
             })?
@@ -276,16 +276,16 @@ fn read_tail(path: &Path) -> Option<Vec<String>> {
     file.read_exact_at(&mut bytes, start).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    let skipped = lines.len().saturating_sub(TAIL_LINES);
-    (!lines.is_empty()).then(|| lines.into_iter().skip(skipped).collect())
+    let skip_count = lines.len().saturating_sub(TAIL_LINES);
+    (!lines.is_empty()).then(|| lines.into_iter().skip(skip_count).collect())
 }
 
 /// Returns `count` pairs of distinct ports that were free at the time of the call.
 pub fn free_ports(count: usize) -> Result<Vec<(u16, u16)>, Refusal> {
-    let failed = |error: std::io::Error| step_failed(format!("no free port on 127.0.0.1: {error}"));
-    let open = || UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).map_err(failed);
+    let bind_error = |error: std::io::Error| step_failed(format!("no free port on 127.0.0.1: {error}"));
+    let open = || UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).map_err(bind_error);
     // Keep all sockets open until the end, so that no port is returned twice.
     let sockets = (0..count).map(|_| Ok((open()?, open()?))).collect::<Result<Vec<_>, Refusal>>()?;
-    let port = |socket: &UdpSocket| socket.local_addr().map(|address| address.port()).map_err(failed);
+    let port = |socket: &UdpSocket| socket.local_addr().map(|address| address.port()).map_err(bind_error);
     sockets.iter().map(|(control, data)| Ok((port(control)?, port(data)?))).collect()
 }

@@ -92,21 +92,21 @@ fn print_line(text: &str) {
 }
 
 fn print_wrapped(first_indent: &str, indent: &str, text: &str) {
-    let mut current = first_indent.to_owned();
-    let mut empty = true;
+    let mut line = first_indent.to_owned();
+    let mut is_line_empty = true;
     for word in text.split_whitespace() {
-        if !empty && current.chars().count() + 1 + word.chars().count() > WRAP_WIDTH {
-            print_line(&current);
-            indent.clone_into(&mut current);
-            empty = true;
+        if !is_line_empty && line.chars().count() + 1 + word.chars().count() > WRAP_WIDTH {
+            print_line(&line);
+            indent.clone_into(&mut line);
+            is_line_empty = true;
         }
-        if !empty {
-            current.push(' ');
+        if !is_line_empty {
+            line.push(' ');
         }
-        current.push_str(word);
-        empty = false;
+        line.push_str(word);
+        is_line_empty = false;
     }
-    print_line(&current);
+    print_line(&line);
 }
 
 /// Formats a byte count in whole bytes, KiB or MiB.

@@ -33,10 +33,10 @@ impl Processes {
 
     /// Returns the running processes that have the marker.
     fn marked_pids(&self) -> Vec<Pid> {
-        let wanted = format!("{MARKER_VARIABLE}={}", self.marker);
+        let marker_entry = format!("{MARKER_VARIABLE}={}", self.marker);
         let has_marker = |pid: &i32| {
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
+            environment.split(|byte| *byte == 0).any(|variable| variable == marker_entry.as_bytes())
         };
         all_pids().filter(has_marker).filter_map(Pid::from_raw).collect()
     }
@@ -68,8 +68,8 @@ impl Processes {
 
 /// Signals one process.
 pub fn signal(pid: i32, signal: Signal) -> Result<(), Refusal> {
-    let sent = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
-    match sent {
+    let send_result = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+    match send_result {
         Some(Ok(())) => Ok(()),
         Some(Err(error)) => {
             Err(Refusal::new(Class::Failed, "no_process", format!("process {pid} cannot be signalled: {error}")))

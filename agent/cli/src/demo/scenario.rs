@@ -113,22 +113,22 @@ impl Scenario {
         self.nodes.node_named(node)?.get("/v1/nodes").await
     }
 
-    /// Waits until `node` reports a leader that satisfies `wanted`, and returns the leader's name.
-    pub async fn owner(&self, node: &str, limit: Duration, wanted: impl Fn(&str) -> bool) -> Result<String, Refusal> {
+    /// Waits until `node` reports a leader that satisfies `is_wanted`, and returns the leader's name.
+    pub async fn owner(&self, node: &str, limit: Duration, is_wanted: impl Fn(&str) -> bool) -> Result<String, Refusal> {
         until("an owner of the CAP", limit, async || {
             let status: BrokerStatus = self.nodes.node_named(node)?.get("/v1/broker").await?;
             let owner = status.owner.map(|owner| owner.to_string()).ok_or("none")?;
-            if wanted(&owner) { Ok(owner) } else { Err(format!("still {owner}").into()) }
+            if is_wanted(&owner) { Ok(owner) } else { Err(format!("still {owner}").into()) }
         })
         .await
     }
 
     /// Waits until the primary host `node` reports a newer recovery point than the one in `after`.
     pub async fn next_point(&self, node: &str, after: &VmDetail, limit: Duration) -> Result<VmDetail, Refusal> {
-        let before = after.status.last_point_at;
+        let previous_point_at = after.status.last_point_at;
         until("the next recovery point", limit, async || {
-            let now = self.show(node).await?;
-            if now.status.last_point_at > before { Ok(now) } else { Err(describe_activity(&now).into()) }
+            let detail = self.show(node).await?;
+            if detail.status.last_point_at > previous_point_at { Ok(detail) } else { Err(describe_activity(&detail).into()) }
         })
         .await
     }

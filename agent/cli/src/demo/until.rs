@@ -13,14 +13,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Unexpected(String);
 
 impl From<String> for Unexpected {
-    fn from(seen: String) -> Self {
-        Self(seen)
+    fn from(observation: String) -> Self {
+        Self(observation)
     }
 }
 
 impl From<&str> for Unexpected {
-    fn from(seen: &str) -> Self {
-        Self(seen.to_owned())
+    fn from(observation: &str) -> Self {
+        Self(observation.to_owned())
     }
 }
 
@@ -36,14 +36,14 @@ pub async fn until<T>(
     limit: Duration,
     mut poll: impl AsyncFnMut() -> Result<T, Unexpected>,
 ) -> Result<T, Refusal> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let late = began.elapsed() >= limit;
+        let is_past_limit = started_at.elapsed() >= limit;
         match poll().await {
-            Ok(found) => return Ok(found),
-            Err(Unexpected(seen)) if late => {
-                let waited = limit.as_secs();
-                return Err(step_failed(format!("waited {waited} s for {what}; last seen: {seen}")));
+            Ok(value) => return Ok(value),
+            Err(Unexpected(observation)) if is_past_limit => {
+                let limit_seconds = limit.as_secs();
+                return Err(step_failed(format!("waited {limit_seconds} s for {what}; last seen: {observation}")));
             }
             Err(_) => sleep(POLL_INTERVAL).await,
         }

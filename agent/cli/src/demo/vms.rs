@@ -146,8 +146,8 @@ fn copy_image(original: &Path, folder: &Path) -> Result<(&'static str, String), 
         return Err(invalid_error("it is not a regular file"));
     }
     let mut magic = [0; 4];
-    let read = File::open(original).and_then(|mut file| file.read(&mut magic)).map_err(read_error)?;
-    let name = if read == magic.len() && magic == QCOW2_MAGIC { "vda.qcow2" } else { "vda.raw" };
+    let bytes_read = File::open(original).and_then(|mut file| file.read(&mut magic)).map_err(read_error)?;
+    let name = if bytes_read == magic.len() && magic == QCOW2_MAGIC { "vda.qcow2" } else { "vda.raw" };
     let to = folder.join(name);
     fs::copy(original, &to).map_err(|error| io_error(&to, &error))?;
     // A copy of a read-only image would be read-only.
@@ -166,9 +166,9 @@ fn generate_image(folder: &Path, bytes: u64) -> Result<String, Refusal> {
     // mke2fs is often missing from the PATH of non-root users.
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     mke2fs.env("PATH", path).args(["-q", "-F", "-t", "ext4", "-d"]).arg(&files).arg(&image);
-    let ran = mke2fs.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let mke2fs_result = mke2fs.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     fs::remove_dir_all(&files).map_err(|error| io_error(&files, &error))?;
-    if ran.is_ok_and(|status| status.success()) {
+    if mke2fs_result.is_ok_and(|status| status.success()) {
         return Ok("an ext4 file system with files, made by mke2fs".to_owned());
     }
     create_pattern_disk(&image, bytes, "vda")?;
@@ -200,18 +200,18 @@ fn create_blank_disk(path: &Path, bytes: u64) -> Result<(), Refusal> {
 /// Creates a disk in which chunks of pseudorandom data alternate with holes.
 fn create_pattern_disk(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusal> {
     create_blank_disk(path, bytes)?;
-    let failed = |error: std::io::Error| io_error(path, &error);
-    let file = File::options().write(true).open(path).map_err(failed)?;
+    let write_error = |error: std::io::Error| io_error(path, &error);
+    let file = File::options().write(true).open(path).map_err(write_error)?;
     let mut stream = blake3::Hasher::new().update(seed.as_bytes()).finalize_xof();
     let mut offset = 0;
     while offset < bytes {
         let length = usize::try_from(bytes - offset).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         let mut chunk = vec![0; length];
         stream.fill(&mut chunk);
-        file.write_all_at(&chunk, offset).map_err(failed)?;
+        file.write_all_at(&chunk, offset).map_err(write_error)?;
         offset += 2 * CHUNK_BYTES as u64;
     }
-    (&file).flush().map_err(failed)
+    (&file).flush().map_err(write_error)
 }
 
 /// Computes the BLAKE3 digest of a raw image, independently of the agent's code.

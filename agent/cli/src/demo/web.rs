@@ -28,11 +28,11 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         output.result(&page.address);
         tokio::spawn(page.serve());
     }
-    let (pressed, mut presses) = tokio::sync::mpsc::channel(1);
+    let (press_sender, mut presses) = tokio::sync::mpsc::channel(1);
     // Give the thread a clone, so that the channel stays open at the end of input.
-    let reader = pressed.clone();
+    let thread_sender = press_sender.clone();
     std::thread::spawn(move || {
-        std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| reader.blocking_send(()))
+        std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| thread_sender.blocking_send(()))
     });
     loop {
         output.explain("Enter cuts the power of Cluster-P. Ctrl-C ends the demo and removes everything.");

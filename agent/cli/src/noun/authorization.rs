@@ -87,20 +87,20 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 let entry = Authorization { primary: primary.clone(), storage, trust_group };
                 session.request(Method::POST, "/v1/authorizations", Some(&entry), None, "adding").await?
             };
-            let missing = if session.is_brief() { remaining_steps(&primary, session).await } else { Vec::new() };
+            let setup_steps = if session.is_brief() { remaining_steps(&primary, session).await } else { Vec::new() };
             session.report(&answer, |status: AuthorizationStatus| {
                 let Authorization { primary, storage, .. } = &status.entry;
                 let quota = status
                     .quota_bytes
                     .map(|quota| format!("This primary's replicas may use up to {} on each host.", bytes(quota)));
-                let joins = status.networks.as_ref().map(|_| {
+                let networks_notice = status.networks.as_ref().map(|_| {
                     format!("This primary's VMs may connect to these networks: {}.", format_networks(&status))
                 });
                 Summary::new(format!("{primary} may replicate to this site (storage: {storage})."))
                     .and(quota)
-                    .and(joins)
+                    .and(networks_notice)
                     .and([COMMANDS_NOTICE, trust_notice(status.trusted)])
-                    .each("Next: ", missing)
+                    .each("Next: ", setup_steps)
             })
         }
         Verb::Remove { primary, dry_run, yes } => {
@@ -126,23 +126,23 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
 async fn remaining_steps(primary: &PrimaryPattern, session: &Session<'_>) -> Vec<&'static str> {
     let (peers, settings) =
         tokio::join!(session.fetch::<Vec<PeerStatus>>("/v1/peers"), session.fetch::<Settings>("/v1/settings"));
-    let unpaired = peers.is_ok_and(|peers| !peers.iter().any(|peer| primary.matches(&peer.cap)));
-    let disabled = settings.is_ok_and(|all| all.settings.get("replication_enabled") == Some(&false.into()));
-    let pair = unpaired.then_some("this primary is not paired yet; run `landfall peer invite` to pair it");
-    let enable = disabled
+    let is_unpaired = peers.is_ok_and(|peers| !peers.iter().any(|peer| primary.matches(&peer.cap)));
+    let is_disabled = settings.is_ok_and(|all| all.settings.get("replication_enabled") == Some(&false.into()));
+    let pair_step = is_unpaired.then_some("this primary is not paired yet; run `landfall peer invite` to pair it");
+    let enable_step = is_disabled
         .then_some("this site does not accept replicas yet; run `landfall settings set replication_enabled=true`");
-    pair.into_iter().chain(enable).collect()
+    pair_step.into_iter().chain(enable_step).collect()
 }
 
 /// Asks for confirmation if removing the authorization would stop any VM's replication.
 async fn confirm_removal(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let stopped = match session.fetch::<AuthorizationRemoved>(path).await {
+    let affected_vms = match session.fetch::<AuthorizationRemoved>(path).await {
         Ok(preview) => vm_names(preview.stopped.iter().map(|vm| &vm.name)),
         // Version 0.1.0 agents cannot preview the removal.
         Err(refusal) if refusal.code == codes::WRONG_METHOD => Some("every VM that the entry allows".to_owned()),
         Err(refusal) => return Err(refusal.into()),
     };
-    let Some(vms) = stopped else { return Ok(()) };
+    let Some(vms) = affected_vms else { return Ok(()) };
     Ok(session.console().confirm(&format!("Replication will stop for {vms}. Remove {primary}?"))?)
 }
 

@@ -183,7 +183,7 @@ fn recovery_summary(ClusterRecovered { node, cluster, removed, lost, next, .. }:
 }
 
 fn rotation_summary(ClusterRotation { cluster, ca, missed, given_up, .. }: ClusterRotation) -> Summary {
-    let old = ca.rotation.map_or_else(
+    let old_ca_note = ca.rotation.map_or_else(
         || "The old CA is retired.".to_owned(),
         |rotation| {
             format!(
@@ -193,7 +193,7 @@ fn rotation_summary(ClusterRotation { cluster, ca, missed, given_up, .. }: Clust
             )
         },
     );
-    Summary::new(format!("{cluster} has a new CA. {old}"))
+    Summary::new(format!("{cluster} has a new CA. {old_ca_note}"))
         .and(missed.iter().map(|node| format!("{node} will receive the new key when it reconnects.")))
         .each("Warning: ", given_up)
 }
@@ -206,11 +206,11 @@ async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answe
     let invitation = Invitation::by_key(status.cap.clone(), status.ca.present.0, address);
     let token = invitation::to_text(Purpose::Join, &invitation)?;
     let answer = session.request(Method::POST, "/v1/cluster/join", Some(&ClusterJoin { token }), None, label).await;
-    answer.map_err(|ended| match ended {
+    answer.map_err(|exit| match exit {
         EarlyExit::Failed(refusals) if refusals.iter().any(|refusal| refusal.code == codes::ALREADY_MEMBER) => {
             EarlyExit::from(already_connected_error(&status))
         }
-        ended => ended,
+        exit => exit,
     })
 }
 

@@ -60,9 +60,9 @@ pub(super) fn run(args: &NewArgs, output: Format, console: &mut Console) -> Resu
     let address = SocketAddr::new(args.address.map_or_else(detect_address, Ok)?, 7443);
     let kind =
         args.kind.as_deref().unwrap_or(if Path::new(LIBVIRT_QEMU_DIR).exists() { "libvirt" } else { "directory" });
-    let any = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
+    let wildcard = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
     let mut text = format!(
-        "# Every key: /usr/share/doc/landfall/examples/landfall.toml\nnode = \"{node}\"\nlisten = \"{any}:7443\"\n\
+        "# Every key: /usr/share/doc/landfall/examples/landfall.toml\nnode = \"{node}\"\nlisten = \"{wildcard}:7443\"\n\
          advertise = \"{address}\"\ndata_dir = \"/var/lib/landfall/agent\"\nsocket = \"/run/landfall/landfall.sock\"\n"
     );
     text.extend(outside.iter().map(|outside| format!("outside = \"{outside}\"\n")));
@@ -78,11 +78,11 @@ pub(super) fn run(args: &NewArgs, output: Format, console: &mut Console) -> Resu
     if hosts_vms && !storage.exists() {
         create_storage_dir(storage).map_err(|error| create_error(storage, &error))?;
     }
-    let written = file
+    let write_result = file
         .parent()
         .map_or(Ok(()), fs::create_dir_all)
         .and_then(|()| File::create_new(file)?.write_all(text.as_bytes()));
-    written.map_err(|error| create_error(file, &error))?;
+    write_result.map_err(|error| create_error(file, &error))?;
     let report = match output {
         Format::Json => {
             let file = file.to_string_lossy();
@@ -125,8 +125,8 @@ fn create_error(path: &Path, error: &io::Error) -> Refusal {
 
 fn host_name() -> Result<NodeName, Refusal> {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_lowercase();
-    let short = name.split('.').next().filter(|short| *short != "localhost").and_then(|short| short.parse().ok());
-    short.ok_or_else(|| {
+    let label = name.split('.').next().filter(|label| *label != "localhost").and_then(|label| label.parse().ok());
+    label.ok_or_else(|| {
         Refusal::invalid(
             "node",
             &name,
@@ -137,8 +137,8 @@ fn host_name() -> Result<NodeName, Refusal> {
 
 fn detect_address() -> Result<IpAddr, Refusal> {
     let read = |table: &str| fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
-    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let ipv4 = all.filter_map(|entry| Some((entry.interface_name, entry.address?.as_sockaddr_in()?.ip())));
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let ipv4 = interfaces.filter_map(|entry| Some((entry.interface_name, entry.address?.as_sockaddr_in()?.ip())));
     let ipv4 = ipv4.filter(|(_, address)| !address.is_loopback() && !address.is_link_local());
     let ipv4: Vec<_> = ipv4.map(|(name, address)| (name, address.into())).collect();
     choose_address(&ipv4, &read("route"), &stable_ipv6_addresses(&read("if_inet6")), &read("ipv6_route"))
@@ -164,8 +164,8 @@ fn choose_address(
         _ => None,
     });
     let family = if ipv4.is_empty() { ipv6 } else { ipv4 };
-    let found = by_ipv4.chain(by_ipv6).next().or(family.first().filter(|_| family.len() == 1));
-    found.map(|(_, address)| *address).ok_or_else(|| {
+    let choice = by_ipv4.chain(by_ipv6).next().or(family.first().filter(|_| family.len() == 1));
+    choice.map(|(_, address)| *address).ok_or_else(|| {
         let message = format!(
             "cannot choose an IP address, because this machine has {} addresses and no default route",
             ipv4.len() + ipv6.len()
@@ -180,14 +180,14 @@ fn choose_address(
 fn stable_ipv6_addresses(table: &str) -> Vec<InterfaceAddress> {
     /// IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_DEPRECATED.
     const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20;
-    let stable = split_rows(table).filter_map(|row| {
+    let addresses = split_rows(table).filter_map(|row| {
         let [address, _, _, "00", flags, name] = row[..] else { return None };
         let address = Ipv6Addr::from(u128::from_str_radix(address, 16).ok()?);
         (u32::from_str_radix(flags, 16).ok()? & UNSTABLE_FLAGS == 0).then_some((name, address))
     });
-    let mut stable: Vec<_> = stable.collect();
-    stable.sort_by_key(|(_, address)| address.is_unique_local());
-    stable.into_iter().map(|(name, address)| (name.to_owned(), address.into())).collect()
+    let mut addresses: Vec<_> = addresses.collect();
+    addresses.sort_by_key(|(_, address)| address.is_unique_local());
+    addresses.into_iter().map(|(name, address)| (name.to_owned(), address.into())).collect()
 }
 
 fn split_rows(table: &str) -> impl Iterator<Item = Vec<&str>> {

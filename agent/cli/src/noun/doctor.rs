@@ -58,10 +58,10 @@ fn format_findings(report: &DoctorReport, style: &Style) -> String {
             style.paragraph(&format!("{:10}", json_name(&finding.level)), &printable(&message))
                 + &style.paragraph("  remedy  ", &printable(&finding.remedy))
         });
-        let more = report.findings.len() - report.shown().len();
-        let more = (more > 0)
-            .then(|| format!("{more} more findings are caused by the problems above. Add --wide to show them.\n"));
-        return paragraphs.chain(more).collect::<Vec<_>>().join("\n");
+        let omitted = report.findings.len() - report.shown().len();
+        let omitted = (omitted > 0)
+            .then(|| format!("{omitted} more findings are caused by the problems above. Add --wide to show them.\n"));
+        return paragraphs.chain(omitted).collect::<Vec<_>>().join("\n");
     }
     let mut table = Table::new(["LEVEL", "ABOUT", "FINDING", "REMEDY"]);
     for finding in &report.findings {

@@ -297,7 +297,7 @@ async fn verify_point(
         Err(EarlyExit::Failed(errors)) if errors.iter().all(|error| Code::of(error) == Some(Code::Damaged)) => {
             Ok(request)
         }
-        Err(ended) => Err(ended),
+        Err(exit) => Err(exit),
     }
 }
 
@@ -380,8 +380,8 @@ async fn confirm_request(
     let console = session.console();
     console.message(&failover_text::consequences(&plan).text(&console.style));
     match console.prompt(&format!("To continue, type the VM's name ({}):", printable(&plan.name))) {
-        typed if typed.is_empty() => Ok(request),
-        typed => Ok(FailoverRequest { name: Some(typed), ..request }),
+        typed_name if typed_name.is_empty() => Ok(request),
+        typed_name => Ok(FailoverRequest { name: Some(typed_name), ..request }),
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
         FailoverAction::Discard => format!("Deleted the branch of {name}."),
         _ => describe_state(status),
     };
-    let lost = describe_loss(status).filter(|_| action == FailoverAction::Unplanned);
+    let data_loss = describe_loss(status).filter(|_| action == FailoverAction::Unplanned);
     // Show an optional step only after a test (stop the test) or a reversal (fail back).
     let shows_optional = matches!(action, FailoverAction::Test | FailoverAction::Reverse);
     let next = status.next.as_ref().filter(|next| next.need != Need::Optional || shows_optional);
@@ -46,7 +46,7 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
         Some(Need::Due) | None => "Next: ",
     };
     Summary::new(headline)
-        .each("Lost: ", lost)
+        .each("Lost: ", data_loss)
         .each("Problem: ", status.fault.iter().map(|fault| &fault.message))
         .each("Remedy: ", status.fault.iter().flat_map(|fault| &fault.remedy))
         .each(label, next.map(|next| &next.sentence))
@@ -94,7 +94,7 @@ fn describe_loss(status: &FailoverStatus) -> Option<String> {
 
 /// Formats `failover status` for a terminal.
 fn brief_status(status: &FailoverStatus, style: &Style) -> String {
-    let started = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, started {at}", json_name(&kind)));
+    let start_text = status.kind.zip(status.started_at).map(|(kind, at)| format!("{}, started {at}", json_name(&kind)));
     let point = status.point.filter(|_| status.run_vm.is_some()).map(|point| match status.point_verified_at {
         Some(_) => format!("{point}, verified"),
         None => match status.verified_percent {
@@ -104,7 +104,7 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
     });
     let discard = |branch| format!("to delete it, run `landfall failover discard {} --branch {branch}`", status.uuid);
     let facts = Facts::default()
-        .each("failover", started)
+        .each("failover", start_text)
         .each("from point", point)
         .each("lost", describe_loss(status))
         .each("other site", status.branch.iter().map(|branch| format!("{}, from point {}", branch.at, branch.point)))
@@ -139,7 +139,7 @@ impl ToText for FailoverStatus {
         if style.is_brief() {
             return brief_status(self, style);
         }
-        let verified = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
+        let verified_text = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
@@ -147,7 +147,7 @@ impl ToText for FailoverStatus {
             .fact("step", &self.step)
             .fact("right to run here", if self.right_to_run { "yes" } else { "no" })
             .fact("point", or_dash(self.point))
-            .fact("point verified", or_dash(verified))
+            .fact("point verified", or_dash(verified_text))
             .each("read back", self.verified_percent.map(|percent| format!("{percent} %")))
             .fact("started", or_dash(self.started_at))
             .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
@@ -166,13 +166,13 @@ impl ToText for FailoverStatus {
 impl ToText for FailoverPlan {
     fn text(&self, style: &Style) -> String {
         let unverified = if style.is_brief() && self.point.is_none() { "-" } else { UNVERIFIED };
-        let verified = self.verified_at.map_or_else(|| unverified.to_owned(), |at| at.to_string());
+        let verified_text = self.verified_at.map_or_else(|| unverified.to_owned(), |at| at.to_string());
         let mut text = Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
             .fact("point", or_dash(self.point))
             .fact("taken", or_dash(self.taken_at))
-            .fact("verified", verified)
+            .fact("verified", verified_text)
             .fact("node", or_dash(self.node.as_ref()))
             .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
             .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
@@ -195,9 +195,9 @@ fn lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
 }
 
 /// Formats the size of the lost changes. Only replicated changes can be counted, so zero may mean unknown.
-fn lost_changes(seconds: Option<u64>, counted: Option<u64>) -> String {
-    match counted {
+fn lost_changes(seconds: Option<u64>, counted_bytes: Option<u64>) -> String {
+    match counted_bytes {
         Some(0) if seconds > Some(0) => "unknown".to_owned(),
-        counted => or_dash(counted.map(bytes)),
+        counted_bytes => or_dash(counted_bytes.map(bytes)),
     }
 }

@@ -73,7 +73,7 @@ pub(super) async fn follow_reversal(
 ) -> Result<bool, EarlyExit> {
     let (path, client) = (route(&["vms", &vm.to_string()]), session.client().clone());
     session.watch(path.clone(), |answer| vm_brief::progress_line(&answer.shape().ok()?));
-    let resynced = async {
+    let wait_for_resync = async {
         loop {
             let answer = client.send(Method::GET, &path, None::<&()>, Patience::Quick).await;
             let Ok(VmStatus { state, next, .. }) = answer.and_then(|answer| answer.shape()) else { return false };
@@ -84,5 +84,5 @@ pub(super) async fn follow_reversal(
             }
         }
     };
-    Ok(session.wait_for(tokio::time::timeout(wait.duration(), resynced), true, label).await?.unwrap_or(false))
+    Ok(session.wait_for(tokio::time::timeout(wait.duration(), wait_for_resync), true, label).await?.unwrap_or(false))
 }

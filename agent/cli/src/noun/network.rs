@@ -136,8 +136,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             session.request(Method::PUT, &path, Some(&request), None, "setting").await?
         }
         Verb::Clear { vm, adapter, ipv4, ipv6 } => {
-            let chosen = [(ipv4, Family::Ipv4), (ipv6, Family::Ipv6)];
-            let families = chosen.into_iter().filter_map(|(selected, family)| selected.then_some(family)).collect();
+            let family_flags = [(ipv4, Family::Ipv4), (ipv6, Family::Ipv6)];
+            let families = family_flags.into_iter().filter_map(|(selected, family)| selected.then_some(family)).collect();
             let request = NetworkClear { adapter, families };
             let path = route(&["vms", &vm.to_string(), "network", "clear"]);
             session.request(Method::POST, &path, Some(&request), None, "clearing").await?
@@ -150,9 +150,9 @@ fn address_summary(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus
     let lines = adapters.iter().map(|adapter| {
         let families = [&adapter.ipv4, &adapter.ipv6].into_iter().filter(|family| !family.addresses.is_empty());
         let families = families.map(|FamilyPreview { addresses, gateways, dns, .. }| {
-            let named =
+            let labelled_list =
                 |name, all: &[IpAddr]| if all.is_empty() { String::new() } else { format!(", {name} {}", joined(all)) };
-            joined(addresses) + &named("gateway", gateways) + &named("DNS", dns)
+            joined(addresses) + &labelled_list("gateway", gateways) + &labelled_list("DNS", dns)
         });
         let all = families.collect::<Vec<_>>().join("; ");
         format!("{}: {}", adapter.adapter, if all.is_empty() { &adapter.ipv4.reason } else { &all })
@@ -222,13 +222,13 @@ impl ToText for NetworkStatus {
         let mut table = Table::new(["ADAPTER", "MAC", "FAMILY", "NOW", "ADDRESSES", "GATEWAYS", "DNS", "WHY"]);
         for adapter in &self.adapters {
             for (family, preview) in [(Family::Ipv4, &adapter.ipv4), (Family::Ipv6, &adapter.ipv6)] {
-                let Addresses { addresses: now, .. } = adapter.now.of(family);
+                let Addresses { addresses: current_addresses, .. } = adapter.now.of(family);
                 let FamilyPreview { addresses, gateways, dns, reason, source: _ } = preview;
                 table.row([
                     adapter.adapter.clone(),
                     adapter.mac.clone(),
                     family.to_string(),
-                    joined(&now),
+                    joined(&current_addresses),
                     joined(addresses),
                     joined(gateways),
                     joined(dns),

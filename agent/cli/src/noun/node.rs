@@ -116,8 +116,8 @@ impl ToText for NodeDrained {
             .fact("replicas left", self.remaining.len());
         let mut table = Table::new(["NAME", "UUID", "ALSO ON", "STAYS BECAUSE"]);
         for replica in &self.remaining {
-            let also = or_dash(replica.kept_by.as_ref());
-            table.row([replica.name.clone(), replica.uuid.to_string(), also, or_dash(replica.stays.as_ref())]);
+            let other_copy = or_dash(replica.kept_by.as_ref());
+            table.row([replica.name.clone(), replica.uuid.to_string(), other_copy, or_dash(replica.stays.as_ref())]);
         }
         let mut text = facts.text(style);
         if !self.remaining.is_empty() {
@@ -143,9 +143,9 @@ fn power_off_advice(drained: &NodeDrained) -> Option<String> {
         return Some(format!("{node} may be switched off: {copies}."));
     }
     let all_have_copies = drained.remaining.iter().all(|replica| replica.kept_by.is_some());
-    let running = drained.running.as_deref().filter(|running| !running.is_empty());
-    let running = running.filter(|_| drained.state == NodeState::Drained && !drained.owner && all_have_copies)?;
-    let names: Vec<String> = running.iter().map(|vm| printable(&vm.name)).collect();
+    let running_vms = drained.running.as_deref().filter(|running_vms| !running_vms.is_empty());
+    let running_vms = running_vms.filter(|_| drained.state == NodeState::Drained && !drained.owner && all_have_copies)?;
+    let names: Vec<String> = running_vms.iter().map(|vm| printable(&vm.name)).collect();
     Some(format!("Before you power off {node}, move or stop the VMs running on it: {}.", names.join(", ")))
 }
 
@@ -179,8 +179,8 @@ impl ToText for Vec<NodeStatus> {
 /// Describes the host's VM service problem and quarantine, if any.
 fn describe_problems(node: &NodeStatus) -> Option<String> {
     let quarantine = node.quarantine.as_ref().map(|quarantine| format!("quarantined: it {}", quarantine.reason));
-    let all: Vec<String> = node.vm_service_reason.iter().cloned().chain(quarantine).collect();
-    (!all.is_empty()).then(|| all.join("; "))
+    let problems: Vec<String> = node.vm_service_reason.iter().cloned().chain(quarantine).collect();
+    (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 impl ToText for NodeDetail {

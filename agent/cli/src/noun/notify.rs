@@ -102,8 +102,8 @@ async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Ve
     let mut outcomes = Vec::new();
     if let Some(to) = mail {
         let mut command = Command::new(sendmail().unwrap_or_else(|| "sendmail".into()));
-        let sent = run_with_input(command.args(["-i", "-t"]), &format_email(to, notice)).await;
-        outcomes.push((format!("mailed to {to}"), sent.map_err(|error| error.remedy(INSTALL_SENDMAIL))));
+        let send_result = run_with_input(command.args(["-i", "-t"]), &format_email(to, notice)).await;
+        outcomes.push((format!("mailed to {to}"), send_result.map_err(|error| error.remedy(INSTALL_SENDMAIL))));
     }
     if let Some(hook) = hook {
         let mut command = Command::new(hook);
@@ -146,8 +146,8 @@ fn format_email(to: &str, notice: &Notice) -> String {
         let word = |chunk: &[char]| format!("=?UTF-8?B?{}?=", BASE64.encode(String::from_iter(chunk).as_bytes()));
         subject = chars.chunks(9).map(word).collect::<Vec<_>>().join("\n ");
     }
-    let lines = Style { width: Some(76), ..Style::default() };
-    let text: String = notice.text.lines().map(|line| lines.paragraph("", line)).collect();
+    let mail_style = Style { width: Some(76), ..Style::default() };
+    let text: String = notice.text.lines().map(|line| mail_style.paragraph("", line)).collect();
     format!(
         "To: {to}\nSubject: {subject}\nAuto-Submitted: auto-generated\nMIME-Version: 1.0\n\
          Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\n{text}"

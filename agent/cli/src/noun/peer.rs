@@ -79,12 +79,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             }
             let PeerStatus { cluster, cap, .. } = answer.shape()?;
             let path = route(&["peers", cap.as_str(), "authorize"]);
-            if let Err(ended) = session.request(Method::POST, &path, None::<&()>, None, "authorizing").await {
+            if let Err(exit) = session.request(Method::POST, &path, None::<&()>, None, "authorizing").await {
                 session.console().hint(&format!(
                     "This site is paired with {cluster}, which cannot replicate here yet: run `landfall authorization \
                      add {cap} --storage NAME` and `landfall settings set replication_enabled=true`."
                 ));
-                return Err(ended);
+                return Err(exit);
             }
             session.report(&answer, |_: PeerStatus| {
                 Summary::new(format!("This site is paired with {cluster} ({cap}), which may replicate here."))
@@ -157,10 +157,10 @@ fn pairing_summary(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
 async fn confirm_removal(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
     let names = vm_names(vms.iter().filter(|vm| vm.connection_point.as_ref() == Some(cap)).map(|vm| &vm.name));
-    let stops = names.map_or("No VM is replicated to or from this peer.".to_owned(), |vms| {
+    let consequence = names.map_or("No VM is replicated to or from this peer.".to_owned(), |vms| {
         format!("Replication will stop for {vms}.")
     });
-    Ok(session.console().confirm(&format!("{stops} Remove the peer {cap}?"))?)
+    Ok(session.console().confirm(&format!("{consequence} Remove the peer {cap}?"))?)
 }
 
 impl ToText for PeerInvited {

@@ -195,7 +195,7 @@ fn format_verification(copy: &CopyProof) -> String {
     let CopyProof { node, read_bytes, verified_at, repaired, fault } = copy;
     let state = match (fault, verified_at) {
         (Some(fault), _) => format!("not read: {fault}"),
-        (None, Some(location)) => format!("verified at {location}"),
+        (None, Some(time)) => format!("verified at {time}"),
         (None, None) => format!("{} read", bytes(*read_bytes)),
     };
     let repaired = repaired.as_ref().map_or_else(String::new, |repaired| format!(", repaired {repaired}"));

@@ -12,25 +12,25 @@ use crate::table::{ToText, printable};
 /// Runs `site failover --lost-host` or `failover unplanned --lost-host`.
 pub(super) async fn recover_lost_host(
     mut request: LostHost,
-    waits: bool,
+    should_wait: bool,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
     const PATH: &str = "/v1/site/lost-host";
     if !request.yes && !request.dry_run && request.name.is_none() && session.console().can_prompt() {
-        let mut check = request.clone();
-        check.dry_run = true;
+        let mut dry_run_request = request.clone();
+        dry_run_request.dry_run = true;
         let plan: RunStatus =
-            session.request_long(Method::POST, PATH, Some(&check), None, "checking").await?.shape()?;
+            session.request_long(Method::POST, PATH, Some(&dry_run_request), None, "checking").await?.shape()?;
         if !plan.blockers.is_empty() {
             return Err(EarlyExit::Failed(plan.blockers.iter().map(site_text::to_refusal).collect()));
         }
         let console = session.console();
         console.message(&plan.text(&console.style));
-        let typed = console.prompt(&format!("Type {} to continue:", request.host));
-        request.name = Some(typed).filter(|typed| !typed.is_empty());
+        let typed_name = console.prompt(&format!("Type {} to continue:", request.host));
+        request.name = Some(typed_name).filter(|typed_name| !typed_name.is_empty());
     }
     let answer = session.request_long(Method::POST, PATH, Some(&request), None, "starting").await?;
-    if request.dry_run || !waits {
+    if request.dry_run || !should_wait {
         return session.print::<RunStatus>(&answer);
     }
     let run: RunStatus = answer.shape()?;

@@ -51,12 +51,12 @@ impl PointArgs {
             return Ok(self.point);
         }
         let (path, choice) = (vm_route(vm, &["points", "make"]), PointChoice { before: self.before, point: None });
-        let created: PointStatus =
+        let new_point: PointStatus =
             session.request_long(Method::POST, &path, Some(&choice), None, "rewinding").await?.shape()?;
         let console = session.console();
-        let summary = Summary::new(format!("Using recovery point {}, taken at {}.", created.point, created.taken_at));
+        let summary = Summary::new(format!("Using recovery point {}, taken at {}.", new_point.point, new_point.taken_at));
         console.hint(summary.text(&console.style).trim_end());
-        Ok(Some(created.point))
+        Ok(Some(new_point.point))
     }
 }
 
@@ -82,43 +82,43 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
     if session.prints_tables() && session.console().style.is_terminal() {
         return list_on_terminal(&vm, session).await;
     }
-    let listed = session.fetch_and_print::<Vec<PointStatus>>(&vm_route(&vm, &["points"])).await;
-    let trail = fetch_trail(&vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
+    let list_result = session.fetch_and_print::<Vec<PointStatus>>(&vm_route(&vm, &["points"])).await;
+    let trail = fetch_trail(&vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
     if trail.is_none() {
-        listed?;
+        list_result?;
     }
-    let mut held = fetch_holds(&vm, session).await;
-    held.retain(|point| point.site.is_none() || trail.is_some());
+    let mut point_holds = fetch_holds(&vm, session).await;
+    point_holds.retain(|point| point.site.is_none() || trail.is_some());
     let console = session.console();
     let mut text = String::new();
     if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
         text.push_str(&format!("At {site}:\n{}", trail.points.text(&console.style)));
     }
-    text.push_str(&format_holds(&held, &console.style));
+    text.push_str(&format_holds(&point_holds, &console.style));
     text.extend(trail.map(|trail| format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style))));
     Ok(console.write_data(text.as_bytes())?)
 }
 
 /// Runs `point list` for a terminal, where the reasons for keeping a point are in its row instead of a second table.
 async fn list_on_terminal(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let listed = session.fetch::<Vec<PointStatus>>(&vm_route(vm, &["points"])).await;
-    let trail = fetch_trail(vm, session).await.filter(|trail| listed.is_ok() || trail.site.is_some());
-    let local = if trail.is_some() { listed.ok() } else { Some(listed?) };
-    let held = fetch_holds(vm, session).await;
+    let list_result = session.fetch::<Vec<PointStatus>>(&vm_route(vm, &["points"])).await;
+    let trail = fetch_trail(vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
+    let local_points = if trail.is_some() { list_result.ok() } else { Some(list_result?) };
+    let point_holds = fetch_holds(vm, session).await;
     let console = session.console();
-    let mut text = local.map(|points| format_points(&points, None, &held, &console.style)).unwrap_or_default();
+    let mut text = local_points.map(|points| format_points(&points, None, &point_holds, &console.style)).unwrap_or_default();
     if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
-        text.push_str(&format!("At {site}:\n{}", format_points(&trail.points, Some(site), &held, &console.style)));
+        text.push_str(&format!("At {site}:\n{}", format_points(&trail.points, Some(site), &point_holds, &console.style)));
     }
     text.extend(trail.map(|trail| format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style))));
     Ok(console.write_data(text.as_bytes())?)
 }
 
 /// Formats the points stored at `site` (`None` for this site), with a KEPT FOR column if any point needs it.
-fn format_points(points: &[PointStatus], site: Option<&Fqdn>, held: &[PointHolds], style: &Style) -> String {
+fn format_points(points: &[PointStatus], site: Option<&Fqdn>, point_holds: &[PointHolds], style: &Style) -> String {
     let kept_for = |point: &PointStatus| {
-        let found = held.iter().find(|entry| entry.site.as_ref() == site && entry.point == point.point);
-        let Some(entry) = found.filter(|entry| is_unusual(entry)) else { return "-".to_owned() };
+        let point_entry = point_holds.iter().find(|entry| entry.site.as_ref() == site && entry.point == point.point);
+        let Some(entry) = point_entry.filter(|entry| is_unusual(entry)) else { return "-".to_owned() };
         let abandoned = entry.is_abandoned.then(|| "abandoned by a failover".to_owned());
         entry.holds.iter().map(describe_hold).chain(abandoned).collect::<Vec<_>>().join("; ")
     };
@@ -141,18 +141,18 @@ async fn fetch_holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHol
     if !session.prints_tables() {
         return Vec::new();
     }
-    let fetched = tokio::time::timeout(TRAIL_TIMEOUT, session.fetch(&vm_route(vm, &["points", "holds"]))).await;
-    fetched.ok().and_then(Result::ok).unwrap_or_default()
+    let response = tokio::time::timeout(TRAIL_TIMEOUT, session.fetch(&vm_route(vm, &["points", "holds"]))).await;
+    response.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Formats a table of the points that are kept for a special reason, or that the VM no longer descends from.
-fn format_holds(held: &[PointHolds], style: &Style) -> String {
-    let unusual: Vec<_> = held.iter().filter(|point| is_unusual(point)).collect();
-    if unusual.is_empty() {
+fn format_holds(point_holds: &[PointHolds], style: &Style) -> String {
+    let unusual_points: Vec<_> = point_holds.iter().filter(|point| is_unusual(point)).collect();
+    if unusual_points.is_empty() {
         return String::new();
     }
     let mut table = Table::new(["POINT", "AT", "LINEAGE", "STAYS FOR"]);
-    for point in unusual {
+    for point in unusual_points {
         let site = point.site.as_ref().map_or("this site".to_owned(), ToString::to_string);
         let lineage = if point.is_abandoned { "abandoned" } else { "own" };
         let holds: Vec<String> = point.holds.iter().map(describe_hold).collect();
@@ -269,8 +269,8 @@ pub(super) async fn create(
             Consistency::Off => "The VM was off.",
             Consistency::Crash => "The point is crash-consistent, because no guest agent froze the file systems.",
         };
-        let kept = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
-        Summary::new(format!("Point {point} of {vm} is stored at the other site and will be kept for {kept}. {kind}"))
+        let retention = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
+        Summary::new(format!("Point {point} of {vm} is stored at the other site and will be kept for {retention}. {kind}"))
             .and([format!("To restore this point, run `landfall vm restore {vm} --point {point}`.")])
     })
 }

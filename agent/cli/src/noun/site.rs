@@ -212,7 +212,7 @@ async fn resolve_peer(
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let request_for = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
     let flags = if let Verb::Failback { flags, .. } = verb { flags } else { Default::default() };
-    let mut extra = RunStart::default();
+    let mut run_start = RunStart::default();
     let (request, PointOptions { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
         Verb::Failover { lost_host: Some(host), common, sure, .. } => {
             let mut request = LostHost::new(host);
@@ -224,8 +224,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             (RunRequest { site, force, ..request_for(Goal::Failover) }, points, common, sure)
         }
         Verb::Failback { vms, start, to, with, force, common, sure, .. } => {
-            extra.to = resolve_peer(to, "to", session).await?;
-            extra.with = selector_strings(&with);
+            run_start.to = resolve_peer(to, "to", session).await?;
+            run_start.with = selector_strings(&with);
             let request =
                 RunRequest { vms: selector_strings(&vms), start_at: start, force, ..request_for(Goal::Failback) };
             (request, PointOptions::default(), common, sure)
@@ -245,7 +245,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
     let peer = resolve_peer(peer, "peer", session).await?;
     let request =
         RunRequest { before, skip_verify, except: selector_strings(&except), peer, dry_run, yes, name, ..request };
-    site_run::start_run(RunStart { request, overcommit, ..extra }, flags, !no_wait, session).await
+    site_run::start_run(RunStart { request, overcommit, ..run_start }, flags, !no_wait, session).await
 }
 
 async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyExit> {

@@ -26,15 +26,15 @@ pub(crate) struct Adopt {
 }
 
 pub(super) async fn run(
-    Adopt { site, except, dry_run, sure }: Adopt,
+    Adopt { site, except, dry_run, sure: confirmation }: Adopt,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
     let except = except.iter().map(ToString::to_string).collect();
-    let mut request = SiteAdopt { site, except, dry_run, name: sure.name, yes: sure.yes };
+    let mut request = SiteAdopt { site, except, dry_run, name: confirmation.name, yes: confirmation.yes };
     if !request.yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
-        let check = SiteAdopt { dry_run: true, ..request.clone() };
+        let dry_run_request = SiteAdopt { dry_run: true, ..request.clone() };
         let plan: SiteAdopted =
-            session.request(Method::POST, ADOPT_PATH, Some(&check), None, "checking").await?.shape()?;
+            session.request(Method::POST, ADOPT_PATH, Some(&dry_run_request), None, "checking").await?.shape()?;
         let console = session.console();
         console.message(&summary(&plan, true).text(&console.style));
         request.name =

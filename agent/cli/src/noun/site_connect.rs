@@ -160,10 +160,10 @@ impl Forwarder {
             let length = reader.read(&mut buffer).await.map_err(|_| None)?;
             let mut rest = &buffer[..length];
             loop {
-                let sent =
+                let sent_bytes =
                     self.call(ConnectionRequest::Send { connection, offset, data: BASE64.encode(rest) }).await?.sent;
-                offset += sent;
-                rest = rest.get(sent as usize..).unwrap_or_default();
+                offset += sent_bytes;
+                rest = rest.get(sent_bytes as usize..).unwrap_or_default();
                 if rest.is_empty() {
                     break;
                 }

@@ -64,19 +64,19 @@ pub(super) async fn run(
         Ok(answer) => Some(answer.shape()?),
         // The estimate is only advisory, and older agents do not provide it, so print the plan alone.
         Err(_) if plan.is_some() && line_kbit.is_none() => None,
-        Err(ended) => return Err(ended),
+        Err(exit) => return Err(exit),
     };
     session.print_value(&DryRun { plan, estimate })
 }
 
 impl ToText for DryRun {
     fn text(&self, style: &Style) -> String {
-        let unpaired = || {
+        let unpaired_summary = || {
             Summary::new(
                 "No site is paired yet. To start pairing, run `landfall peer invite --authorize` at the other site.",
             )
         };
-        let plan = self.plan.as_ref().map_or_else(unpaired, |plan| site_text::protection_summary(plan, true));
+        let plan = self.plan.as_ref().map_or_else(unpaired_summary, |plan| site_text::protection_summary(plan, true));
         let estimate = self.estimate.iter().filter(|estimate| !estimate.vms.is_empty() || !estimate.notes.is_empty());
         plan.text(style) + &estimate.map(|estimate| estimate.text(style)).collect::<String>()
     }
@@ -122,8 +122,8 @@ impl ToText for SiteEstimate {
 /// Returns the closing line, which says whether disk space and bandwidth are sufficient.
 fn verdict(estimate: &SiteEstimate) -> String {
     let shortage = |host: &HostEstimate| {
-        let missing = host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing| *missing > 0)?;
-        Some(format!("{} needs {} more disk space", host.node.as_ref()?, bytes(missing)))
+        let missing_bytes = host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing_bytes| *missing_bytes > 0)?;
+        Some(format!("{} needs {} more disk space", host.node.as_ref()?, bytes(missing_bytes)))
     };
     let mut shortages: Vec<String> = estimate.hosts.iter().filter_map(shortage).collect();
     if estimate.line_kbit.is_some_and(|kbit| kbit <= estimate.needed_kbit) {

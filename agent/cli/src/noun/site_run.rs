@@ -79,18 +79,18 @@ async fn request_run(start: &RunStart, flags: FailbackFlags, session: &mut Sessi
 pub(super) async fn start_run(
     mut start: RunStart,
     flags: FailbackFlags,
-    waits: bool,
+    should_wait: bool,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
     let RunRequest { yes, dry_run, .. } = start.request;
     if !yes && !dry_run && start.request.name.is_none() && session.console().can_prompt() {
-        let mut check = start.clone();
-        check.request.dry_run = true;
-        let plan = request_run(&check, flags, session).await?.shape()?;
+        let mut dry_run_request = start.clone();
+        dry_run_request.request.dry_run = true;
+        let plan = request_run(&dry_run_request, flags, session).await?.shape()?;
         start.request.name = confirm_plan(&plan, session)?;
     }
     let answer = request_run(&start, flags, session).await?;
-    if dry_run || !waits {
+    if dry_run || !should_wait {
         return session.print::<RunStatus>(&answer);
     }
     watch(answer.shape()?, session).await
@@ -115,10 +115,10 @@ pub(super) async fn cancel(
     if dry_run {
         return session.print::<RunStatus>(&answer);
     }
-    let ended = follow(answer.shape()?, session).await?;
+    let outcome = follow(answer.shape()?, session).await?;
     let errors =
-        ended.run.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::vm_error).collect();
-    report_result(&ended, errors, session)
+        outcome.run.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::vm_error).collect();
+    report_result(&outcome, errors, session)
 }
 
 /// Waits until every VM that this site replicates has a recovery point.
@@ -128,8 +128,8 @@ pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Sess
         let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
         session.console().progress("");
         let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
-        let unsent = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
-        let Some(vm) = unsent.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
+        let vm_without_point = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
+        let Some(vm) = vm_without_point.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
         if started.elapsed() >= limit.duration() {
             return Err(timed_out(
                 "site protection is enabled",
@@ -146,10 +146,10 @@ pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Sess
 }
 
 /// Follows a run until it finishes and prints the result. The exit code is 1 unless the run succeeds.
-pub(super) async fn watch(started: RunStatus, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let ended = follow(started, session).await?;
-    let vm_errors = ended.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::vm_error);
-    let errors = match (ended.run.state, &ended.run.fault) {
+pub(super) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let outcome = follow(run, session).await?;
+    let vm_errors = outcome.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::vm_error);
+    let errors = match (outcome.run.state, &outcome.run.fault) {
         (RunState::Cancelled, _) => {
             vec![Refusal::new(
                 Class::Failed,
@@ -159,12 +159,12 @@ pub(super) async fn watch(started: RunStatus, session: &mut Session<'_>) -> Resu
         }
         (_, Some(fault)) => {
             // Add the VMs' errors only after a hook script failure. Any other error of the run is what caused them.
-            let unrelated = vm_errors.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
-            [Refusal { class: Class::Failed, ..site_text::to_refusal(fault) }].into_iter().chain(unrelated).collect()
+            let independent_errors = vm_errors.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
+            [Refusal { class: Class::Failed, ..site_text::to_refusal(fault) }].into_iter().chain(independent_errors).collect()
         }
         _ => vm_errors.collect(),
     };
-    report_result(&ended, errors, session)
+    report_result(&outcome, errors, session)
 }
 
 impl ToText for RunDetail {
@@ -173,8 +173,8 @@ impl ToText for RunDetail {
     }
 }
 
-fn report_result(ended: &RunDetail, errors: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    session.print_value(ended)?;
+fn report_result(outcome: &RunDetail, errors: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    session.print_value(outcome)?;
     if errors.is_empty() { Ok(()) } else { Err(EarlyExit::Failed(errors)) }
 }
 
@@ -192,21 +192,21 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
         for vm in
             run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
         {
-            let blocked =
+            let obstacle_text =
                 vm.obstacle.as_ref().map(|obstacle| format!(", but {}", obstacle.message)).unwrap_or_default();
             let remedy = vm
                 .obstacle
                 .as_ref()
                 .and_then(|obstacle| Some(format!("; {}", obstacle.remedy.as_ref()?)))
                 .unwrap_or_default();
-            let line = printable(&format!("{:width$}  {}{blocked}{remedy}", vm.name, vm.words));
+            let line = printable(&format!("{:width$}  {}{obstacle_text}{remedy}", vm.name, vm.words));
             if last_lines.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
                 session.console().hint(&format!("{}  {line}", jiff::Zoned::now().strftime("%T")));
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         match session.fetch(&path).await {
-            Ok(now) => (detail, last_response) = (now, Instant::now()),
+            Ok(latest_detail) => (detail, last_response) = (latest_detail, Instant::now()),
             // The agent may be restarting, and does not know the run right after it starts.
             Err(_) if last_response.elapsed() < RECONNECT_TIMEOUT => {}
             Err(refusal) => {

@@ -49,8 +49,8 @@ fn describe_unprotected(vm: &UnprotectedVm) -> String {
 /// Summarizes what `site protect` has done or, if `is_planned`, would do.
 pub(super) fn protection_summary(result: &SiteProtected, is_planned: bool) -> Summary {
     let size = bytes(result.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
-    let named = vm_names(result.enabled.iter().map(|vm| &vm.name));
-    let vms = named.map_or("Every new VM".to_owned(), |names| {
+    let name_list = vm_names(result.enabled.iter().map(|vm| &vm.name));
+    let vms = name_list.map_or("Every new VM".to_owned(), |names| {
         format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
     });
     Summary::new(format!(
@@ -74,9 +74,9 @@ pub(super) fn protection_summary(result: &SiteProtected, is_planned: bool) -> Su
 }
 
 fn format_memory(nodes: &[NodeMemory]) -> Option<String> {
-    let each =
+    let per_host =
         nodes.iter().map(|node| format!("{} {} of {}", node.node, bytes(node.needed_bytes), bytes(node.offered_bytes)));
-    (!nodes.is_empty()).then(|| joined(&each.collect::<Vec<_>>()))
+    (!nodes.is_empty()).then(|| joined(&per_host.collect::<Vec<_>>()))
 }
 
 /// Returns true if the plan acts on `vm`. For a VM that is already running, the plan only sets up protection.
@@ -95,15 +95,15 @@ fn plan_table(run: &RunStatus) -> Table {
         "PROVEN BOOTABLE",
     ]);
     for vm in run.vms.iter().filter(|vm| is_planned_for(vm)) {
-        let lost = vm.loss_if_died.map(|dead| dead.seconds).or(vm.loss_seconds).map(seconds);
-        let proven = vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
+        let loss_text = vm.loss_if_died.map(|loss| loss.seconds).or(vm.loss_seconds).map(seconds);
+        let last_boot_check = vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
         table.row([
             vm.order.to_string(),
             vm.name.clone(),
-            if run.goal.has_two_halves() { "nothing".to_owned() } else { or_dash(lost) },
+            if run.goal.has_two_halves() { "nothing".to_owned() } else { or_dash(loss_text) },
             or_dash(vm.node.as_ref()),
             or_dash(vm.memory_bytes.map(bytes)),
-            proven.unwrap_or_else(|| "never".to_owned()),
+            last_boot_check.unwrap_or_else(|| "never".to_owned()),
         ]);
     }
     table
@@ -122,24 +122,24 @@ impl ToText for RunStatus {
         let is_planned = self.state == RunState::Planned;
         let mut notes = Vec::new();
         for vm in &self.vms {
-            let skipped = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
+            let skip_reason = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
             // Skip a branch that a note already mentions, as it does for branches kept at the other site.
-            let unnamed = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
-            let branch = unnamed.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
-            let blocked = vm.obstacle.as_ref().map(with_remedy);
+            let unmentioned_branch = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
+            let branch = unmentioned_branch.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
+            let obstacle_text = vm.obstacle.as_ref().map(with_remedy);
             notes.extend(
-                skipped
+                skip_reason
                     .iter()
                     .chain(&vm.notes)
                     .chain(&branch)
-                    .chain(&blocked)
+                    .chain(&obstacle_text)
                     .map(|note| format!("{}: {note}", vm.name)),
             );
         }
         notes.extend(self.unprotected.iter().map(|name| format!("{name}: has no replica")));
-        let worst =
+        let max_loss_seconds =
             self.vms.iter().filter(|vm| is_planned && vm.loss_if_died.is_some()).filter_map(|vm| vm.loss_seconds).max();
-        notes.extend(worst.map(|age| {
+        notes.extend(max_loss_seconds.map(|age| {
             format!(
                 "If only the link is down and the VMs are still running, you lose up to {} of changes.",
                 seconds(age)
@@ -149,7 +149,7 @@ impl ToText for RunStatus {
         notes.extend(
             self.start_at.filter(|_| self.ended_at.is_none()).map(|at| format!("The VMs will restart at {at}.")),
         );
-        notes.extend(self.recovery_seconds.map(|took| format!("Recovery time: {}.", seconds(took))));
+        notes.extend(self.recovery_seconds.map(|duration| format!("Recovery time: {}.", seconds(duration))));
         let summary = Summary::new("")
             .and(notes)
             .each("Warning: ", &self.warnings)
@@ -175,7 +175,7 @@ fn peer_facts(peer: &SitePeer) -> Facts {
             .map(|result| drill.vms.iter().filter(|vm| vm.result == result).count());
         format!("{}; {booted} booted, {unproven} unproven, {failed} failed", run(drill))
     };
-    let is_other = |latest: &&RunStatus| peer.drill.as_ref().is_none_or(|drill| drill.id != latest.id);
+    let is_not_last_drill = |latest: &&RunStatus| peer.drill.as_ref().is_none_or(|drill| drill.id != latest.id);
     Facts::default()
         .fact("peer", format!("{} ({}){unreachable}", peer.cluster, peer.cap))
         .fact("VMs", joined(&counts))
@@ -185,8 +185,8 @@ fn peer_facts(peer: &SitePeer) -> Facts {
         .each("last drill", (peer.received > 0).then(|| peer.drill.as_ref().map_or("none".to_owned(), drill)))
         .each("drilled at", peer.drill.as_ref().map(|drill| drill.begun_at))
         .each("drill overdue", peer.drill_overdue_since.map(|since| format!("since {since}")))
-        .each("last run", peer.run.as_ref().filter(is_other).map(run))
-        .each("begun at", peer.run.as_ref().filter(is_other).map(|run| run.begun_at))
+        .each("last run", peer.run.as_ref().filter(is_not_last_drill).map(run))
+        .each("begun at", peer.run.as_ref().filter(is_not_last_drill).map(|run| run.begun_at))
         .each("next", describe_next(peer))
 }
 
@@ -204,23 +204,23 @@ impl ToText for SiteStatus {
     fn text(&self, style: &Style) -> String {
         let protection = self.protection.as_ref().map(|protection| format!("every VM, {}", format_rule(protection)));
         // At a site that only stores replicas, a bare "no rule" would suggest that they are unprotected.
-        let has_own = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
-        let no_rule = match has_own {
+        let has_own_vms = !self.unprotected.is_empty() || self.peers.iter().any(|peer| peer.sent > 0);
+        let no_rule = match has_own_vms {
             true => "no rule; run `landfall site protect` to replicate all VMs",
             false => "no rule; this site lists no VMs of its own",
         };
-        let own = Facts::default()
+        let site_facts = Facts::default()
             .fact("protection", protection.unwrap_or_else(|| no_rule.to_owned()))
             .each("no replica", self.unprotected.iter().map(describe_unprotected));
         let peers = self.peers.iter().map(|peer| {
-            let open = peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
+            let open_or_failed = peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
             format!(
                 "\n{}{}",
                 peer_facts(peer).text(style),
-                open.map(|run| format!("\n{}", run.text(style))).unwrap_or_default()
+                open_or_failed.map(|run| format!("\n{}", run.text(style))).unwrap_or_default()
             )
         });
-        own.text(style) + &peers.collect::<String>()
+        site_facts.text(style) + &peers.collect::<String>()
     }
 }
 

@@ -46,8 +46,8 @@ impl Overview {
 
     /// Returns one line per site that says whether it could take over, with the first reason if not.
     pub(super) fn takeover_verdicts(&self) -> Vec<String> {
-        let all = self.site.iter().flat_map(|site| &site.readiness);
-        all.map(with_first_reason).collect()
+        let verdicts = self.site.iter().flat_map(|site| &site.readiness);
+        verdicts.map(with_first_reason).collect()
     }
 
     /// Describes the data at risk if a host fails. Returns `None` unless VMs are failed over to this site.
@@ -58,8 +58,8 @@ impl Overview {
 
     /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.
     pub(super) fn describe_rpo(&self) -> String {
-        let exposed = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
-        match exposed.max_by_key(|(age, vm)| (*age, &vm.name)) {
+        let vms_at_risk = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
+        match vms_at_risk.max_by_key(|(age, vm)| (*age, &vm.name)) {
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
             None => "no VM is being replicated".to_owned(),
             Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),
@@ -94,9 +94,9 @@ impl ToText for Overview {
         let not_up = cluster.members.iter().filter(|member| member.state != NodeState::Up);
         let not_up: Vec<String> =
             not_up.map(|member| format!(", {} {}", member.node, json_name(&member.state))).collect();
-        let (all, owner) = (cluster.members.len(), or_dash(cluster.owner.as_ref()));
+        let (host_count, leader) = (cluster.members.len(), or_dash(cluster.owner.as_ref()));
         let quorum =
-            if cluster.quorate { format!("{} {owner}", style.heading("owner")) } else { "no quorum".to_owned() };
+            if cluster.quorate { format!("{} {leader}", style.heading("owner")) } else { "no quorum".to_owned() };
         let unreachable = format!(" ({})", style.heading("silent"));
         let peers: Vec<String> = peers
             .iter()
@@ -106,7 +106,7 @@ impl ToText for Overview {
             .collect();
         let facts = Facts::default()
             .fact("site", format!("{} ({}), asked at {}", cluster.cluster, cluster.cap, cluster.node))
-            .fact("nodes", format!("{} of {all} up{}; {quorum}", all - not_up.len(), not_up.concat()))
+            .fact("nodes", format!("{} of {host_count} up{}; {quorum}", host_count - not_up.len(), not_up.concat()))
             .fact("peers", joined(&peers))
             .fact("VMs", format_phase_counts(vms))
             .each("moving", vms.iter().filter_map(describe_restart))
@@ -114,7 +114,7 @@ impl ToText for Overview {
             .each("host loss", self.host_loss())
             .each("takeover", self.takeover_verdicts());
         let next = site.iter().flat_map(|site| &site.status.next).find(|next| next.action != SiteAction::Drill);
-        let Some((first, more)) = doctor.shown().split_first() else {
+        let Some((top_finding, other_findings)) = doctor.shown().split_first() else {
             let unready =
                 site.iter().flat_map(|site| &site.readiness).find(|readiness| readiness.verdict != Verdict::Ready);
             let remedy = unready.and_then(|readiness| readiness.reasons.first()).map(|reason| &reason.remedy);
@@ -124,18 +124,18 @@ impl ToText for Overview {
         };
         // In a split brain, the choice of a version is the only decision to make.
         let must_choose = |vm: &VmStatus| {
-            vm.name == first.about && vm.next.as_ref().is_some_and(|step| step.action == Some(Action::KeepThere))
+            vm.name == top_finding.about && vm.next.as_ref().is_some_and(|step| step.action == Some(Action::KeepThere))
         };
         let is_choosing = style.is_brief() && vms.iter().any(must_choose);
         let next = next.filter(|next| !is_choosing || next.action != SiteAction::Failback);
         facts
-            .fact(&json_name(&first.level), format!("{}: {}", first.about, first.message))
-            .fact("to do", &first.remedy)
+            .fact(&json_name(&top_finding.level), format!("{}: {}", top_finding.about, top_finding.message))
+            .fact("to do", &top_finding.remedy)
             .each(
                 "all VMs",
-                next.map(|next| &next.sentence).filter(|next| style.width.is_none() || !repeats(next, &first.remedy)),
+                next.map(|next| &next.sentence).filter(|next| style.width.is_none() || !repeats(next, &top_finding.remedy)),
             )
-            .each("also", (!more.is_empty()).then(|| format!("{} more; run `landfall doctor`", more.len())))
+            .each("also", (!other_findings.is_empty()).then(|| format!("{} more; run `landfall doctor`", other_findings.len())))
             .text(style)
     }
 }
@@ -153,7 +153,7 @@ pub(crate) fn format_phase_counts(vms: &[VmStatus]) -> String {
     let mut counts =
         Vec::from([Phase::Sending, Phase::Receiving, Phase::Unprotected].map(|phase| (phase_label(phase), 0)));
     for words in phases.into_iter().map(phase_label) {
-        match counts.iter_mut().find(|(counted, _)| *counted == words) {
+        match counts.iter_mut().find(|(label, _)| *label == words) {
             Some((_, count)) => *count += 1,
             None => counts.push((words, 1)),
         }

@@ -62,15 +62,15 @@ fn check_quorum(cluster: &ClusterStatus) -> Remark {
     let keeps_majority =
         2 * voters().filter(|voter| is_up(voter) && voter.node != *this_node).count() > voters().count();
     let (level, message) = match (cluster.members.iter().find(|member| !is_up(member)), keeps_majority) {
-        (Some(down), false) => (
+        (Some(down_host), false) => (
             Level::Critical,
             format!(
                 "{} is unreachable, so restarting {this_node} would break quorum; bring that host back first",
-                down.node
+                down_host.node
             ),
         ),
-        (Some(down), true) => {
-            (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", down.node))
+        (Some(down_host), true) => {
+            (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", down_host.node))
         }
         (None, true) => {
             (Level::Ok, format!("all hosts are reachable, and the site keeps quorum while {this_node} restarts"))

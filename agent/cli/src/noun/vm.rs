@@ -300,15 +300,15 @@ async fn enable(
     let mut answer = session.request(Method::PUT, &path, Some(request), request.wait_seconds, label).await?;
     // The request treats 0 as unspecified, which keeps the replica's setting. Apply an explicit 0 separately.
     if points.is_some_and(|points| points.get() == 0) && answer.shape::<VmDetail>()?.recovery_points > Some(0) {
-        let fewer = VmSet { recovery_points: points, ..VmSet::default() };
-        answer = session.request(Method::PATCH, &path, Some(&fewer), None, "changing replication").await?;
+        let zero_points = VmSet { recovery_points: points, ..VmSet::default() };
+        answer = session.request(Method::PATCH, &path, Some(&zero_points), None, "changing replication").await?;
     }
     session.report(&answer, |detail| enable_summary(vm, request, &detail))
 }
 
 async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let done = "resync started; only the differences will be sent. Run `landfall vm list` to see the progress";
-    request_change(session, Method::POST, &vm_route(vm, &["resync"]), done).await
+    let message = "resync started; only the differences will be sent. Run `landfall vm list` to see the progress";
+    request_change(session, Method::POST, &vm_route(vm, &["resync"]), message).await
 }
 
 async fn set(
@@ -384,16 +384,16 @@ async fn disable(vm: &VmSelector, wait: Option<WaitSeconds>, session: &mut Sessi
 fn disable_summary(selector: &VmSelector, result: VmDisabled, one_sided: Option<&str>) -> Summary {
     let VmDisabled { uuid, name, replica_left, ends_by_itself } = result;
     let vm = vm_argument(selector, uuid);
-    let left = replica_left.map(|why| {
-        let then = if ends_by_itself {
+    let replica_warning = replica_left.map(|why| {
+        let advice = if ends_by_itself {
             "That site will disable replication when it reconnects; to do so now"
         } else {
             "To disable replication there too"
         };
-        format!("the other site still has the replica: {why}. {then}, run `landfall vm disable {vm}` at that site")
+        format!("the other site still has the replica: {why}. {advice}, run `landfall vm disable {vm}` at that site")
     });
     Summary::new(format!("Replication of {name} has ended. No files were deleted."))
-        .each("Warning: ", left.as_deref().or(one_sided))
+        .each("Warning: ", replica_warning.as_deref().or(one_sided))
         .next(format!(
             "to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica"
         ))
@@ -413,10 +413,10 @@ async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_
     })
 }
 
-/// Sends a request without a body, and prints `done` on success.
-async fn request_change(session: &mut Session<'_>, method: Method, path: &str, done: &str) -> Result<(), EarlyExit> {
+/// Sends a request without a body, and prints `message` on success.
+async fn request_change(session: &mut Session<'_>, method: Method, path: &str, message: &str) -> Result<(), EarlyExit> {
     let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
-    session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {done}.", vm.status.name)))
+    session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
 }
 
 async fn change_power(session: &mut Session<'_>, path: &str, label: &str) -> Result<(), EarlyExit> {

@@ -54,8 +54,8 @@ pub(super) fn has_health(vm: &VmStatus) -> bool {
 
 /// Formats the progress of the VM's current transfer, if any. Piped output keeps the older labels.
 pub(super) fn copy_progress(vm: &VmStatus, is_terminal: bool) -> Option<String> {
-    let is_first = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
-    let label = match (is_first, vm.state) {
+    let is_initial = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
+    let label = match (is_initial, vm.state) {
         (true, _) if is_terminal => "initial replication",
         (true, _) => "first copy",
         (false, ReplicationState::Resynchronizing) if is_terminal => "resync",
@@ -93,11 +93,11 @@ pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
 
 /// Formats a VM's replication options as a phrase, such as "every 5m, keeping 5 points".
 pub(super) fn format_options(vm: &VmDetail) -> String {
-    let every = vm.frequency_seconds.map(|frequency| format!("every {}", whole_units(u32::from(frequency).into())));
-    let kept = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
+    let interval = vm.frequency_seconds.map(|frequency| format!("every {}", whole_units(u32::from(frequency).into())));
+    let retention = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
     let limit = vm.bandwidth_limit.as_ref().map(|limit| format!("limit {limit} Mbit/s"));
-    let without = (!vm.excluded_disks.is_empty()).then(|| format!("without {}", joined(&vm.excluded_disks)));
-    joined(&[every, kept, limit, without].into_iter().flatten().collect::<Vec<_>>())
+    let exclusions = (!vm.excluded_disks.is_empty()).then(|| format!("without {}", joined(&vm.excluded_disks)));
+    joined(&[interval, retention, limit, exclusions].into_iter().flatten().collect::<Vec<_>>())
 }
 
 /// Returns the rows of `vm show`.
@@ -172,18 +172,18 @@ fn newest_point(vm: &VmStatus) -> Option<String> {
         Some(Consistency::Off) => ", with the VM off",
         Some(Consistency::Crash) | None => "",
     };
-    let lost = vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds));
-    let lost = lost.map_or_else(String::new, |lost| format!("; a failover would lose {lost}"));
-    Some(format!("{}{kind}{lost}", vm.last_point_at?))
+    let loss_text = vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds));
+    let loss_text = loss_text.map_or_else(String::new, |loss_text| format!("; a failover would lose {loss_text}"));
+    Some(format!("{}{kind}{loss_text}", vm.last_point_at?))
 }
 
 fn replica_nodes(vm: &VmDetail) -> Option<String> {
-    let complete = match vm.status.in_sync.as_slice() {
+    let in_sync_hosts = match vm.status.in_sync.as_slice() {
         [] => vm.status.replica_host.clone()?,
         nodes => joined(nodes),
     };
     let moving = vm.moving_to.iter().map(|node| format!("; moving to {node}"));
-    Some(complete + &moving.chain(vm.copying_to.iter().map(|node| format!("; copying to {node}"))).collect::<String>())
+    Some(in_sync_hosts + &moving.chain(vm.copying_to.iter().map(|node| format!("; copying to {node}"))).collect::<String>())
 }
 
 /// Formats the VM's average change rate in the current monitoring window. Both timestamps use the sender's clock.

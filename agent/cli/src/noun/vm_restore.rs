@@ -77,18 +77,18 @@ pub(super) async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Res
     let RestoreArgs { before, point, sure: Confirmation { yes, ref name }, dry_run, no_wait, .. } = args;
     let mut request = VmRestore { before, point, name: name.clone(), yes, dry_run };
     if !yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
-        let check = VmRestore { dry_run: true, ..request.clone() };
-        let plan: RunStatus = args.send_request(&check, session).await?.shape()?;
+        let dry_run_request = VmRestore { dry_run: true, ..request.clone() };
+        let plan: RunStatus = args.send_request(&dry_run_request, session).await?.shape()?;
         if let Some(row) = plan.vms.first().filter(|_| plan.state == RunState::Planned) {
             let console = session.console();
             console.message(&plan.text(&console.style));
-            let typed = console.prompt(&format!("To continue, type the VM's name ({}):", printable(&row.name)));
+            let typed_name = console.prompt(&format!("To continue, type the VM's name ({}):", printable(&row.name)));
             // Pin the request to the point that the user confirmed.
             request = VmRestore {
                 point: row.point,
                 // Each site numbers its points separately. Keeping `before` marks this point as one of this site's.
                 before: before.filter(|_| plan.from == plan.to),
-                name: Some(typed).filter(|typed| !typed.is_empty()),
+                name: Some(typed_name).filter(|typed_name| !typed_name.is_empty()),
                 ..VmRestore::default()
             };
         }

@@ -14,20 +14,20 @@ use landfall_api::shapes::vm::{
 impl ToText for VmDisabled {
     fn text(&self, _: &Style) -> String {
         let uuid = self.uuid;
-        let ended = format!(
+        let summary = format!(
             "Replication of {} ({uuid}) has ended.\nThe replica's files were not deleted. Run `landfall storage \
              list` to find them, and `landfall storage remove {uuid}` on each replica host to delete them.\n",
             printable(&self.name)
         );
-        let Some(why) = &self.replica_left else { return ended };
-        let then = match self.ends_by_itself {
+        let Some(why) = &self.replica_left else { return summary };
+        let advice = match self.ends_by_itself {
             true => "That site ends replication automatically when it reconnects. To do so now, run at that site",
             false => "To end replication there too, run at that site",
         };
         // Use standard output, so that a script's log also shows that the other site still has the replica.
-        ended
+        summary
             + &format!(
-                "The replica site still has the replica: {}. {then}: landfall vm disable {uuid}\n",
+                "The replica site still has the replica: {}. {advice}: landfall vm disable {uuid}\n",
                 printable(why)
             )
     }
@@ -71,12 +71,12 @@ impl ToText for Vec<VmStatus> {
         }
         // Add remarks only on a terminal, so that scripts get nothing but rows.
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
-            let worst = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
-            let reason = worst.map(|reason| reason.message.clone());
+            let worst_reason = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
+            let reason = worst_reason.map(|reason| reason.message.clone());
             let progress = vm_brief::zero_hash_progress(vm).or_else(|| vm_brief::copy_progress(vm, true));
             let remark = progress.or(reason).or_else(|| vm_brief::wait_reason(vm.next.as_ref()))?;
             let remedy =
-                worst.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
+                worst_reason.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
             Some(format!(
                 "\n{}{}",
                 style.paragraph("", &printable(&format!("{}: {remark}", vm.name))),
@@ -102,8 +102,8 @@ fn format_disk(disk: &DiskStatus) -> String {
 }
 
 fn format_disk_reads(disk: &DiskReading) -> String {
-    let how = if disk.tracked { "its writes are tracked" } else { "its writes are not tracked" };
-    format!("{} of {}: {how}", bytes(disk.read_bytes), disk.target)
+    let tracking = if disk.tracked { "its writes are tracked" } else { "its writes are not tracked" };
+    format!("{} of {}: {tracking}", bytes(disk.read_bytes), disk.target)
 }
 
 fn format_freeze(freeze: &FreezeStatus) -> String {
@@ -182,7 +182,7 @@ impl ToText for VmDetail {
             return vm_brief::facts(self).text(style);
         }
         let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
-        let frozen = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
+        let freeze_time = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
         status_facts(&self.status, style)
             .fact("vm", or_dash(self.vm_state.map(|state| json_name(&state))))
             .fact("frequency", or_dash(interval))
@@ -204,7 +204,7 @@ impl ToText for VmDetail {
             )
             .fact("activity", or_dash(self.activity.as_ref()))
             .fact("frozen by", or_dash(self.freeze.as_ref()))
-            .fact("frozen for", or_dash(frozen))
+            .fact("frozen for", or_dash(freeze_time))
             .fact("changes from", or_dash(self.source.as_ref()))
             .each("compared", self.compared.iter().map(|compared| format!("{}: {}", compared.at, compared.message)))
             .each("last cycle read", self.reading.iter().flat_map(|reading| &reading.disks).map(format_disk_reads))

@@ -83,12 +83,12 @@ impl SocketClient {
 
     /// Opens an event stream on a dedicated connection.
     pub(super) async fn events(&self, route: &str) -> Result<EventStream, Refusal> {
-        let failed = |fault| self.transport_error(&fault);
-        let request = transport::request(Method::GET, route, Bytes::new()).map_err(failed)?;
-        let (response, connection) = transport::send(&self.path, request).await.map_err(failed)?;
+        let to_refusal = |fault| self.transport_error(&fault);
+        let request = transport::request(Method::GET, route, Bytes::new()).map_err(to_refusal)?;
+        let (response, connection) = transport::send(&self.path, request).await.map_err(to_refusal)?;
         match response.status() {
             status if status.is_success() => Ok(EventStream::new(response, connection, EVENT_MAX)),
-            status => Err(self.response_error(status, &transport::collect(response, BODY_MAX).await.map_err(failed)?)),
+            status => Err(self.response_error(status, &transport::collect(response, BODY_MAX).await.map_err(to_refusal)?)),
         }
     }
 

@@ -61,15 +61,15 @@ impl Link {
         let mut backoff = BACK_OFF_MIN;
         let mut last_logged: Option<Refusal> = None;
         // True if an agent may have frozen VMs since the last `thaw_all`.
-        let mut attached = true;
+        let mut needs_thaw = true;
         loop {
-            let before = applied.as_ref().map(|view| view.revision);
-            let Err(refusal) = self.follow_stream(&mut applied, &mut attached).await;
+            let previous_revision = applied.as_ref().map(|view| view.revision);
+            let Err(refusal) = self.follow_stream(&mut applied, &mut needs_thaw).await;
             // Do not leave VMs frozen for an agent that is gone. An agent that was only slow retries its freeze.
-            if refusal.class == Class::Unreachable && std::mem::take(&mut attached) {
+            if refusal.class == Class::Unreachable && std::mem::take(&mut needs_thaw) {
                 self.service.thaw_all().await;
             }
-            if applied.as_ref().map(|view| view.revision) != before {
+            if applied.as_ref().map(|view| view.revision) != previous_revision {
                 (backoff, last_logged) = (BACK_OFF_MIN, None);
             }
             // Log each error once, not on every attempt.
@@ -86,13 +86,13 @@ impl Link {
     async fn follow_stream(
         &self,
         applied: &mut Option<SettingsView>,
-        attached: &mut bool,
+        needs_thaw: &mut bool,
     ) -> Result<std::convert::Infallible, Refusal> {
         let mut feed = self.agent.watch(None).await?;
-        *attached = true;
+        *needs_thaw = true;
         let mut draft = None;
         while let Some(event) = feed.next().await {
-            let complete = match event? {
+            let is_revision_complete = match event? {
                 FeedEvent::Resync(resync) => {
                     tracing::info!(from = resync.from.number(), "settings resync");
                     draft = None;
@@ -107,7 +107,7 @@ impl Link {
                     !change.more
                 }
             };
-            if let Some(view) = draft.as_ref().filter(|_| complete) {
+            if let Some(view) = draft.as_ref().filter(|_| is_revision_complete) {
                 if applied.as_ref() != Some(view) {
                     self.service.apply_settings(view).await?;
                     *applied = Some(view.clone());

@@ -84,8 +84,8 @@ async fn run_configured_service(
             let node_file = file.as_deref().and_then(|file| NodeFile::load(file).ok());
             let service =
                 Arc::new(Libvirt::open_with(options, node_file.is_none_or(|node_file| node_file.qemu_monitor)).await?);
-            let displaced = service.clone();
-            serve_attached(config, file, &path, service, async move { displaced.wait_until_displaced().await }, stop)
+            let service_handle = service.clone();
+            serve_attached(config, file, &path, service, async move { service_handle.wait_until_displaced().await }, stop)
                 .await
         }
     }
@@ -101,8 +101,8 @@ pub(super) async fn run_directory_service(
     leave_session();
     let path = options.path.clone();
     let directory = Arc::new(Directory::open(options).await?);
-    let displaced = directory.clone();
-    serve_attached(config, file, &path, directory, async move { displaced.wait_until_replaced().await }, stop).await
+    let service_handle = directory.clone();
+    serve_attached(config, file, &path, directory, async move { service_handle.wait_until_replaced().await }, stop).await
 }
 
 /// Detaches from the parent's session. This fails for a shell job, which leads its process group and should stay on its
@@ -117,19 +117,19 @@ async fn serve_attached(
     file: Option<PathBuf>,
     path: &Path,
     service: Arc<dyn VmService>,
-    displaced: impl Future<Output = ()> + Send,
+    path_replaced: impl Future<Output = ()> + Send,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
     let listener = listen(&service_socket(path))?;
-    let steps = file.as_deref().and_then(HookRunner::from_config_file);
+    let hooks = file.as_deref().and_then(HookRunner::from_config_file);
     let agent = Arc::new(ConfigWatchLink::new(config, file));
     let link = Link::new(service.clone(), agent.clone());
     tracing::info!(node = %config.node, path = %path.display(), "VM service started");
     tokio::select! {
-        served = serve_with_hooks(service, steps, listener, std::future::pending()) => return served,
+        result = serve_with_hooks(service, hooks, listener, std::future::pending()) => return result,
         () = link.run() => {}
         () = stop => {}
-        () = displaced => {
+        () = path_replaced => {
             tracing::warn!(path = %path.display(), "vm_service.path now points to a different directory; restarting the VM service");
         }
         () = agent.changed() => {

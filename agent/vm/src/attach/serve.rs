@@ -41,7 +41,7 @@ type Service = State<Arc<dyn VmService>>;
 
 /// Binds `socket` with mode 0600. Replaces an existing socket, so the caller must own the path.
 pub fn listen(socket: &Path) -> Result<UnixListener, Refusal> {
-    let failed = |error: io::Error| {
+    let listen_error = |error: io::Error| {
         // `InvalidInput` means that the path does not fit into a socket address.
         let remedy = match error.kind() {
             io::ErrorKind::InvalidInput => "use a shorter path; Unix socket paths are limited to 107 bytes",
@@ -52,11 +52,11 @@ pub fn listen(socket: &Path) -> Result<UnixListener, Refusal> {
             .remedy(remedy)
     };
     match std::fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(listen_error(error)),
         _ => {}
     }
-    let listener = UnixListener::bind(socket).map_err(failed)?;
-    std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600)).map_err(failed)?;
+    let listener = UnixListener::bind(socket).map_err(listen_error)?;
+    std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600)).map_err(listen_error)?;
     Ok(listener)
 }
 
@@ -69,24 +69,24 @@ pub async fn serve(
     serve_with_hooks(service, None, listener, stop).await
 }
 
-/// Serves requests for `service` until `stop` completes, and runs hook scripts from `steps` if given.
+/// Serves requests for `service` until `stop` completes, and runs hook scripts from `hooks` if given.
 pub(super) async fn serve_with_hooks(
     service: Arc<dyn VmService>,
-    steps: Option<HookRunner>,
+    hooks: Option<HookRunner>,
     listener: UnixListener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Refusal> {
     let run_step = async move |State(service): Service, bytes: Bytes| {
-        Reply(match (parse_body(&bytes), steps) {
-            (Ok(call), Some(steps)) => Ok(steps.run(&call).await),
+        Reply(match (parse_body(&bytes), hooks) {
+            (Ok(call), Some(hooks)) => Ok(hooks.run(&call).await),
             (Ok(call), None) => service.run_step(&call).await,
             (Err(refusal), _) => Err(refusal),
         })
     };
     let router = router().route(wire::STEP, post(run_step)).layer(DefaultBodyLimit::max(wire::BODY_MAX));
-    let limited = LimitedListener { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
-    let served = axum::serve(limited, router.with_state(service)).with_graceful_shutdown(stop).await;
-    served.map_err(|error| {
+    let limited_listener = LimitedListener { listener, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) };
+    let result = axum::serve(limited_listener, router.with_state(service)).with_graceful_shutdown(stop).await;
+    result.map_err(|error| {
         Refusal::new(
             Class::Failed,
             codes::CANNOT_LISTEN,

@@ -42,8 +42,8 @@ impl AgentLink for SocketLink {
             Some(revision) => format!("{}?from={}", wire::SETTINGS_WATCH, revision.number()),
             None => wire::SETTINGS_WATCH.to_owned(),
         };
-        let opened = timeout(RESPONSE_TIMEOUT, self.socket.events(&route)).await;
-        let events = opened.map_err(|_| self.socket.unreachable_error("no answer in time"))??;
+        let open_result = timeout(RESPONSE_TIMEOUT, self.socket.events(&route)).await;
+        let events = open_result.map_err(|_| self.socket.unreachable_error("no answer in time"))??;
         let reader = FeedReader { socket: self.socket.clone(), events };
         Ok(Box::pin(stream::try_unfold(reader, |mut reader| async move {
             Ok(reader.next().await?.map(|event| (event, reader)))

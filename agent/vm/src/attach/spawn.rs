@@ -135,10 +135,10 @@ fn read_log_tail(log: &File, start: u64) -> String {
     let mut log = log;
     let length = log.metadata().map_or(0, |metadata| metadata.len());
     let mut bytes = Vec::new();
-    let read = log
+    let read_result = log
         .seek(SeekFrom::Start(start.max(length.saturating_sub(LOG_TAIL_BYTES))))
         .and_then(|_| log.take(LOG_TAIL_BYTES).read_to_end(&mut bytes));
-    if read.is_err() {
+    if read_result.is_err() {
         return String::new();
     }
     String::from_utf8_lossy(&bytes).trim().replace('\n', " | ")

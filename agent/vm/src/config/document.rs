@@ -204,8 +204,8 @@ impl<'r, 't> Section<'r, 't> {
     pub(crate) fn absolute_path(&self, key: &'static str) -> Option<PathBuf> {
         let text = self.text(key)?;
         let path = PathBuf::from(&text);
-        let plain = path.components().all(|part| !matches!(part, Component::ParentDir | Component::CurDir));
-        if path.is_absolute() && plain && !text.contains('\0') {
+        let is_normalized = path.components().all(|part| !matches!(part, Component::ParentDir | Component::CurDir));
+        if path.is_absolute() && is_normalized && !text.contains('\0') {
             return Some(path.components().collect());
         }
         self.report_invalid(
@@ -250,17 +250,17 @@ impl<'r, 't> Section<'r, 't> {
 
     /// Records an error for each key that was never queried.
     pub(crate) fn finish(&self) {
-        let known = self.known_keys.borrow();
+        let known_keys = self.known_keys.borrow();
         for (key, _) in self.table.iter() {
             let name: &str = key.get_ref();
-            if known.contains(&name) {
+            if known_keys.contains(&name) {
                 continue;
             }
             let field = self.qualified_name(name);
-            let closest = known.iter().min_by_key(|candidate| edit_distance(candidate, name));
+            let closest = known_keys.iter().min_by_key(|candidate| edit_distance(candidate, name));
             let remedy = match closest {
                 Some(closest) if edit_distance(closest, name) <= 2 => format!("did you mean {closest}?"),
-                _ => format!("use one of: {}", known.join(", ")),
+                _ => format!("use one of: {}", known_keys.join(", ")),
             };
             let refusal = Refusal::new(Class::Usage, codes::UNKNOWN_KEY, format!("{field}: unknown key"));
             self.reader.record_error(self.reader.line_at(key.span().start), refusal.field(&field).remedy(remedy));
@@ -274,17 +274,17 @@ impl<'r, 't> Section<'r, 't> {
     /// Marks `key` as known and returns its value. Returns `None` if its line has a syntax error, which is already
     /// recorded.
     fn value(&self, key: &'static str) -> Option<&'r DeValue<'t>> {
-        let mut known = self.known_keys.borrow_mut();
-        if !known.contains(&key) {
-            known.push(key);
+        let mut known_keys = self.known_keys.borrow_mut();
+        if !known_keys.contains(&key) {
+            known_keys.push(key);
         }
         let (name, value) = self.table.get_key_value(key)?;
         let line = self.reader.line_at(name.span().start);
         (!self.reader.broken_lines.contains(&line)).then_some(value.get_ref())
     }
 
-    fn report_wrong_type<T>(&self, key: &str, found: &DeValue<'_>, expected: &str) -> Option<T> {
-        self.report_invalid(key, &format!("found {}", found.type_str()), &format!("use {expected}"));
+    fn report_wrong_type<T>(&self, key: &str, value: &DeValue<'_>, expected: &str) -> Option<T> {
+        self.report_invalid(key, &format!("found {}", value.type_str()), &format!("use {expected}"));
         None
     }
 }

@@ -4,7 +4,7 @@
 /// Decodes a file as UTF-8. On failure, returns the problem and its remedy.
 pub(crate) fn decode_utf8(bytes: Vec<u8>) -> Result<String, (String, &'static str)> {
     const UTF16: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
-    if UTF16.iter().any(|mark| bytes.starts_with(mark)) {
+    if UTF16.iter().any(|bom| bytes.starts_with(bom)) {
         return Err(("the text is encoded in UTF-16".to_owned(), "save the file as UTF-8"));
     }
     String::from_utf8(bytes).map_err(|error| {

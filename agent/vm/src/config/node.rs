@@ -104,19 +104,19 @@ impl NodeConfig {
 impl NodeFile {
     /// Reads and validates `file`, and reports all errors together.
     pub fn load(file: &Path) -> Result<Self, Faults> {
-        let refused = |why: String, remedy: &str| {
+        let file_error = |why: String, remedy: &str| {
             let refusal = Refusal::new(Class::Usage, codes::UNREADABLE_FILE, why).field("config").remedy(remedy);
             Faults::new(file, vec![Fault { line: 1, refusal }])
         };
-        let unreadable = |why: String| refused(why, "specify the path of a readable TOML file");
-        let size = std::fs::metadata(file).map_err(|error| unreadable(error.to_string()))?.len();
+        let read_error = |why: String| file_error(why, "specify the path of a readable TOML file");
+        let size = std::fs::metadata(file).map_err(|error| read_error(error.to_string()))?.len();
         if size > FILE_BYTES_MAX {
-            return Err(unreadable(format!(
+            return Err(read_error(format!(
                 "the configuration file is {size} bytes, which exceeds the limit of {FILE_BYTES_MAX}"
             )));
         }
-        let bytes = std::fs::read(file).map_err(|error| unreadable(error.to_string()))?;
-        let text = encoding::decode_utf8(bytes).map_err(|(why, remedy)| refused(why, remedy))?;
+        let bytes = std::fs::read(file).map_err(|error| read_error(error.to_string()))?;
+        let text = encoding::decode_utf8(bytes).map_err(|(why, remedy)| file_error(why, remedy))?;
         Self::parse(file, &text)
     }
 
@@ -278,9 +278,9 @@ fn read_addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, Sock
         None => listen,
     };
     // Assume that a NAT router forwards consecutive ports to consecutive ports.
-    let next = advertise.port().checked_add(1).filter(|_| listen.port().checked_add(1) == Some(data_listen.port()));
+    let next_port = advertise.port().checked_add(1).filter(|_| listen.port().checked_add(1) == Some(data_listen.port()));
     let data_advertise =
-        given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), next.unwrap_or(data_listen.port())));
+        given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), next_port.unwrap_or(data_listen.port())));
     if data_advertise == advertise && data_listen.port() != listen.port() {
         let problem = format!("'{data_advertise}' is the same address as advertise '{advertise}'");
         top.report_invalid("data_advertise", &problem, "use different addresses for control and data");

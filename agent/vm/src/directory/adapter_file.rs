@@ -36,13 +36,13 @@ pub(super) fn read_adapters(top: &Section<'_, '_>) -> Vec<Adapter> {
         let name = section.text("name").filter(|name| {
             let length = name.chars().count();
             let is_valid = (1..=ADAPTER_NAME_MAX).contains(&length) && !name.chars().any(char::is_control);
-            let taken = adapters.iter().any(|other| other.name == *name);
-            if !is_valid || taken {
-                let why = if taken { "is also used by another adapter" } else { "is not allowed" };
+            let is_taken = adapters.iter().any(|other| other.name == *name);
+            if !is_valid || is_taken {
+                let why = if is_taken { "is also used by another adapter" } else { "is not allowed" };
                 let remedy = format!("give each adapter a unique name of 1 to {ADAPTER_NAME_MAX} characters");
                 section.report_invalid("name", &format!("{} {why}", quoted(name)), &remedy);
             }
-            is_valid && !taken
+            is_valid && !is_taken
         });
         let kind = section.text("kind").and_then(|kind| match kind.as_str() {
             "synthetic" => Some(AdapterKind::Synthetic),
@@ -141,7 +141,7 @@ fn normalize_mac(text: &str) -> Option<String> {
 }
 
 /// Renders an `[[adapter]]` section as TOML.
-pub(super) fn render_adapter(adapter: &Adapter, unconnected: bool) -> String {
+pub(super) fn render_adapter(adapter: &Adapter, is_disconnected: bool) -> String {
     let Adapter { name, kind, mac, network } = adapter;
     let kind = match kind {
         AdapterKind::Synthetic => "synthetic",
@@ -149,7 +149,7 @@ pub(super) fn render_adapter(adapter: &Adapter, unconnected: bool) -> String {
     };
     let mut text =
         format!("[[adapter]]\nname = {}\nkind = \"{kind}\"\nmac = {}\n", toml_string(name), toml_string(mac));
-    if unconnected {
+    if is_disconnected {
         text += "connected = false\n";
     }
     let Addresses { addresses, gateways, dns } = network;

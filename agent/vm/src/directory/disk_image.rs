@@ -80,11 +80,11 @@ pub(super) fn inspect(ledger: &Ledger, vm: VmId, disk: &DiskFile) -> Result<(Ima
 }
 
 fn open_image(path: &Path) -> Result<(File, fs::Metadata), Refusal> {
-    let broken = |why: String| image_error(path, &why);
-    let file = File::open(path).map_err(|error| broken(error.to_string()))?;
-    let metadata = file.metadata().map_err(|error| broken(error.to_string()))?;
+    let to_refusal = |why: String| image_error(path, &why);
+    let file = File::open(path).map_err(|error| to_refusal(error.to_string()))?;
+    let metadata = file.metadata().map_err(|error| to_refusal(error.to_string()))?;
     if !metadata.is_file() && !metadata.file_type().is_block_device() {
-        return Err(broken("not a regular file or a block device".to_owned()));
+        return Err(to_refusal("not a regular file or a block device".to_owned()));
     }
     Ok((file, metadata))
 }
@@ -130,13 +130,13 @@ fn raw_size(length: u64) -> Result<u64, String> {
 
 /// Returns the virtual size of a qcow2 image. Fails if any file of its backing chain is missing or unreadable.
 fn qcow2_size(path: &Path) -> Result<u64, Refusal> {
-    let unfit = |refusal: Refusal| {
+    let unusable_error = |refusal: Refusal| {
         let remedy = refusal.remedy.unwrap_or_default();
         Refusal::new(refusal.class, codes::IMAGE_UNUSABLE, format!("image {}", refusal.message))
             .field("disk.path")
             .remedy(remedy)
     };
-    let (layers, _) = qcow2::chain(path).map_err(unfit)?;
+    let (layers, _) = qcow2::chain(path).map_err(unusable_error)?;
     layers.first().map(|top| top.bytes).ok_or_else(|| image_error(path, "not a qcow2 image"))
 }
 
@@ -148,8 +148,8 @@ fn reject_foreign_format(path: &Path, file: &File, header: &[u8], length: u64) -
     let mut format = FOREIGN_SIGNATURES.iter().find(has_signature).map(|(.., format)| *format);
     // A fixed VHD is a raw disk followed by a one-sector footer.
     let mut footer = [0; 8];
-    let last = length.saturating_sub(SECTOR_BYTES);
-    if format.is_none() && file.read_exact_at(&mut footer, last).is_ok() && footer == *b"conectix" {
+    let footer_offset = length.saturating_sub(SECTOR_BYTES);
+    if format.is_none() && file.read_exact_at(&mut footer, footer_offset).is_ok() && footer == *b"conectix" {
         format = Some("vpc");
     }
     let Some(format) = format else { return Ok(()) };

@@ -37,12 +37,12 @@ impl Inner {
     fn find_retired_file(&self, vm: VmId, terms: &Terms) -> Result<(PathBuf, String), Refusal> {
         let name = format!("{VM_FILE}.{}", terms.left_by.as_deref().unwrap_or_default());
         let folders = fs::read_dir(&self.options.path).map_err(path_error(&self.options.path))?;
-        let found = folders.flatten().map(|entry| entry.path()).find_map(|folder| {
+        let retired_file = folders.flatten().map(|entry| entry.path()).find_map(|folder| {
             let text = encoding::decode_utf8(fs::read(folder.join(&name)).ok()?).ok()?;
             let is_free = !folder.join(VM_FILE).exists() || folder.join(FAILBACK_MARKER).exists();
             (is_free && VmFile::parse(&folder, &text).0.id == Some(vm)).then(|| (folder.join(&name), text))
         });
-        found.ok_or_else(|| {
+        retired_file.ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
                 codes::NOT_RETIRED,
@@ -67,10 +67,10 @@ impl Inner {
             self.find_retired_file(vm, terms)?;
         }
         let paths: Vec<PathBuf> = images.iter().map(|image| canonical_path(&image.path)).collect();
-        let others: Vec<_> = self.vms().iter().map(|other| other.report()).collect();
-        check_images_unused(vm, images, others.iter().map(|other| &**other))?;
-        let listed = serde_json::to_vec(&paths).map_err(|error| path_error(&file)(error.into()))?;
-        durable::replace(&file, &listed).map_err(path_error(&file))
+        let reports: Vec<_> = self.vms().iter().map(|other| other.report()).collect();
+        check_images_unused(vm, images, reports.iter().map(|other| &**other))?;
+        let paths_json = serde_json::to_vec(&paths).map_err(|error| path_error(&file)(error.into()))?;
+        durable::replace(&file, &paths_json).map_err(path_error(&file))
     }
 
     pub(super) fn start_blocks(&self) -> Bars {
@@ -131,10 +131,10 @@ impl Inner {
     pub(super) fn register_failback(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         self.root.check_unchanged()?;
         let id = registration.vm.id;
-        let (retired, text) = self.find_retired_file(id, terms)?;
-        let (folder, name) = (retired.parent().unwrap_or(&retired), retired.file_name().unwrap_or_default());
+        let (retired_file, text) = self.find_retired_file(id, terms)?;
+        let (folder, name) = (retired_file.parent().unwrap_or(&retired_file), retired_file.file_name().unwrap_or_default());
         let mut table: toml::Table =
-            text.parse().map_err(|error| path_error(&retired)(std::io::Error::other(error)))?;
+            text.parse().map_err(|error| path_error(&retired_file)(std::io::Error::other(error)))?;
         table.insert("role".to_owned(), "failed_over".into());
         table.insert("primary".to_owned(), registration.primary.as_str().into());
         table.insert("epoch".to_owned(), registration.epoch.number().cast_signed().into());

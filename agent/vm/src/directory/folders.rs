@@ -23,39 +23,39 @@ pub(super) struct VmFolder {
     pub folder_id: Option<FileId>,
 }
 
-/// Reads every subdirectory of `path` that has a `vm.toml`. The `known` directories are read even above the limit.
-pub(super) fn read_all(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
-    let found = read_once(path, known)?;
+/// Reads every subdirectory of `path` that has a `vm.toml`. Those in `known_paths` are read even above the limit.
+pub(super) fn read_all(path: &Path, known_paths: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
+    let folders = read_once(path, known_paths)?;
     // Retry if a directory is missing: a concurrent rename can hide both names, which would stop the VM.
-    if known.iter().all(|folder| found.contains_key(folder)) { Ok(found) } else { read_once(path, known) }
+    if known_paths.iter().all(|folder| folders.contains_key(folder)) { Ok(folders) } else { read_once(path, known_paths) }
 }
 
-fn read_once(path: &Path, known: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
-    let unusable = |error: &std::io::Error| access_error(&path.display().to_string(), error);
-    let mut found = BTreeMap::new();
-    let mut remaining = FOLDERS_MAX.saturating_sub(known.len());
-    for entry in fs::read_dir(path).map_err(|error| unusable(&error))? {
-        let entry = entry.map_err(|error| unusable(&error))?;
+fn read_once(path: &Path, known_paths: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
+    let read_error = |error: &std::io::Error| access_error(&path.display().to_string(), error);
+    let mut folders = BTreeMap::new();
+    let mut remaining = FOLDERS_MAX.saturating_sub(known_paths.len());
+    for entry in fs::read_dir(path).map_err(|error| read_error(&error))? {
+        let entry = entry.map_err(|error| read_error(&error))?;
         let folder = entry.path();
         if entry.file_name().as_encoded_bytes().starts_with(b".") || !folder.is_dir() {
             continue;
         }
         let Some(vm) = read_folder(&folder) else { continue };
-        if !known.contains(&folder) {
+        if !known_paths.contains(&folder) {
             if remaining == 0 {
                 tracing::error!(folder = %folder.display(), most = FOLDERS_MAX, "skipping a VM directory, because the limit on their number is reached");
                 continue;
             }
             remaining -= 1;
         }
-        found.insert(folder, vm);
+        folders.insert(folder, vm);
     }
-    Ok(found)
+    Ok(folders)
 }
 
 /// Reads the `vm.toml` in `folder`. Returns `None` if the file does not exist.
 pub(super) fn read_folder(folder: &Path) -> Option<VmFolder> {
-    let place = fs::metadata(folder).ok().as_ref().map(FileId::from);
+    let folder_id = fs::metadata(folder).ok().as_ref().map(FileId::from);
     let (file, faults) = VmFile::load(folder)?;
-    Some(VmFolder { file, error: faults.map(Refusal::from), folder_id: place })
+    Some(VmFolder { file, error: faults.map(Refusal::from), folder_id })
 }

@@ -122,12 +122,12 @@ impl Freeze {
         state.session = Some(session);
         state.paused_at = Some(now);
         drop(state);
-        let stopped = session.pause(clock, self.deadline.since(clock.now()));
+        let pause_result = session.pause(clock, self.deadline.since(clock.now()));
         // The freeze ended concurrently, and may have resumed the VM before the last SIGSTOP arrived.
         if self.state.lock().paused_at.is_none() {
             session.resume();
         }
-        stopped
+        pause_result
     }
 
     /// Records that another program had already paused the VM, so the thaw must not resume it.
@@ -148,7 +148,7 @@ impl Freeze {
     }
 
     /// Stores the resources of the point-in-time view. Fails if the freeze has already ended.
-    pub(super) fn store_view(&self, instant: HeldView) -> Result<(), Refusal> {
+    pub(super) fn store_view(&self, view: HeldView) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         if state.ended {
             return Err(Refusal::new(
@@ -159,7 +159,7 @@ impl Freeze {
             .field("hold_ms")
             .remedy("request a longer freeze; the VM has resumed"));
         }
-        state.view = Some(instant);
+        state.view = Some(view);
         Ok(())
     }
 
@@ -191,15 +191,15 @@ impl Freeze {
     /// Returns true if all data read so far belongs to a single point in time.
     fn is_consistent(&self, now: Time) -> bool {
         let state = self.state.lock();
-        let Some(instant) = state.view.as_ref().filter(|_| !state.ended && now < self.deadline) else { return false };
-        let unchanged =
-            instant.fingerprints.iter().all(|(path, fingerprint)| Fingerprint::from_path(path) == Some(*fingerprint));
-        match instant.method {
-            FreezeMethod::Cloned => instant.clones.0.iter().all(|path| path.exists()),
-            FreezeMethod::Stopped => unchanged && state.session.is_some_and(|session| session.is_paused()),
+        let Some(view) = state.view.as_ref().filter(|_| !state.ended && now < self.deadline) else { return false };
+        let is_unchanged =
+            view.fingerprints.iter().all(|(path, fingerprint)| Fingerprint::from_path(path) == Some(*fingerprint));
+        match view.method {
+            FreezeMethod::Cloned => view.clones.0.iter().all(|path| path.exists()),
+            FreezeMethod::Stopped => is_unchanged && state.session.is_some_and(|session| session.is_paused()),
             FreezeMethod::Off => {
                 let report = self.vm.report();
-                unchanged && report.run == instant.run && report.state == VmState::Stopped
+                is_unchanged && report.run == view.run && report.state == VmState::Stopped
             }
         }
     }
@@ -215,15 +215,15 @@ impl Freezes {
         &self,
         id: FreezeId,
         vm: &Arc<Vm>,
-        until: Time,
-        mark: PauseMarker,
+        deadline: Time,
+        marker: PauseMarker,
     ) -> Result<Arc<Freeze>, Refusal> {
         let mut freezes = self.0.lock();
         if freezes.values().any(|freeze| freeze.is_open() && Arc::ptr_eq(&freeze.vm, vm)) {
             return Err(frozen_error(vm));
         }
         while freezes.len() >= FREEZES_MAX {
-            let Some(ended) = freezes.iter().find(|(_, freeze)| !freeze.is_open()).map(|(id, _)| *id) else {
+            let Some(ended_id) = freezes.iter().find(|(_, freeze)| !freeze.is_open()).map(|(id, _)| *id) else {
                 return Err(Refusal::new(
                     Class::Failed,
                     codes::TOO_MANY_FREEZES,
@@ -231,9 +231,9 @@ impl Freezes {
                 )
                 .remedy("thaw some of them, or wait until their freezes end automatically"));
             };
-            freezes.remove(&ended);
+            freezes.remove(&ended_id);
         }
-        let freeze = Arc::new(Freeze { id, vm: vm.clone(), deadline: until, marker: mark, state: Mutex::default() });
+        let freeze = Arc::new(Freeze { id, vm: vm.clone(), deadline, marker, state: Mutex::default() });
         freezes.insert(id, freeze.clone());
         Ok(freeze)
     }

@@ -32,8 +32,8 @@ pub(super) fn render_replica(registration: &Registration) -> Result<String, Refu
         }
         Some(run) => text = append_startup(run, text, |image| format_from_extension(&image.path))?,
     }
-    let unconnected = run.as_ref().is_some_and(|run| run.test);
-    adapters.iter().for_each(|adapter| text += &adapter_file::render_adapter(adapter, unconnected));
+    let is_test = run.as_ref().is_some_and(|run| run.test);
+    adapters.iter().for_each(|adapter| text += &adapter_file::render_adapter(adapter, is_test));
     Ok(text)
 }
 
@@ -45,8 +45,8 @@ pub(super) fn render_primary(id: VmId, file: &VmFile) -> Result<String, Refusal>
     text += &format!("uuid = {}\nname = {}\n", toml_string(&id.to_string()), toml_string(&name));
     let images = file.disks.iter().map(|disk| StartupImage { target: disk.target.clone(), path: disk.path.clone() });
     let run = Startup { test: false, command: file.command.clone(), images: images.collect(), seed: file.seed.clone() };
-    let declared = |image: &StartupImage| file.disks.iter().find(|disk| disk.target == image.target)?.format;
-    text = append_startup(&run, text, declared)?;
+    let declared_format = |image: &StartupImage| file.disks.iter().find(|disk| disk.target == image.target)?.format;
+    text = append_startup(&run, text, declared_format)?;
     file.adapters.iter().for_each(|adapter| text += &adapter_file::render_adapter(adapter, false));
     Ok(text)
 }

@@ -50,9 +50,9 @@ pub(super) fn lock_image(image: &Path, purpose: LockPurpose) -> Result<File, Ref
             lock_byte(&file, kind, LANDFALL_LOCK_BYTE)
         }
         _ => {
-            let shared = purpose == LockPurpose::Share;
+            let is_shared = purpose == LockPurpose::Share;
             let kind =
-                if shared { FlockOperation::NonBlockingLockShared } else { FlockOperation::NonBlockingLockExclusive };
+                if is_shared { FlockOperation::NonBlockingLockShared } else { FlockOperation::NonBlockingLockExclusive };
             flock(&file, kind).map_err(|error| Errno::from_raw(error.raw_os_error()))
         }
     };

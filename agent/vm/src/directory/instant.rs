@@ -64,13 +64,13 @@ pub(super) fn create_view(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refu
             view_paused_vm(inner, &mut core, freeze, &files, clones)
         }
     };
-    let (images, instant) = view?;
-    let consistency = match instant.method {
+    let (images, held_view) = view?;
+    let consistency = match held_view.method {
         FreezeMethod::Off => Consistency::Off,
         FreezeMethod::Cloned | FreezeMethod::Stopped => Consistency::Crash,
     };
-    let frozen = Frozen { freeze: freeze.id, method: instant.method, consistency, images, run: instant.run };
-    freeze.store_view(instant)?;
+    let frozen = Frozen { freeze: freeze.id, method: held_view.method, consistency, images, run: held_view.run };
+    freeze.store_view(held_view)?;
     Ok(frozen)
 }
 
@@ -94,12 +94,12 @@ fn check_no_external_users(core: &VmCore, fingerprints: &Fingerprints, processes
     let writers = foreign_writers::find_writers(&files);
     let lockers = foreign_writers::find_lockers(processes);
     for ((path, fingerprint), disk) in fingerprints.iter().zip(&core.file.disks) {
-        if let Some(holder) = foreign_writers::first_external(&writers, fingerprint.file, vm_session) {
-            return Err(foreign_writers::writer_error(path, &holder.name));
+        if let Some(user) = foreign_writers::first_external(&writers, fingerprint.file, vm_session) {
+            return Err(foreign_writers::writer_error(path, &user.name));
         }
-        if let Some(holder) = foreign_writers::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly)
+        if let Some(user) = foreign_writers::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly)
         {
-            return Err(foreign_writers::locked_error(path, &holder.name));
+            return Err(foreign_writers::locked_error(path, &user.name));
         }
     }
     Ok(())
@@ -142,9 +142,9 @@ fn view_stopped_vm(
     ) {
         freeze.vm.publish_report(core.build_report(freeze.vm.report().fault.clone(), false));
     }
-    let instant =
+    let held_view =
         HeldView { method: FreezeMethod::Off, run: core.run, fingerprints, clones: Clones::default(), _locks: locks };
-    Ok((images, instant))
+    Ok((images, held_view))
 }
 
 /// Creates the view of a paused VM. Reflinks the images and resumes the VM if possible; otherwise the VM stays paused.
@@ -157,18 +157,18 @@ fn view_paused_vm(
 ) -> Result<(Vec<Image>, HeldView), Refusal> {
     let (mut images, fingerprints) = inspect_images(inner, core)?;
     if let Some((clones, targets)) = clones {
-        let copied =
+        let reflink_result =
             files.iter().zip(&targets).try_for_each(|(file, target)| inner.options.reflink.reflink(file, target));
-        match copied {
+        match reflink_result {
             Ok(()) => {
                 freeze.resume_vm(&*inner.options.clock);
                 for ((image, path), target) in images.iter_mut().zip(&clones.0).zip(&targets) {
                     image.path.clone_from(path);
                     sync_image(path, target)?;
                 }
-                let instant =
+                let held_view =
                     HeldView { method: FreezeMethod::Cloned, run: core.run, fingerprints, clones, _locks: Vec::new() };
-                return Ok((images, instant));
+                return Ok((images, held_view));
             }
             Err(error) => core.no_reflink = is_reflink_unsupported(&error),
         }

@@ -68,7 +68,7 @@ pub(super) struct Job {
 impl Launcher {
     /// Starts `job` with `token` in its environment. On error, no process is left running.
     pub(super) fn start(&self, job: &Job, token: &str) -> Result<VmProcesses, Refusal> {
-        let failed = |why: String| {
+        let start_error = |why: String| {
             Refusal::new(
                 Class::Failed,
                 codes::START_FAILED,
@@ -77,7 +77,7 @@ impl Launcher {
             .field("command")
             .remedy("check the command setting in vm.toml, and read stderr.log in the same directory")
         };
-        let text = serde_json::to_string(job).map_err(|error| failed(error.to_string()))?;
+        let text = serde_json::to_string(job).map_err(|error| start_error(error.to_string()))?;
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
             .env(JOB_VARIABLE, text)
@@ -86,7 +86,7 @@ impl Launcher {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(|error| failed(format!("cannot start the launcher: {error}")))?;
+            .map_err(|error| start_error(format!("cannot start the launcher: {error}")))?;
         match read_launch_error(&mut child) {
             Ok(None) => {}
             Ok(Some(refusal)) => {
@@ -96,13 +96,13 @@ impl Launcher {
             Err(why) => {
                 _ = child.kill();
                 _ = child.wait();
-                return Err(failed(why));
+                return Err(start_error(why));
             }
         }
         let pid = child.id() as i32;
         match Process::read(pid) {
             Some(process) => Ok(VmProcesses::from_child(Session { pid, start: process.start }, child)),
-            None => Err(failed("the command exited immediately".to_owned())),
+            None => Err(start_error("the command exited immediately".to_owned())),
         }
     }
 }
@@ -127,21 +127,21 @@ fn read_launch_error(child: &mut Child) -> Result<Option<Refusal>, String> {
 
 /// The launcher's entry point: execs the requested command. Returns only after reporting a failure to the service.
 pub fn launch() -> ExitCode {
-    let report = fcntl_dupfd_cloexec(std::io::stderr(), 0);
+    let error_pipe = fcntl_dupfd_cloexec(std::io::stderr(), 0);
     let refusal = match std::env::var(JOB_VARIABLE).ok().and_then(|text| serde_json::from_str::<Job>(&text).ok()) {
         Some(job) => exec_command(&job),
         None => Refusal::new(Class::Usage, codes::NOT_BY_HAND, "this command is for internal use by the VM service")
             .remedy("use `landfall vm-service`"),
     };
-    match (report, serde_json::to_string(&refusal)) {
-        (Ok(report), Ok(text)) => _ = File::from(report).write_all(text.as_bytes()),
+    match (error_pipe, serde_json::to_string(&refusal)) {
+        (Ok(error_pipe), Ok(text)) => _ = File::from(error_pipe).write_all(text.as_bytes()),
         _ => tracing::error!(%refusal, "cannot report a VM's start failure to the VM service"),
     }
     ExitCode::FAILURE
 }
 
 fn exec_command(job: &Job) -> Refusal {
-    let failed = |what: &str, error: &dyn std::fmt::Display| {
+    let start_error = |what: &str, error: &dyn std::fmt::Display| {
         let message =
             format!("cannot run {} in {}: {what}: {error}", quoted(&job.command.join(" ")), job.folder.display());
         Refusal::new(Class::Failed, codes::START_FAILED, message)
@@ -149,7 +149,7 @@ fn exec_command(job: &Job) -> Refusal {
             .remedy("check the command setting in vm.toml; a path with a slash is relative to the VM's directory")
     };
     if let Err(error) = rustix::process::setsid() {
-        return failed("a new session cannot be created", &error);
+        return start_error("a new session cannot be created", &error);
     }
     let locks: Result<Vec<OwnedFd>, Refusal> =
         job.images.iter().map(|(image, purpose)| lock_inheritable(image, *purpose)).collect();
@@ -161,10 +161,10 @@ fn exec_command(job: &Job) -> Refusal {
     for name in LOG_FILES {
         match File::options().create(true).append(true).open(job.folder.join(name)) {
             Ok(log) => logs.push(log),
-            Err(error) => return failed(name, &error),
+            Err(error) => return start_error(name, &error),
         }
     }
-    let Some((program, arguments)) = job.command.split_first() else { return failed("empty", &"no program") };
+    let Some((program, arguments)) = job.command.split_first() else { return start_error("empty", &"no program") };
     let program = program::resolve_path(&job.folder, program);
     let mut command = Command::new(&program);
     command.args(arguments).current_dir(&job.folder).env_remove(JOB_VARIABLE).stdin(Stdio::null());
@@ -175,7 +175,7 @@ fn exec_command(job: &Job) -> Refusal {
         }
         command.stdout(stdout).stderr(stderr);
     }
-    failed(&program.display().to_string(), &command.exec())
+    start_error(&program.display().to_string(), &command.exec())
 }
 
 /// Locks an image with a descriptor that the command and its children inherit.

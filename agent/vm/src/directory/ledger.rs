@@ -87,8 +87,8 @@ impl Ledger {
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE_FOLDER).join("vms.json");
         let bytes = durable::read(&file, LEDGER_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
-        let read = bytes.map(|bytes| serde_json::from_slice::<Content>(&bytes));
-        let mut content = match read {
+        let parse_result = bytes.map(|bytes| serde_json::from_slice::<Content>(&bytes));
+        let mut content = match parse_result {
             Some(Ok(content)) if content.version == VERSION => content,
             Some(_) => {
                 let aside = file.with_extension("json.unreadable");
@@ -109,10 +109,10 @@ impl Ledger {
             }
         }
         // Skip any unused numbers that were reserved before the restart.
-        let first = content.next;
-        content.next = first + NUMBER_BATCH_SIZE;
+        let first_number = content.next;
+        content.next = first_number + NUMBER_BATCH_SIZE;
         let disks = DiskFormats::open(&file)?;
-        let ledger = Self { file, content: Mutex::new((content, first)), disks };
+        let ledger = Self { file, content: Mutex::new((content, first_number)), disks };
         ledger.save(&ledger.content.lock().0)?;
         Ok(ledger)
     }
@@ -150,18 +150,18 @@ impl Ledger {
         if content.vms.get(&vm) == entry.as_ref() {
             return Ok(());
         }
-        let old = match entry {
+        let old_entry = match entry {
             Some(entry) => content.vms.insert(vm, entry),
             None => content.vms.remove(&vm),
         };
-        let saved = self.save(content);
-        if saved.is_err() {
-            match old {
-                Some(old) => content.vms.insert(vm, old),
+        let save_result = self.save(content);
+        if save_result.is_err() {
+            match old_entry {
+                Some(old_entry) => content.vms.insert(vm, old_entry),
                 None => content.vms.remove(&vm),
             };
         }
-        saved
+        save_result
     }
 
     /// Returns true if `vm` is blocked from starting.
@@ -192,11 +192,11 @@ impl Ledger {
             false => content.locked.remove(&vm),
         };
         change(content, lock);
-        let saved = self.save(content);
-        if saved.is_err() {
+        let save_result = self.save(content);
+        if save_result.is_err() {
             change(content, !lock);
         }
-        saved
+        save_result
     }
 
     fn save(&self, content: &Content) -> Result<(), Refusal> {

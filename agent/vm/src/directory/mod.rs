@@ -135,15 +135,15 @@ impl Directory {
         loop {
             ticks.tick().await;
             let inner = self.inner.clone();
-            let replaced = blocking(move || Ok(inner.root.is_replaced())).await;
-            if replaced == Ok(true) && self.inner.vms().iter().all(is_idle_replica) {
+            let is_replaced = blocking(move || Ok(inner.root.is_replaced())).await;
+            if is_replaced == Ok(true) && self.inner.vms().iter().all(is_idle_replica) {
                 return;
             }
         }
     }
 
     fn find_vm(&self, vm: VmId) -> Result<Arc<Vm>, Refusal> {
-        let mut matching = self.inner.vms().into_iter().filter(|found| found.id == vm);
+        let mut matching = self.inner.vms().into_iter().filter(|candidate| candidate.id == vm);
         let first = matching.next().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         match matching.next() {
             // Prefer the running duplicate, so that it can be stopped. Other operations report both directories.
@@ -168,30 +168,30 @@ impl Drop for Directory {
 impl Inner {
     fn open(options: Options) -> Result<Self, Refusal> {
         check_no_hidden_service(&options.path)?;
-        let private = options.path.join(owner::PRIVATE_FOLDER);
-        for folder in [&options.path, &private] {
+        let private_folder = options.path.join(owner::PRIVATE_FOLDER);
+        for folder in [&options.path, &private_folder] {
             durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
         }
         let claim = Claim::acquire(&options.path, &options.node)?;
-        let home = RootFolder::from_path(&options.path)
+        let root = RootFolder::from_path(&options.path)
             .map_err(|error| access_error(&options.path.display().to_string(), &error))?;
         let boot =
             processes::read_boot_id().map_err(|error| access_error("/proc/sys/kernel/random/boot_id", &error))?;
         let ledger = Ledger::open(&options.path, &boot, options.clock.wall())?;
         let name: StorageName = "vms".parse()?;
-        let own = Location::new(StorageConfig { name, path: options.path.clone() });
+        let vm_location = Location::new(StorageConfig { name, path: options.path.clone() });
         let locations = options.storage.iter().cloned().map(Location::new).collect();
-        let scanned = Mutex::new((options.clock.now(), None));
+        let last_scan = Mutex::new((options.clock.now(), None));
         Ok(Self {
             options,
-            root: home,
+            root,
             ledger,
             freezes: Freezes::default(),
             catalog: Mutex::default(),
             writers: Mutex::default(),
             scan_count: tokio::sync::Mutex::default(),
-            last_scan: scanned,
-            vm_location: own,
+            last_scan,
+            vm_location,
             locations,
             _claim: claim,
         })
@@ -201,8 +201,8 @@ impl Inner {
         let inner = self.clone();
         // The probe writes a file, so skip it if the path now points to a different directory.
         let is_same_root = blocking(move || inner.root.check_unchanged()).await.is_ok();
-        let own = is_same_root.then_some(&self.vm_location);
-        let probes = self.locations.iter().chain(own).map(|location| {
+        let vm_location = is_same_root.then_some(&self.vm_location);
+        let probes = self.locations.iter().chain(vm_location).map(|location| {
             let (location, clock) = (location.clone(), self.options.clock.clone());
             location.probe(clock)
         });
@@ -246,9 +246,9 @@ impl VmService for Directory {
         let fault = self.inner.vm_location.report(&*self.inner.options.clock).fault;
         let (scanned_at, refusal) = self.inner.last_scan.lock().clone();
         let scan_age = now.since(scanned_at);
-        let slow = (scan_age > SLOW_SCAN_THRESHOLD + self.inner.options.scan_every)
+        let slow_scan_error = (scan_age > SLOW_SCAN_THRESHOLD + self.inner.options.scan_every)
             .then(|| format!("the scan of the VM directories has been stuck for {} s", scan_age.as_secs()));
-        match fault.or(slow) {
+        match fault.or(slow_scan_error) {
             _ if refusal.is_some() => refusal.map_or(Ok(()), Err),
             Some(why) => Err(Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, why)
                 .field("vm_service.path")
@@ -360,8 +360,8 @@ impl VmService for Directory {
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         let (inner, command) = (self.inner.clone(), command.to_vec());
         blocking(move || {
-            let known = inner.catalog.lock().iter().find(|(_, found)| found.id == vm).map(|(folder, _)| folder.clone());
-            let folder = known.unwrap_or_else(|| inner.replica_folder(vm));
+            let vm_folder = inner.catalog.lock().iter().find(|(_, entry)| entry.id == vm).map(|(folder, _)| folder.clone());
+            let folder = vm_folder.unwrap_or_else(|| inner.replica_folder(vm));
             program::check_executable(&inner.options.node, &folder, &command, std::env::var_os("PATH").as_deref())
         })
         .await
@@ -371,7 +371,7 @@ impl VmService for Directory {
         let (inner, images) = (self.inner.clone(), images.to_vec());
         blocking(move || {
             inner.ledger.disks.set_committed(vm, images.clone());
-            inner.vms().iter().filter(|found| found.id == vm).for_each(|found| found.invalidate_formats(&images));
+            inner.vms().iter().filter(|entry| entry.id == vm).for_each(|entry| entry.invalidate_formats(&images));
             Ok(())
         })
         .await
@@ -393,13 +393,13 @@ impl VmService for Directory {
         }
         let (inner, vm) = (self.inner.clone(), self.find_vm(vm)?);
         let id = FreezeId(inner.ledger.next_number()?);
-        let mark = PauseMarker::for_vm(&inner.options.path, vm.id);
-        let freeze = inner.freezes.open(id, &vm, inner.options.clock.now().after(hold), mark)?;
-        let (expiring, timer_inner) = (freeze.clone(), inner.clone());
+        let marker = PauseMarker::for_vm(&inner.options.path, vm.id);
+        let freeze = inner.freezes.open(id, &vm, inner.options.clock.now().after(hold), marker)?;
+        let (timer_freeze, timer_inner) = (freeze.clone(), inner.clone());
         let timer = tokio::spawn(async move {
             tokio::time::sleep(hold).await;
-            tracing::warn!(freeze = expiring.id.0, "a VM was not thawed in time; thawing it automatically");
-            expiring.end(&*timer_inner.options.clock);
+            tracing::warn!(freeze = timer_freeze.id.0, "a VM was not thawed in time; thawing it automatically");
+            timer_freeze.end(&*timer_inner.options.clock);
         });
         freeze.set_timer(timer.abort_handle());
         blocking(move || {
@@ -419,11 +419,11 @@ impl VmService for Directory {
 
     async fn thaw_all(&self) {
         let inner = self.inner.clone();
-        let ended = blocking(move || {
+        let end_freezes = blocking(move || {
             inner.freezes.end_all(&*inner.options.clock);
             Ok(())
         });
-        drop(ended.await);
+        drop(end_freezes.await);
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

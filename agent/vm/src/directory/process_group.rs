@@ -74,7 +74,7 @@ impl Session {
     pub(super) fn pause(&self, clock: &dyn Clock, timeout: Duration) -> Result<(), Refusal> {
         let started_at = clock.now();
         let timeout = timeout.min(PAUSE_TIMEOUT);
-        let mut known = BTreeSet::new();
+        let mut previous_pids = BTreeSet::new();
         loop {
             let members = self.signal(Signal::STOP).map_err(|error| self.pause_error(&error.to_string()))?;
             while !members.iter().all(|member| Process::is_paused(member.pid)) {
@@ -86,10 +86,10 @@ impl Session {
             }
             // Stopped processes cannot fork, so all are stopped once a full pass finds no new process.
             let pids: BTreeSet<i32> = members.iter().map(|member| member.pid).collect();
-            if pids == known {
+            if pids == previous_pids {
                 return Ok(());
             }
-            known = pids;
+            previous_pids = pids;
         }
     }
 
@@ -136,12 +136,12 @@ impl VmProcesses {
         {
             return Some(Self { session, child: None });
         }
-        let marked = processes
+        let token_process = processes
             .iter()
             .find(|process| process.alive && Process::has_env_variable(process.pid, RUN_TOKEN_VARIABLE, token))?;
-        let leader = processes.get(marked.session);
+        let leader = processes.get(token_process.session);
         let start = leader.map_or_else(|| session.map_or(0, |session| session.start), |leader| leader.start);
-        Some(Self { session: Session { pid: marked.session, start }, child: None })
+        Some(Self { session: Session { pid: token_process.session, start }, child: None })
     }
 
     /// Returns true if all processes have exited.
@@ -149,7 +149,7 @@ impl VmProcesses {
     /// `processes` may predate the VM's start, so the result is confirmed with a fresh process table, while no other
     /// thread can start the VM. Otherwise a running VM could be mistaken for an external writer.
     pub(super) fn has_exited(&mut self, processes: &Processes) -> bool {
-        !self.is_alive(processes) && Processes::read_session(self.session.pid).is_ok_and(|now| !self.is_alive(&now))
+        !self.is_alive(processes) && Processes::read_session(self.session.pid).is_ok_and(|table| !self.is_alive(&table))
     }
 
     fn is_alive(&mut self, processes: &Processes) -> bool {
@@ -163,7 +163,7 @@ impl VmProcesses {
 
     /// Sends SIGTERM, then SIGKILL after `grace`, and waits until all processes have exited.
     pub(super) fn terminate(&mut self, clock: &dyn Clock, grace: Duration) -> Result<(), Refusal> {
-        let failed = |why: String| {
+        let stop_error = |why: String| {
             Refusal::new(
                 Class::Failed,
                 codes::STOP_FAILED,
@@ -174,10 +174,10 @@ impl VmProcesses {
         };
         for (signal, wait) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
             let started_at = clock.now();
-            self.session.signal(signal).map_err(|error| failed(error.to_string()))?;
+            self.session.signal(signal).map_err(|error| stop_error(error.to_string()))?;
             self.session.resume();
             loop {
-                let processes = Processes::read_session(self.session.pid).map_err(|error| failed(error.to_string()))?;
+                let processes = Processes::read_session(self.session.pid).map_err(|error| stop_error(error.to_string()))?;
                 if !self.session.members(&processes).is_empty() {
                     if clock.now().since(started_at) > wait {
                         break;
@@ -191,7 +191,7 @@ impl VmProcesses {
                 return Ok(());
             }
         }
-        Err(failed("killed, but still running".to_owned()))
+        Err(stop_error("killed, but still running".to_owned()))
     }
 }
 

@@ -52,24 +52,24 @@ pub(super) fn check_executable(
             Err(error) => _ = first_unusable.get_or_insert((path, format!("cannot be executed: {error}"))),
         }
     }
-    let refused = |why: String| Refusal::new(Class::Refused, codes::PROGRAM_MISSING, why).field("command");
+    let program_error = |why: String| Refusal::new(Class::Refused, codes::PROGRAM_MISSING, why).field("command");
     Err(match first_unusable {
         Some((path, why)) => {
-            refused(format!("the VM's program {} on host {node} {why}", quoted(&path.to_string_lossy())))
+            program_error(format!("the VM's program {} on host {node} {why}", quoted(&path.to_string_lossy())))
                 .remedy(format!("run `chmod a+x {}` so that the VM service can execute it", path.display()))
         }
         None if !has_slash => {
-            refused(format!("the VM's program {} is not in the PATH of host {node}", quoted(program)))
+            program_error(format!("the VM's program {} is not in the PATH of host {node}", quoted(program)))
                 .remedy("install it on this host, or give its full path in the VM's vm.toml")
         }
         None if program.starts_with('/') => {
-            refused(format!("the VM's program {} does not exist on host {node}", quoted(program))).remedy(
+            program_error(format!("the VM's program {} does not exist on host {node}", quoted(program))).remedy(
                 "install it on this host, or change command in the VM's vm.toml to a program that both sites have",
             )
         }
         None => {
             let path = resolve_path(folder, program);
-            refused(format!(
+            program_error(format!(
                 "the VM's program {} is not on host {node} (there is no {})",
                 quoted(program),
                 path.display()

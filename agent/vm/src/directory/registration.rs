@@ -42,24 +42,24 @@ impl Inner {
         failed_over.iter().try_for_each(|folder| failback::undo_registration(folder))?;
         let text = generated_files::render_replica(registration)?;
         let folder = self.replica_folder(id);
-        let failed = |error: std::io::Error| access_error(&folder.display().to_string(), &error);
+        let folder_error = |error: std::io::Error| access_error(&folder.display().to_string(), &error);
         let file = folder.join(vm_file::VM_FILE);
         if registration.run.is_some() {
-            durable::create_folder(&folder).map_err(failed)?;
-            durable::replace(&file, text.as_bytes()).map_err(failed)?;
+            durable::create_folder(&folder).map_err(folder_error)?;
+            durable::replace(&file, text.as_bytes()).map_err(folder_error)?;
             return Ok(false);
         }
-        durable::create_folder_unsynced(&folder).map_err(failed)?;
-        durable::replace_atomic(&file, text.as_bytes()).map_err(failed)?;
+        durable::create_folder_unsynced(&folder).map_err(folder_error)?;
+        durable::replace_atomic(&file, text.as_bytes()).map_err(folder_error)?;
         Ok(failed_over.is_empty() && self.add_replica(&folder))
     }
 
     /// Makes a failed-over VM a primary on this host by rewriting its `vm.toml`.
     pub(super) fn adopt(&self, id: VmId) -> Result<(), Refusal> {
         self.root.check_unchanged()?;
-        let found = self.vms().into_iter().find(|vm| vm.id == id);
-        let found = found.ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
-        let core = found.core.lock();
+        let failed_over_vm = self.vms().into_iter().find(|vm| vm.id == id);
+        let failed_over_vm = failed_over_vm.ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
+        let core = failed_over_vm.core.lock();
         match core.file.role {
             VmRole::Primary => Ok(()),
             VmRole::FailedOver if failback::restore_vm_file(&core.folder)? => Ok(()),
@@ -88,27 +88,27 @@ impl Inner {
                 .field("vm")
                 .remedy("shut the VM down first"));
         }
-        let failed = |error: std::io::Error| access_error(&core.folder.display().to_string(), &error);
+        let folder_error = |error: std::io::Error| access_error(&core.folder.display().to_string(), &error);
         let file = core.folder.join(vm_file::VM_FILE);
         let retired_file = core.folder.join(format!("{}.{promotion}", vm_file::VM_FILE));
         match std::fs::rename(&file, &retired_file) {
             // An earlier call has renamed the file, which the next scan will detect.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && retired_file.exists() => {}
-            renamed => renamed.map_err(failed)?,
+            renamed => renamed.map_err(folder_error)?,
         }
-        durable::sync_folder(&core.folder).map_err(failed)
+        durable::sync_folder(&core.folder).map_err(folder_error)
     }
 
     pub(super) fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
         self.root.check_unchanged()?;
         let replicas = self.vms();
-        let replicas = replicas.iter().filter(|found| found.id == vm && found.report().role != VmRole::Primary);
+        let replicas = replicas.iter().filter(|entry| entry.id == vm && entry.report().role != VmRole::Primary);
         for replica in replicas {
             let folder = replica.core.lock().folder.clone();
-            let failed = |error: std::io::Error| access_error(&folder.display().to_string(), &error);
+            let folder_error = |error: std::io::Error| access_error(&folder.display().to_string(), &error);
             // A VM stays listed for a moment after an earlier call has removed its folder.
             let ignore_not_found = |result: std::io::Result<()>| match result {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(error)),
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(folder_error(error)),
                 _ => Ok(()),
             };
             ignore_not_found(std::fs::remove_file(folder.join(vm_file::VM_FILE)))?;

@@ -42,9 +42,9 @@ impl Inner {
             return Ok(());
         }
         let inner = self.clone();
-        let refreshed = super::blocking(move || inner.refresh_catalog()).await;
-        let (retiring, scan_error) = match refreshed {
-            Ok(gone) => (gone, None),
+        let refresh_result = super::blocking(move || inner.refresh_catalog()).await;
+        let (removed_vms, scan_error) = match refresh_result {
+            Ok(vms) => (vms, None),
             // The first scan has no earlier state to fall back on.
             Err(refusal) if *scans == 0 => return Err(refusal),
             Err(refusal) => (Vec::new(), Some(refusal)),
@@ -55,7 +55,7 @@ impl Inner {
                 .filter_map(|vm| vm.core.try_lock())
                 .for_each(|mut core| core.mark_hidden(refusal.clone()));
         }
-        for (folder, vm) in retiring {
+        for (folder, vm) in removed_vms {
             self.spawn_removal(folder, vm);
         }
         if *scans == 0 {
@@ -64,13 +64,13 @@ impl Inner {
         let number = *scans;
         *scans += 1;
         let inner = self.clone();
-        let view = super::blocking(move || inner.read_host_snapshot(number)).await?;
-        let view = Arc::new(view);
+        let snapshot = super::blocking(move || inner.read_host_snapshot(number)).await?;
+        let snapshot = Arc::new(snapshot);
         let mut checks = JoinSet::new();
         for vm in self.vms().into_iter().filter(|vm| !vm.is_removing.load(Ordering::Acquire)) {
-            let (inner, view) = (self.clone(), view.clone());
+            let (inner, snapshot) = (self.clone(), snapshot.clone());
             // Do not use `JoinSet::spawn_blocking`: slow checks must continue after the set is dropped.
-            checks.spawn(async move { spawn_blocking(move || vm.check(&inner, &view)).await });
+            checks.spawn(async move { spawn_blocking(move || vm.check(&inner, &snapshot)).await });
         }
         _ = tokio::time::timeout(CHECK_TIMEOUT, async { while checks.join_next().await.is_some() {} }).await;
         scan_error.map_or(Ok(()), Err)
@@ -80,31 +80,31 @@ impl Inner {
     /// `vm_service.path` is unreadable or hidden by a mount.
     fn refresh_catalog(&self) -> Result<Vec<(PathBuf, Arc<Vm>)>, Refusal> {
         self.root.check_unchanged()?;
-        let known = self.catalog.lock().keys().cloned().collect();
-        let found = folders::read_all(&self.options.path, &known)?;
+        let known_folders = self.catalog.lock().keys().cloned().collect();
+        let vm_folders = folders::read_all(&self.options.path, &known_folders)?;
         // Something may have been mounted meanwhile.
         self.root.check_unchanged()?;
-        let gone = self.reconcile(found);
+        let removed_vms = self.reconcile(vm_folders);
         self.root.check_unchanged()?;
-        Ok(gone)
+        Ok(removed_vms)
     }
 
     /// Adds the replica that was just written to `folder` to the catalog, without a full scan. Returns false if a scan
     /// is needed, for example because the directory's VM still has processes. The caller must hold the scan lock.
     pub(super) fn add_replica(&self, folder: &Path) -> bool {
-        let Some(found) = folders::read_folder(folder).filter(|found| found.error.is_none()) else { return false };
-        let known = self.catalog.lock().get(folder).cloned();
-        let vm = match known {
+        let Some(vm_folder) = folders::read_folder(folder).filter(|vm_folder| vm_folder.error.is_none()) else { return false };
+        let existing_vm = self.catalog.lock().get(folder).cloned();
+        let vm = match existing_vm {
             Some(vm) => {
-                let same = vm.core.try_lock().filter(|core| found.file.id == Some(core.id) && core.processes.is_none());
-                let (Some(mut core), false) = (same, vm.is_removing.load(Ordering::Acquire)) else { return false };
-                update_definition(&mut core, found);
+                let idle_core = vm.core.try_lock().filter(|core| vm_folder.file.id == Some(core.id) && core.processes.is_none());
+                let (Some(mut core), false) = (idle_core, vm.is_removing.load(Ordering::Acquire)) else { return false };
+                update_definition(&mut core, vm_folder);
                 drop(core);
                 vm
             }
             None => {
-                let id = self.resolve_vm_id(folder, &found.file);
-                let vm = Vm::from_folder(self, id, folder, found);
+                let id = self.resolve_vm_id(folder, &vm_folder.file);
+                let vm = Vm::from_folder(self, id, folder, vm_folder);
                 self.catalog.lock().insert(folder.to_owned(), vm.clone());
                 vm
             }
@@ -122,14 +122,14 @@ impl Inner {
         self.catalog.lock().values().cloned().collect()
     }
 
-    fn read_host_snapshot(&self, number: u64) -> Result<HostSnapshot, Refusal> {
+    fn read_host_snapshot(&self, scan_number: u64) -> Result<HostSnapshot, Refusal> {
         let processes = Processes::read().map_err(|error| access_error("/proc", &error))?;
         let lockers = foreign_writers::find_lockers(&processes);
         let vms = self.vms();
-        let starting = vms.iter().any(|vm| {
+        let is_any_starting = vms.iter().any(|vm| {
             vm.core.try_lock().is_some_and(|core| core.desired == DesiredState::Start && core.can_autostart())
         });
-        let writers = if starting || number.is_multiple_of(SCANS_PER_WRITER_SEARCH) {
+        let writers = if is_any_starting || scan_number.is_multiple_of(SCANS_PER_WRITER_SEARCH) {
             let files: BTreeSet<FileId> = vms.iter().flat_map(|vm| vm.image_files()).collect();
             let writers = foreign_writers::find_writers(&files);
             self.writers.lock().clone_from(&writers);
@@ -143,7 +143,7 @@ impl Inner {
     /// Updates the catalog from `folders`. Returns the VMs whose directories are gone.
     fn reconcile(&self, mut folders: BTreeMap<PathBuf, VmFolder>) -> Vec<(PathBuf, Arc<Vm>)> {
         let catalog = self.catalog.lock().clone();
-        let mut gone: BTreeMap<PathBuf, Arc<Vm>> = BTreeMap::new();
+        let mut removed_vms: BTreeMap<PathBuf, Arc<Vm>> = BTreeMap::new();
         for (folder, vm) in &catalog {
             if vm.is_removing.load(Ordering::Acquire) {
                 // Ignore a directory that has reappeared until its old processes have exited.
@@ -155,67 +155,69 @@ impl Inner {
                 continue;
             };
             match folders.remove(folder) {
-                Some(found) if core.is_hidden_by(&found) => {
+                Some(on_disk) if core.is_hidden_by(&on_disk) => {
                     core.mark_hidden(folder_visibility::hidden_vm_error(folder, folder_visibility::REPLACED_REASON))
                 }
-                Some(found) if found.file.id.is_none_or(|id| id == core.id) => update_definition(&mut core, found),
+                Some(on_disk) if on_disk.file.id.is_none_or(|id| id == core.id) => update_definition(&mut core, on_disk),
                 // The directory now defines another VM, which is added once the old VM is removed.
-                Some(_) => _ = gone.insert(folder.clone(), vm.clone()),
+                Some(_) => _ = removed_vms.insert(folder.clone(), vm.clone()),
                 None => match folder_visibility::classify_missing(folder, core.folder_id) {
                     MissingReason::Hidden(why) => core.mark_hidden(folder_visibility::hidden_vm_error(folder, &why)),
                     MissingReason::Emptied if core.processes.is_some() => {
                         (core.file_error, core.is_hidden) = (Some(missing_file_error(folder)), false);
                     }
-                    MissingReason::Emptied | MissingReason::Removed => _ = gone.insert(folder.clone(), vm.clone()),
+                    MissingReason::Emptied | MissingReason::Removed => _ = removed_vms.insert(folder.clone(), vm.clone()),
                 },
             }
         }
-        self.follow_renames(&mut folders, &mut gone);
-        for (folder, found) in folders {
-            let id = self.resolve_vm_id(&folder, &found.file);
-            let vm = Vm::from_folder(self, id, &folder, found);
+        self.follow_renames(&mut folders, &mut removed_vms);
+        for (folder, on_disk) in folders {
+            let id = self.resolve_vm_id(&folder, &on_disk.file);
+            let vm = Vm::from_folder(self, id, &folder, on_disk);
             self.catalog.lock().insert(folder, vm);
         }
-        self.mark_duplicates(&gone, |_| true);
-        gone.into_iter().collect()
+        self.mark_duplicates(&removed_vms, |_| true);
+        removed_vms.into_iter().collect()
     }
 
     /// Detects renamed VM directories, so that their VMs keep running.
-    fn follow_renames(&self, folders: &mut BTreeMap<PathBuf, VmFolder>, gone: &mut BTreeMap<PathBuf, Arc<Vm>>) {
-        let old_names: Vec<PathBuf> = gone.keys().cloned().collect();
-        for old in old_names {
-            let Some(vm) = gone.get(&old).cloned() else { continue };
+    fn follow_renames(&self, folders: &mut BTreeMap<PathBuf, VmFolder>, removed_vms: &mut BTreeMap<PathBuf, Arc<Vm>>) {
+        let old_names: Vec<PathBuf> = removed_vms.keys().cloned().collect();
+        for old_path in old_names {
+            let Some(vm) = removed_vms.get(&old_path).cloned() else { continue };
             let Some(mut core) = vm.core.try_lock() else { continue };
-            let mut matching = folders.iter().filter(|(_, found)| found.file.id == Some(core.id));
-            let (Some((new, _)), None) = (matching.next(), matching.next()) else { continue };
-            if old.exists() {
+            let mut matching = folders.iter().filter(|(_, on_disk)| on_disk.file.id == Some(core.id));
+            let (Some((new_path, _)), None) = (matching.next(), matching.next()) else { continue };
+            if old_path.exists() {
                 continue;
             }
-            let new = new.clone();
-            if let Some(found) = folders.remove(&new) {
-                tracing::info!(vm = %core.id, from = %old.display(), to = %new.display(), "VM directory renamed");
-                core.folder.clone_from(&new);
-                update_definition(&mut core, found);
+            let new_path = new_path.clone();
+            if let Some(on_disk) = folders.remove(&new_path) {
+                tracing::info!(
+                    vm = %core.id, from = %old_path.display(), to = %new_path.display(), "VM directory renamed"
+                );
+                core.folder.clone_from(&new_path);
+                update_definition(&mut core, on_disk);
                 if let Some(mut entry) = self.ledger.get(core.id) {
-                    entry.folder.clone_from(&new);
+                    entry.folder.clone_from(&new_path);
                     if let Err(refusal) = self.ledger.set(core.id, Some(entry)) {
                         tracing::warn!(vm = %core.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
                     }
                 }
                 drop(core);
-                gone.remove(&old);
+                removed_vms.remove(&old_path);
                 let mut catalog = self.catalog.lock();
-                catalog.remove(&old);
-                catalog.insert(new, vm);
+                catalog.remove(&old_path);
+                catalog.insert(new_path, vm);
             }
         }
     }
 
     /// Returns the VM's ID from `vm.toml` or from the ledger, or else derives an ID from the directory's path.
     fn resolve_vm_id(&self, folder: &Path, file: &VmFile) -> VmId {
-        let remembered =
+        let id_from_ledger =
             || self.ledger.entries().into_iter().find(|(_, entry)| entry.folder == folder).map(|(id, _)| id);
-        file.id.or_else(remembered).unwrap_or_else(|| {
+        file.id.or_else(id_from_ledger).unwrap_or_else(|| {
             let hash =
                 blake3::derive_key("landfall vm folder without a readable uuid", folder.as_os_str().as_encoded_bytes());
             let mut bytes = [0; 16];
@@ -225,10 +227,10 @@ impl Inner {
     }
 
     /// Flags VMs that share their ID with another directory. Considers only IDs for which `should_check` returns true.
-    fn mark_duplicates(&self, gone: &BTreeMap<PathBuf, Arc<Vm>>, should_check: impl Fn(VmId) -> bool) {
+    fn mark_duplicates(&self, removed_vms: &BTreeMap<PathBuf, Arc<Vm>>, should_check: impl Fn(VmId) -> bool) {
         let mut by_id: BTreeMap<VmId, Vec<(PathBuf, Arc<Vm>)>> = BTreeMap::new();
         for (folder, vm) in self.catalog.lock().iter().filter(|(_, vm)| should_check(vm.id)) {
-            if !gone.contains_key(folder) && !vm.is_removing.load(Ordering::Acquire) {
+            if !removed_vms.contains_key(folder) && !vm.is_removing.load(Ordering::Acquire) {
                 by_id.entry(vm.id).or_default().push((folder.clone(), vm.clone()));
             }
         }
@@ -260,8 +262,8 @@ impl Inner {
     async fn recover_orphans(self: &Arc<Self>) {
         let inner = self.clone();
         let recovery = super::blocking(move || {
-            let listed: BTreeSet<VmId> = inner.vms().iter().map(|vm| vm.id).collect();
-            for (id, entry) in inner.ledger.entries().into_iter().filter(|(id, _)| !listed.contains(id)) {
+            let listed_ids: BTreeSet<VmId> = inner.vms().iter().map(|vm| vm.id).collect();
+            for (id, entry) in inner.ledger.entries().into_iter().filter(|(id, _)| !listed_ids.contains(id)) {
                 if let Err(refusal) = inner.recover_orphan(id, &entry) {
                     tracing::error!(vm = %id, err = %refusal, "a VM whose directory is missing may still be running");
                 }
@@ -298,20 +300,20 @@ impl Inner {
             return Ok(());
         }
         tracing::warn!(vm = %id, err = %fault, "a VM is running, but its vm.toml is missing");
-        let found = VmFolder { file: VmFile::empty(), error: Some(fault), folder_id: None };
-        let vm = Vm::from_folder(self, id, &folder, found);
+        let placeholder = VmFolder { file: VmFile::empty(), error: Some(fault), folder_id: None };
+        let vm = Vm::from_folder(self, id, &folder, placeholder);
         self.catalog.lock().insert(folder, vm);
         Ok(())
     }
 }
 
 /// Applies a reread `vm.toml`. If the file is invalid, the last valid definition stays in effect.
-fn update_definition(core: &mut VmCore, found: VmFolder) {
-    if found.error.is_none() {
-        core.file = found.file;
+fn update_definition(core: &mut VmCore, vm_folder: VmFolder) {
+    if vm_folder.error.is_none() {
+        core.file = vm_folder.file;
     }
-    core.file_error = found.error;
-    (core.folder_id, core.is_hidden) = (found.folder_id, false);
+    core.file_error = vm_folder.error;
+    (core.folder_id, core.is_hidden) = (vm_folder.folder_id, false);
 }
 
 fn missing_file_error(folder: &Path) -> Refusal {

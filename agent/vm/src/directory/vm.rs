@@ -54,8 +54,8 @@ pub(super) struct HostSnapshot {
 
 impl Vm {
     /// Creates the VM for a newly found directory, and adopts its running processes.
-    pub(super) fn from_folder(inner: &Inner, id: VmId, folder: &Path, found: VmFolder) -> Arc<Self> {
-        let VmFolder { file, error: fault, folder_id: place } = found;
+    pub(super) fn from_folder(inner: &Inner, id: VmId, folder: &Path, vm_folder: VmFolder) -> Arc<Self> {
+        let VmFolder { file, error: fault, folder_id } = vm_folder;
         let ledger_entry = inner.ledger.get(id).filter(|entry| entry.folder == folder || !entry.folder.exists());
         let mut desired = ledger_entry.as_ref().map_or(DesiredState::Start, |entry| entry.wish);
         let group = ledger_entry.as_ref().and_then(|entry| {
@@ -83,7 +83,7 @@ impl Vm {
             folder: folder.to_owned(),
             file,
             file_error: fault,
-            folder_id: place,
+            folder_id,
             is_hidden: false,
             duplicate: None,
             processes: group,
@@ -96,12 +96,12 @@ impl Vm {
             is_stable: false,
         };
         core.advance_run(inner);
-        let shown = Mutex::new(Arc::new(core.build_report(None, false)));
+        let report = Mutex::new(Arc::new(core.build_report(None, false)));
         Arc::new(Self {
             id,
             core: Mutex::new(core),
             is_removing: AtomicBool::new(false),
-            report: shown,
+            report,
             check_started_at: Mutex::default(),
         })
     }
@@ -118,30 +118,30 @@ impl Vm {
     }
 
     /// Checks the VM, starts it if it should run, and updates its report.
-    pub(super) fn check(&self, inner: &Inner, view: &HostSnapshot) {
+    pub(super) fn check(&self, inner: &Inner, snapshot: &HostSnapshot) {
         let now = inner.options.clock.now();
         let Some(mut core) = self.core.try_lock() else { return self.report_slow_check(now) };
         *self.check_started_at.lock() = Some(now);
-        core.detect_exit(inner, &view.processes);
+        core.detect_exit(inner, &snapshot.processes);
         core.stop_if_replica(inner);
         let image_fault = if core.is_hidden { None } else { core.check_images(inner) };
         let vm_session = core.processes.as_ref().map(|group| group.session.pid);
         let (mut writer, mut locker) = (None, None);
-        let mut is_written = false;
+        let mut has_external_writer = false;
         if core.file.role != VmRole::Replica {
             for (disk, fingerprint) in core.file.disks.iter().zip(&core.fingerprints) {
                 let Some(file) = fingerprint.map(|fingerprint| fingerprint.file) else { continue };
-                let stranger = |holders| foreign_writers::first_external(holders, file, vm_session);
+                let find_external = |users| foreign_writers::first_external(users, file, vm_session);
                 writer = writer.or_else(|| {
-                    stranger(&view.writers).map(|holder| foreign_writers::writer_error(&disk.path, &holder.name))
+                    find_external(&snapshot.writers).map(|user| foreign_writers::writer_error(&disk.path, &user.name))
                 });
-                is_written |= foreign_writers::has_live_external(&view.writers, file, vm_session);
-                let found = || foreign_writers::conflicting_locker(&view.lockers, file, vm_session, disk.readonly);
+                has_external_writer |= foreign_writers::has_live_external(&snapshot.writers, file, vm_session);
+                let find_locker = || foreign_writers::conflicting_locker(&snapshot.lockers, file, vm_session, disk.readonly);
                 locker =
-                    locker.or_else(|| found().map(|holder| foreign_writers::locked_error(&disk.path, &holder.name)));
+                    locker.or_else(|| find_locker().map(|user| foreign_writers::locked_error(&disk.path, &user.name)));
             }
         }
-        if is_written && core.processes.is_none() {
+        if has_external_writer && core.processes.is_none() {
             core.advance_run(inner);
         }
         let mut fault = core.definition_error().or(image_fault).or(locker);
@@ -159,7 +159,7 @@ impl Vm {
         if !core.is_hidden {
             core.rotate_logs();
         }
-        self.publish_report(core.build_report(fault, is_written));
+        self.publish_report(core.build_report(fault, has_external_writer));
         *self.check_started_at.lock() = None;
     }
 
@@ -190,11 +190,11 @@ impl Vm {
     pub(super) fn start(&self, inner: &Inner) -> Result<(), Refusal> {
         let mut core = self.core.lock();
         self.refresh_processes(inner, &mut core)?;
-        let refused = |code, why: &str, remedy: &str| {
+        let start_error = |code, why: &str, remedy: &str| {
             Refusal::new(Class::Refused, code, format!("VM {} {why}", core.id)).field("vm").remedy(remedy)
         };
         if core.file.role == VmRole::Replica {
-            return Err(refused(
+            return Err(start_error(
                 codes::VM_IS_REPLICA,
                 "is a replica on this host, so it cannot be started directly",
                 "use `landfall failover test`, `planned` or `unplanned` to run it",
@@ -205,13 +205,13 @@ impl Vm {
         }
         if inner.ledger.is_locked(core.id) {
             let remedy = "the VM may be running at the other site; see `landfall failover status`";
-            return Err(refused(codes::VM_LOCKED, "is blocked from starting on this host", remedy));
+            return Err(start_error(codes::VM_LOCKED, "is blocked from starting on this host", remedy));
         }
         if let Some(fault) = core.definition_error() {
             return Err(fault);
         }
         if core.file.command.is_empty() {
-            return Err(refused(codes::NO_COMMAND, "has no start command", "add command = [...] to its vm.toml"));
+            return Err(start_error(codes::NO_COMMAND, "has no start command", "add command = [...] to its vm.toml"));
         }
         if inner.freezes.for_vm(self).is_some() {
             return Err(freeze::frozen_error(self));
@@ -222,8 +222,8 @@ impl Vm {
         let files = core.fingerprints.iter().flatten().map(|fingerprint| fingerprint.file).collect();
         let writers = foreign_writers::find_writers(&files);
         for (disk, fingerprint) in core.file.disks.iter().zip(core.fingerprints.iter().flatten()) {
-            if let Some(holder) = foreign_writers::first_external(&writers, fingerprint.file, None) {
-                return Err(foreign_writers::writer_error(&disk.path, &holder.name));
+            if let Some(writer) = foreign_writers::first_external(&writers, fingerprint.file, None) {
+                return Err(foreign_writers::writer_error(&disk.path, &writer.name));
             }
         }
         self.launch(inner, &mut core)?;
@@ -236,10 +236,10 @@ impl Vm {
     pub(super) fn stop(&self, inner: &Inner, was_running: bool) -> Result<(), Refusal> {
         inner.root.check_unchanged()?;
         let mut core = self.core.lock();
-        let ran = was_running || core.processes.is_some();
+        let was_active = was_running || core.processes.is_some();
         self.terminate_processes(inner, &mut core)?;
         if core.file.role != VmRole::Replica {
-            core.desired = match (inner.ledger.is_locked(core.id), ran, core.desired) {
+            core.desired = match (inner.ledger.is_locked(core.id), was_active, core.desired) {
                 (false, ..) => DesiredState::Stopped,
                 // The VM is stopped only for its lock, so restart it once it is unlocked.
                 (true, true, _) => DesiredState::Start,
@@ -265,8 +265,8 @@ impl Vm {
     }
 
     fn terminate_processes(&self, inner: &Inner, core: &mut VmCore) -> Result<(), Refusal> {
-        if let Some(frozen) = inner.freezes.for_vm(self) {
-            frozen.end(&*inner.options.clock);
+        if let Some(freeze) = inner.freezes.for_vm(self) {
+            freeze.end(&*inner.options.clock);
         }
         if let Some(group) = &mut core.processes {
             group.terminate(&*inner.options.clock, TERM_GRACE_PERIOD)?;
@@ -278,13 +278,13 @@ impl Vm {
 
     fn launch(&self, inner: &Inner, core: &mut VmCore) -> Result<(), Refusal> {
         inner.check_not_reserved(&core.file)?;
-        let before = core.desired;
+        let previous_desired = core.desired;
         core.advance_run(inner);
         // Publish the new run number before the VM can write, so that readers know that the disks may change.
         self.publish_report(core.build_report(None, false));
         let token = format!("{}-{}", core.id, core.run);
         core.desired = DesiredState::Running;
-        core.save_to_ledger(inner, Some(token.clone())).inspect_err(|_| core.desired = before)?;
+        core.save_to_ledger(inner, Some(token.clone())).inspect_err(|_| core.desired = previous_desired)?;
         let job = Job {
             folder: core.folder.clone(),
             command: core.file.command.clone(),
@@ -302,7 +302,7 @@ impl Vm {
                 Ok(())
             }
             Err(refusal) => {
-                core.desired = before;
+                core.desired = previous_desired;
                 core.save_to_ledger(inner, None)?;
                 Err(refusal)
             }
@@ -318,20 +318,20 @@ impl Vm {
         // Wait for a running check, which could publish a report based on the old formats.
         let _core = self.core.lock();
         let mut report = self.report.lock();
-        let has_other_format = |known: &KnownImage| {
-            report.images.iter().any(|image| image.target == known.target && image.format != known.format)
+        let has_other_format = |committed: &KnownImage| {
+            report.images.iter().any(|image| image.target == committed.target && image.format != committed.format)
         };
-        if let Some(known) = images.iter().find(|known| has_other_format(known)) {
-            let fault = not_measured_error(&known.target);
+        if let Some(committed) = images.iter().find(|committed| has_other_format(committed)) {
+            let fault = not_measured_error(&committed.target);
             Arc::make_mut(&mut report).fault.get_or_insert(fault);
         }
     }
 
     /// Reports an error if a check of this VM has been blocked on its images for too long.
     fn report_slow_check(&self, now: Time) {
-        let waiting =
+        let blocked_for =
             self.check_started_at.lock().map(|since| now.since(since)).filter(|age| *age > SLOW_CHECK_THRESHOLD);
-        if let Some(age) = waiting {
+        if let Some(age) = blocked_for {
             let mut report = self.report.lock();
             let message =
                 format!("the disk images of VM {} have not responded for {} s", report.vm.name, age.as_secs());

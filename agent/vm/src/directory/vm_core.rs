@@ -85,23 +85,23 @@ impl VmCore {
         (self.file_error, self.is_hidden) = (Some(fault), true);
     }
 
-    /// Returns true if `found` is a mount or symlink that hides the directory of this running VM.
-    pub(super) fn is_hidden_by(&self, found: &VmFolder) -> bool {
-        let (Some(before), Some(now)) = (self.folder_id, found.folder_id) else { return false };
-        self.processes.is_some() && folder_visibility::is_hidden_by(&self.folder, before, now)
+    /// Returns true if `vm_folder` is a mount or symlink that hides the directory of this running VM.
+    pub(super) fn is_hidden_by(&self, vm_folder: &VmFolder) -> bool {
+        let (Some(old_id), Some(new_id)) = (self.folder_id, vm_folder.folder_id) else { return false };
+        self.processes.is_some() && folder_visibility::is_hidden_by(&self.folder, old_id, new_id)
     }
 
     /// Updates the state and returns true if the VM's processes have exited since the last check.
     pub(super) fn detect_exit(&mut self, inner: &Inner, processes: &Processes) -> bool {
-        let ended = self.processes.as_mut().is_some_and(|group| group.has_exited(processes));
-        if ended {
+        let has_exited = self.processes.as_mut().is_some_and(|group| group.has_exited(processes));
+        if has_exited {
             tracing::info!(vm = %self.id, "VM stopped");
             self.processes = None;
             self.desired = DesiredState::Ended;
             self.advance_run(inner);
             self.save_exit(inner);
         }
-        ended
+        has_exited
     }
 
     fn save_exit(&self, inner: &Inner) {
@@ -146,9 +146,9 @@ impl VmCore {
                 }
                 Err(refusal) => {
                     // Keep the last result for a running VM, which still has its original image open.
-                    let last = self.images.iter().find(|image| self.processes.is_some() && image.target == disk.target);
-                    fingerprints.push(last.and_then(|_| self.fingerprints.get(index).copied().flatten()));
-                    images.extend(last.cloned());
+                    let last_image = self.images.iter().find(|image| self.processes.is_some() && image.target == disk.target);
+                    fingerprints.push(last_image.and_then(|_| self.fingerprints.get(index).copied().flatten()));
+                    images.extend(last_image.cloned());
                     fault.get_or_insert(refusal);
                 }
             }
@@ -203,8 +203,8 @@ impl VmCore {
         }
     }
 
-    /// Builds the VM's report. `written` means that another process may be writing to the images.
-    pub(super) fn build_report(&self, fault: Option<Refusal>, written: bool) -> VmReport {
+    /// Builds the VM's report. `has_external_writer` means that another process may be writing to the images.
+    pub(super) fn build_report(&self, fault: Option<Refusal>, has_external_writer: bool) -> VmReport {
         let size = |target: &DiskTarget| {
             self.images.iter().find(|image| image.target == *target).map_or(0, |image| image.bytes)
         };
@@ -219,14 +219,14 @@ impl VmCore {
             adapters: self.file.adapters.clone(),
             launch: self.failover_launch(),
         };
-        let is_running = self.processes.is_some() || self.desired == DesiredState::Running || written;
-        let primary = self.file.role == VmRole::Primary;
+        let is_running = self.processes.is_some() || self.desired == DesiredState::Running || has_external_writer;
+        let is_primary = self.file.role == VmRole::Primary;
         VmReport {
             vm,
             role: self.file.role,
             state: if is_running { VmState::Running } else { VmState::Stopped },
             run: self.run,
-            stopped_only: primary && (self.file.command.is_empty() || written),
+            stopped_only: is_primary && (self.file.command.is_empty() || has_external_writer),
             images: self.images.clone(),
             fault: fault.or_else(|| self.definition_error()).or_else(|| self.unmeasured_disk_error()),
         }
@@ -238,8 +238,8 @@ impl VmCore {
             return Launch::default();
         }
         let image = |disk: &DiskFile| {
-            let found = self.images.iter().find(|image| image.target == disk.target)?;
-            let raw = found.format == ImageFormat::Raw;
+            let inspected_image = self.images.iter().find(|image| image.target == disk.target)?;
+            let raw = inspected_image.format == ImageFormat::Raw;
             Some(LaunchImage { target: disk.target.clone(), path: disk.configured_path.clone(), raw })
         };
         let Some(images) = self.file.disks.iter().map(image).collect::<Option<Vec<_>>>() else {
@@ -247,9 +247,9 @@ impl VmCore {
         };
         let is_current = self.portable.inputs.as_ref().is_some_and(|(_, command, _)| *command == self.file.command);
         let command = if is_current { &self.portable.command } else { &self.file.command };
-        let foreign = self.images.iter().map(|image| image.format).filter(|format| format.is_foreign());
+        let foreign_formats = self.images.iter().map(|image| image.format).filter(|format| format.is_foreign());
         let command =
-            foreign.fold(command.clone(), |command, format| naming::with_qcow2_format(&command, format.word()));
+            foreign_formats.fold(command.clone(), |command, format| naming::with_qcow2_format(&command, format.word()));
         let launch = Launch { command, images };
         if launch.fits() { launch } else { Launch::default() }
     }
@@ -262,21 +262,21 @@ impl VmCore {
             file: (fingerprint.file.device, fingerprint.file.inode),
             path: disk.configured_path.clone(),
         });
-        let basis = (self.run, self.file.command.clone(), images.collect::<Vec<_>>());
-        if self.portable.inputs.as_ref() != Some(&basis) {
-            let command = naming::normalize_image_paths(&self.file.command, &self.folder, &basis.2);
-            self.portable = PortableCommand { inputs: Some(basis), command };
+        let inputs = (self.run, self.file.command.clone(), images.collect::<Vec<_>>());
+        if self.portable.inputs.as_ref() != Some(&inputs) {
+            let command = naming::normalize_image_paths(&self.file.command, &self.folder, &inputs.2);
+            self.portable = PortableCommand { inputs: Some(inputs), command };
         }
     }
 
     /// Returns an error if a disk has not been inspected yet, because replication needs the disk's size.
     fn unmeasured_disk_error(&self) -> Option<Refusal> {
-        let unknown = self
+        let unmeasured_disk = self
             .file
             .disks
             .iter()
             .find(|disk| disk.bytes.is_none() && !self.images.iter().any(|image| image.target == disk.target))?;
-        Some(not_measured_error(&unknown.target))
+        Some(not_measured_error(&unmeasured_disk.target))
     }
 
     /// Returns the name from `vm.toml`, falling back to the directory's name and then the ID.

@@ -107,13 +107,13 @@ impl VmFile {
 
     /// Reads the `vm.toml` in `folder`, together with any errors. Returns `None` if the file does not exist.
     pub(super) fn load(folder: &Path) -> Option<(Self, Option<Faults>)> {
-        let refused = |why: &str, remedy| (Self::empty(), Some(Self::read_error(folder, why, remedy)));
+        let empty_with_error = |why: &str, remedy| (Self::empty(), Some(Self::read_error(folder, why, remedy)));
         Some(match durable::read(&folder.join(VM_FILE), FILE_BYTES_MAX) {
             Ok(bytes) => match encoding::decode_utf8(bytes?) {
                 Ok(text) => Self::parse_all(folder, &text),
-                Err((why, remedy)) => refused(&why, remedy),
+                Err((why, remedy)) => empty_with_error(&why, remedy),
             },
-            Err(error) => refused(&error.to_string(), "make vm.toml readable"),
+            Err(error) => empty_with_error(&error.to_string(), "make vm.toml readable"),
         })
     }
 }
@@ -121,8 +121,8 @@ impl VmFile {
 /// Reads and validates the `vm.toml` at `file`, and reports all errors together.
 pub fn check(file: &Path) -> Result<(), Faults> {
     let folder = file.parent().unwrap_or(Path::new(""));
-    let missing = || VmFile::read_error(folder, "there is no such file", "specify a VM's directory or its vm.toml");
-    let (_, faults) = VmFile::load(folder).ok_or_else(missing)?;
+    let missing_error = || VmFile::read_error(folder, "there is no such file", "specify a VM's directory or its vm.toml");
+    let (_, faults) = VmFile::load(folder).ok_or_else(missing_error)?;
     faults.map_or(Ok(()), Err)
 }
 
@@ -153,9 +153,9 @@ fn read_definition(folder: &Path, top: &Section<'_, '_>) -> VmFile {
     let command = read_command(top, role);
     let primary: Option<Fqdn> = top.parsed("primary");
     let epoch = top.integer("epoch", 0..=i64::MAX as u64).map(Epoch::from_number);
-    for (key, given) in [("primary", primary.is_some()), ("epoch", epoch.is_some())] {
+    for (key, is_given) in [("primary", primary.is_some()), ("epoch", epoch.is_some())] {
         match role {
-            VmRole::Primary if given => {
+            VmRole::Primary if is_given => {
                 top.report_invalid(key, "only a replica can have this key", "remove the key, or set role = \"replica\"")
             }
             VmRole::Replica | VmRole::Test | VmRole::FailedOver if !top.has_key(key) => {
@@ -197,7 +197,7 @@ fn read_disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFil
         top.report_invalid("disk", &format!("{} disks", sections.len()), &format!("use at most {DISKS_MAX}"));
         return Vec::new();
     }
-    let mut found: Vec<(DiskFile, usize)> = Vec::new();
+    let mut disks_with_lines: Vec<(DiskFile, usize)> = Vec::new();
     for section in &sections {
         for (key, remedy) in
             [("target", "name the disk, such as target = \"vda\""), ("path", "set path to the image file")]
@@ -233,22 +233,22 @@ fn read_disks(folder: &Path, top: &Section<'_, '_>, role: VmRole) -> Vec<DiskFil
         section.finish();
         let (Some(target), Some(path)) = (target, path) else { continue };
         let disk = DiskFile { target, path: folder.join(&path), configured_path: path, bytes, format, readonly };
-        if let Some((_, line)) = found.iter().find(|(other, _)| other.target == disk.target) {
+        if let Some((_, line)) = disks_with_lines.iter().find(|(other, _)| other.target == disk.target) {
             section.report_invalid(
                 "target",
                 &format!("'{}' is also the disk on line {line}", disk.target),
                 "give each disk a unique target",
             );
-        } else if let Some((other, line)) = found.iter().find(|(other, _)| other.path == disk.path)
+        } else if let Some((other, line)) = disks_with_lines.iter().find(|(other, _)| other.path == disk.path)
             && role != VmRole::Replica
         {
             let problem = format!("{} is also disk '{}' on line {line}", disk.path.display(), other.target);
             section.report_invalid("path", &problem, "give each disk an image of its own");
         } else {
-            found.push((disk, section.line_of("target")));
+            disks_with_lines.push((disk, section.line_of("target")));
         }
     }
-    let mut disks: Vec<DiskFile> = found.into_iter().map(|(disk, _)| disk).collect();
+    let mut disks: Vec<DiskFile> = disks_with_lines.into_iter().map(|(disk, _)| disk).collect();
     disks.sort_by(|a, b| a.target.cmp(&b.target));
     disks
 }
@@ -259,17 +259,17 @@ fn read_format(section: &Section<'_, '_>, role: VmRole, path: Option<&str>) -> O
         let is_failover_image = matches!(role, VmRole::Test | VmRole::FailedOver);
         return path.filter(|_| is_failover_image).and_then(|path| format_from_extension(Path::new(path)));
     };
-    let found = ImageFormat::of_word(&word);
+    let declared_format = ImageFormat::of_word(&word);
     match role {
         VmRole::Replica => section.report_invalid("format", "not allowed for a replica", "remove the key"),
-        _ if found.is_none() => section.report_invalid(
+        _ if declared_format.is_none() => section.report_invalid(
             "format",
             &format!("{} is not allowed", quoted(&word)),
             "use raw, qcow2, vmdk, vhdx, vhd, vdi or qed; convert other images with `qemu-img convert -O qcow2`",
         ),
         _ => {}
     }
-    found
+    declared_format
 }
 
 /// Returns true if `path` names a CD or DVD image, which is read-only by default.

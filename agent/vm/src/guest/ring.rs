@@ -34,8 +34,8 @@ impl Region {
         if (1..=SLOTS_MAX).contains(&slots) {
             return Ok((start, slots));
         }
-        let most = SLOTS_MAX * record;
-        let remedy = format!("use at least one whole record of {RECORD} bytes and at most {most} bytes");
+        let max_bytes = SLOTS_MAX * record;
+        let remedy = format!("use at least one whole record of {RECORD} bytes and at most {max_bytes} bytes");
         Err(Refusal::invalid("length", &self.length.to_string(), &remedy))
     }
 }
@@ -102,13 +102,13 @@ impl Guest {
 
     /// Writes the next record and returns its number.
     pub fn step(&mut self) -> Result<u64, Refusal> {
-        let label = record_header(self.next, self.disks.len(), self.slots);
-        let slot = (self.next - 1) / u64::from(label.disks) % self.slots;
-        let file = &self.disks[label.disk as usize];
-        let written = file.write_all_at(&label.encode()[..], self.start + slot * RECORD as u64);
-        written.map_err(|error| io_error(Path::new(&format!("disk {}", label.disk)), &error))?;
+        let header = record_header(self.next, self.disks.len(), self.slots);
+        let slot = (self.next - 1) / u64::from(header.disks) % self.slots;
+        let file = &self.disks[header.disk as usize];
+        let write_result = file.write_all_at(&header.encode()[..], self.start + slot * RECORD as u64);
+        write_result.map_err(|error| io_error(Path::new(&format!("disk {}", header.disk)), &error))?;
         self.next += 1;
-        Ok(label.number)
+        Ok(header.number)
     }
 
     /// Syncs the data of all disks.

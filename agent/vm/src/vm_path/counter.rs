@@ -34,20 +34,20 @@ impl DurableCounter {
     pub(crate) fn open(path: &Path, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE_FOLDER).join("numbers.json");
         let bytes = durable::read(&file, FILE_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
-        let known = bytes.and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
-        let next = known.map_or_else(|| wall.0.max(1), |content| content.next);
-        let numbers = Self { file, next: Mutex::new((next, next)) };
-        numbers.next().map(|_| numbers)
+        let saved_content = bytes.and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
+        let next = saved_content.map_or_else(|| wall.0.max(1), |content| content.next);
+        let counter = Self { file, next: Mutex::new((next, next)) };
+        counter.next().map(|_| counter)
     }
 
     /// Returns a number that this counter has never returned before.
     pub(crate) fn next(&self) -> Result<u64, Refusal> {
-        let (next, reserved) = &mut *self.next.lock();
-        if next == reserved {
-            let content = Content { next: *reserved + NUMBER_BATCH_SIZE };
+        let (next, reserved_end) = &mut *self.next.lock();
+        if next == reserved_end {
+            let content = Content { next: *reserved_end + NUMBER_BATCH_SIZE };
             let bytes = serde_json::to_vec(&content).map_err(|error| state_file_error(&self.file, &error))?;
             durable::replace(&self.file, &bytes).map_err(|error| state_file_error(&self.file, &error))?;
-            *reserved = content.next;
+            *reserved_end = content.next;
         }
         *next += 1;
         Ok(*next - 1)

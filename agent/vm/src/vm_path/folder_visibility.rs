@@ -70,16 +70,16 @@ pub(crate) enum MissingReason {
     Hidden(String),
 }
 
-/// Determines why `folder`, last seen with the ID `before`, no longer yields a VM. Its parent must be unchanged.
-pub(crate) fn classify_missing(folder: &Path, before: Option<FileId>) -> MissingReason {
+/// Determines why `folder`, last seen with the ID `old_id`, no longer yields a VM. Its parent must be unchanged.
+pub(crate) fn classify_missing(folder: &Path, old_id: Option<FileId>) -> MissingReason {
     match fs::symlink_metadata(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return MissingReason::Removed,
         Err(error) => return MissingReason::Hidden(error.to_string()),
         Ok(_) => {}
     }
     match fs::metadata(folder) {
-        Ok(now) if !now.is_dir() => MissingReason::Removed,
-        Ok(now) if before.is_some_and(|before| is_hidden_by(folder, before, FileId::from(&now))) => {
+        Ok(metadata) if !metadata.is_dir() => MissingReason::Removed,
+        Ok(metadata) if old_id.is_some_and(|old_id| is_hidden_by(folder, old_id, FileId::from(&metadata))) => {
             MissingReason::Hidden(REPLACED_REASON.to_owned())
         }
         Ok(_) => MissingReason::Emptied,
@@ -88,17 +88,17 @@ pub(crate) fn classify_missing(folder: &Path, before: Option<FileId>) -> Missing
     }
 }
 
-/// Returns true if the directory `now` at `folder` hides the directory `before`, through a mount or symlink. An
+/// Returns true if the directory `new_id` at `folder` hides the directory `old_id`, through a mount or symlink. An
 /// ordinary directory on the same file system hides nothing: its predecessor was removed or renamed.
-pub(crate) fn is_hidden_by(folder: &Path, before: FileId, now: FileId) -> bool {
-    let linked = || fs::symlink_metadata(folder).is_ok_and(|metadata| metadata.is_symlink());
-    before != now && (before.device != now.device || linked() || is_mount(folder))
+pub(crate) fn is_hidden_by(folder: &Path, old_id: FileId, new_id: FileId) -> bool {
+    let is_symlink = || fs::symlink_metadata(folder).is_ok_and(|metadata| metadata.is_symlink());
+    old_id != new_id && (old_id.device != new_id.device || is_symlink() || is_mount(folder))
 }
 
 /// Returns true if `folder` is a mount point. Always false before Linux 5.8.
 fn is_mount(folder: &Path) -> bool {
-    let found = statx(CWD, folder, AtFlags::empty(), StatxFlags::BASIC_STATS);
-    found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    let stat = statx(CWD, folder, AtFlags::empty(), StatxFlags::BASIC_STATS);
+    stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// Returns the error for a VM whose `folder` is hidden. The VM keeps its last known definition.

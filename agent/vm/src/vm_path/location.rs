@@ -48,9 +48,9 @@ impl Location {
     /// Returns the result of the last probe, or an error report if the current probe is stuck.
     pub(crate) fn report(&self, clock: &dyn Clock) -> StorageReport {
         let state = self.state.lock();
-        let hung = state.started_at.map(|since| clock.now().since(since)).filter(|age| *age > SLOW_PROBE_THRESHOLD);
+        let stuck_for = state.started_at.map(|since| clock.now().since(since)).filter(|age| *age > SLOW_PROBE_THRESHOLD);
         let path = self.config.path.display();
-        let fault = match hung {
+        let fault = match stuck_for {
             Some(age) => {
                 Some(format!("a write to {path} has been stuck for {} s; check the underlying disk", age.as_secs()))
             }
@@ -75,7 +75,7 @@ impl Location {
             state.started_at = Some(clock.now());
         }
         let location = self.clone();
-        let probed = spawn_blocking(move || {
+        let probe_task = spawn_blocking(move || {
             let result = probe(&location.config.path);
             let mut state = location.state.lock();
             state.started_at = None;
@@ -85,7 +85,7 @@ impl Location {
                 Err(error) => (0, Some(format!("{}: {error}", location.config.path.display()))),
             };
         });
-        _ = tokio::time::timeout(SLOW_PROBE_THRESHOLD, probed).await;
+        _ = tokio::time::timeout(SLOW_PROBE_THRESHOLD, probe_task).await;
     }
 }
 

@@ -48,15 +48,15 @@ impl Claim {
     /// Claims `path` for `node`. Fails if another service holds the lock, or if the path belongs to another host.
     pub(crate) fn acquire(path: &Path, node: &NodeName) -> Result<Self, Refusal> {
         let name = lock_file(path);
-        let failed = |error: std::io::Error| {
+        let lock_file_error = |error: std::io::Error| {
             Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, format!("{}: {error}", name.display()))
                 .field("vm_service.path")
                 .remedy("make the directory writable by the VM service")
         };
         let mut file =
-            File::options().read(true).write(true).create(true).truncate(false).open(&name).map_err(failed)?;
+            File::options().read(true).write(true).create(true).truncate(false).open(&name).map_err(lock_file_error)?;
         let mut text = String::new();
-        (&file).take(LOCK_FILE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
+        (&file).take(LOCK_FILE_BYTES_MAX).read_to_string(&mut text).map_err(lock_file_error)?;
         let owner: Option<Owner> = serde_json::from_str(&text).ok();
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
             let lock_holder = owner.map_or_else(
@@ -90,12 +90,12 @@ impl Claim {
         }
         let text =
             serde_json::to_string(&Owner { node: node.clone(), pid: std::process::id(), path: Some(path.to_owned()) })
-                .map_err(|error| failed(error.into()))?;
+                .map_err(|error| lock_file_error(error.into()))?;
         // Write in place: a rename would leave the lock on an unlinked file.
-        file.rewind().map_err(failed)?;
-        file.set_len(0).map_err(failed)?;
-        file.write_all(text.as_bytes()).map_err(failed)?;
-        file.sync_all().map_err(failed)?;
+        file.rewind().map_err(lock_file_error)?;
+        file.set_len(0).map_err(lock_file_error)?;
+        file.write_all(text.as_bytes()).map_err(lock_file_error)?;
+        file.sync_all().map_err(lock_file_error)?;
         Ok(Self { _file: file })
     }
 }

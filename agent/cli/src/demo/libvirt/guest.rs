@@ -32,7 +32,7 @@ impl Guest {
         let (guest, id) = (Self(folder), uuid::Uuid::new_v4());
         let mut disk = vec![0; DISK_BYTES as usize];
         blake3::Hasher::new().finalize_xof().fill(&mut disk[4096..]);
-        let needs = format!("{HOME_ADDRESS}/24 landfall.needs={DNS_ADDRESS}");
+        let network_args = format!("{HOME_ADDRESS}/24 landfall.needs={DNS_ADDRESS}");
         let dns = guest.domain_xml(
             DNS,
             uuid::Uuid::new_v4(),
@@ -40,13 +40,13 @@ impl Guest {
             "52:54:00:aa:bb:02",
             &format!("{DNS_ADDRESS}/24 landfall.page=dns"),
         );
-        let written = fs::create_dir_all(guest.file("root/bin"))
+        let write_result = fs::create_dir_all(guest.file("root/bin"))
             .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
             .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))
-            .and_then(|()| fs::write(guest.file("domain.xml"), guest.domain_xml(WORKLOAD, id, "vda", MAC, &needs)))
+            .and_then(|()| fs::write(guest.file("domain.xml"), guest.domain_xml(WORKLOAD, id, "vda", MAC, &network_args)))
             .and_then(|()| fs::write(guest.file("dns.xml"), dns))
             .and_then(|()| fs::write(guest.file("vda.raw"), disk));
-        written.map_err(|error| io_error(&guest.0, &error))?;
+        write_result.map_err(|error| io_error(&guest.0, &error))?;
         let system = std::env::var(SYSTEM_ROOT_VAR).unwrap_or_else(|_| "/".to_owned());
         run(&["/bin/sh", "-c", include_str!("initrd.sh"), "initrd", &system, &guest.file("")]).await.map_err(
             |failed| {

@@ -37,8 +37,8 @@ pub fn check_machine() -> Result<(), Refusal> {
         return Err(missing_error(format!("this demo needs {}", programs.join(", ")))
             .remedy(format!("on Debian or Ubuntu, run `apt install {}`", packages.join(" "))));
     }
-    let unshared = Command::new("unshare").args(["--mount", "--uts", "--net", "true"]).output();
-    if !unshared.is_ok_and(|output| output.status.success()) {
+    let unshare_output = Command::new("unshare").args(["--mount", "--uts", "--net", "true"]).output();
+    if !unshare_output.is_ok_and(|output| output.status.success()) {
         return Err(missing_error(
             "the demo is not allowed to create namespaces for its hosts on this machine".to_owned(),
         )

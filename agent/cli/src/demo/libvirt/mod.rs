@@ -101,23 +101,23 @@ impl Lab {
         }
         self.verify_new_points(scenario, "p1", "r1").await?;
         scenario.output.explain(&format!("r1$ virsh start {WORKLOAD}"));
-        let started = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
+        let start_result = self.hosts.virsh("r1", &["start", WORKLOAD]).await;
         // The libvirt hook refuses the start once the host has blocked the replica. Before that, the start fails
         // because the disk is missing.
         let names_failover =
             |message: &str| message.contains("`landfall failover status`") || message.contains("failover-only");
-        let is_blocked = started.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
-        check(is_blocked, || format!("libvirt should have refused to start the replica, but returned {started:?}"))?;
+        let is_blocked = start_result.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
+        check(is_blocked, || format!("libvirt should have refused to start the replica, but returned {start_result:?}"))?;
         scenario.output.result("refused: libvirt lists the replica, but only a failover starts it");
         Ok(())
     }
 
     async fn migrate(&self, scenario: &Scenario) -> Result<(), Refusal> {
         scenario.output.explain(&format!("p1$ virsh migrate --live --persistent --undefinesource {WORKLOAD} P2"));
-        let to = self.hosts.uri("p2");
+        let target_uri = self.hosts.uri("p2");
         // `--unsafe`, because libvirt cannot tell that these hosts share storage.
         self.hosts
-            .virsh("p1", &["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", WORKLOAD, &to])
+            .virsh("p1", &["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", WORKLOAD, &target_uri])
             .await?;
         self.verify_new_points(scenario, "p2", "r1").await.map(drop)
     }
@@ -138,10 +138,10 @@ impl Lab {
         scenario.output.explain("p1 and p2 start again.");
         self.power_home(scenario).await?;
         site::bring_home(scenario).await?;
-        let before = self.last_count.get();
+        let previous_count = self.last_count.get();
         let boot_count = self.verify_new_points(scenario, "p2", "r1").await?;
-        check(boot_count > before, || {
-            format!("the guest's counter restarted at {boot_count}, although it had reached {before}")
+        check(boot_count > previous_count, || {
+            format!("the guest's counter restarted at {boot_count}, although it had reached {previous_count}")
         })?;
         let (disks, image) = (self.hosts.virsh("p2", &["domblklist", WORKLOAD]).await?, self.guest.file("vda.qcow2"));
         check(disks.contains(&image), || format!("the guest is not using its original image: {disks}"))?;
@@ -190,16 +190,16 @@ impl Lab {
         for _ in 0..2 {
             detail = scenario.next_point(from, &detail, STEP_TIMEOUT).await?;
         }
-        let tracked = detail.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
-        let read = tracked.map_or(DISK_BYTES, |disk| disk.read_bytes);
-        check(read < DISK_BYTES / 8, || format!("a replication cycle read {}, more than expected", bytes(read)))?;
+        let tracked_disk = detail.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
+        let read_bytes = tracked_disk.map_or(DISK_BYTES, |disk| disk.read_bytes);
+        check(read_bytes < DISK_BYTES / 8, || format!("a replication cycle read {}, more than expected", bytes(read_bytes)))?;
         let folder = scenario.nodes.folder().join(format!("after-{}", self.last_count.get()));
         scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
         let (count, boot_count) = guest::read_counters(&folder.join("vda.raw"))?;
         check(count > self.last_count.replace(count), || format!("the guest's counter is stuck at {count}"))?;
         scenario.output.result(&format!(
             "the counter is {count} in the latest recovery point; {from} read {} of the disk to create it",
-            bytes(read)
+            bytes(read_bytes)
         ));
         Ok(boot_count)
     }

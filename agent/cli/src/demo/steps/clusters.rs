@@ -36,17 +36,17 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Lets each site keep replicas of the other.
 pub async fn authorize_both(scenario: &Scenario) -> Result<(), Refusal> {
-    for (node, other) in [("r1", P_CAP), ("p1", R_CAP)] {
+    for (node, peer_cap) in [("r1", P_CAP), ("p1", R_CAP)] {
         scenario.run::<serde_json::Value>(node, &["settings", "set", "replication_enabled=true"]).await?;
-        scenario.run::<serde_json::Value>(node, &["authorization", "add", other, "--storage", "default"]).await?;
+        scenario.run::<serde_json::Value>(node, &["authorization", "add", peer_cap, "--storage", "default"]).await?;
     }
     Ok(())
 }
 
 /// Pairs the sites of p1 and r1.
 pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
-    let invited: PeerInvited = scenario.run("r1", &["peer", "invite"]).await?;
-    let peer: PeerStatus = scenario.run_secret("p1", &["peer", "accept", "--wait"], &invited.code, "CODE").await?;
+    let invitation: PeerInvited = scenario.run("r1", &["peer", "invite"]).await?;
+    let peer: PeerStatus = scenario.run_secret("p1", &["peer", "accept", "--wait"], &invitation.code, "CODE").await?;
     scenario.output.result(&format!("Cluster-P is paired with {}", peer.cap));
     Ok(())
 }
@@ -68,9 +68,9 @@ pub async fn create_site(
 
 /// Joins `node` to the cluster with a token created on `first`.
 pub async fn join(scenario: &Scenario, first: &str, node: &str, witness: bool) -> Result<(), Refusal> {
-    let create: &[&str] = if witness { &["token", "create", "--witness"] } else { &["token", "create"] };
-    let created: TokenCreated = scenario.run(first, create).await?;
-    let _: ClusterStatus = scenario.run_secret(node, &["cluster", "join"], &created.token, "TOKEN").await?;
+    let create_args: &[&str] = if witness { &["token", "create", "--witness"] } else { &["token", "create"] };
+    let new_token: TokenCreated = scenario.run(first, create_args).await?;
+    let _: ClusterStatus = scenario.run_secret(node, &["cluster", "join"], &new_token.token, "TOKEN").await?;
     Ok(())
 }
 
@@ -78,12 +78,12 @@ pub async fn join(scenario: &Scenario, first: &str, node: &str, witness: bool) -
 pub async fn wait_for_hosts(scenario: &Scenario, from: &str, count: usize, running: usize) -> Result<(), Refusal> {
     until(&format!("{from} to see {count} hosts up"), HOSTS_UP_TIMEOUT, async || {
         let nodes = scenario.node_list(from).await?;
-        let up = nodes.iter().filter(|node| node.state == NodeState::Up).count();
+        let up_count = nodes.iter().filter(|node| node.state == NodeState::Up).count();
         let hosts = nodes.iter().filter(|node| node.role != MemberRole::Witness);
-        let serving = hosts.filter(|node| node.vm_service == VmServiceState::Running).count();
-        match (up, serving) == (count, running) {
+        let vm_service_count = hosts.filter(|node| node.vm_service == VmServiceState::Running).count();
+        match (up_count, vm_service_count) == (count, running) {
             true => Ok(()),
-            false => Err(format!("{up} hosts are up, {serving} with a VM service").into()),
+            false => Err(format!("{up_count} hosts are up, {vm_service_count} with a VM service").into()),
         }
     })
     .await

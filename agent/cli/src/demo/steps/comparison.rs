@@ -26,8 +26,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Suspends the VM's process so that its disks do not change, and compares them with the replica.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let node = "r1";
-    let read = check_every_point(scenario, node).await?;
-    let newest = read.iter().map(|(_, records)| *records).max().unwrap_or_default();
+    let verified_points = check_every_point(scenario, node).await?;
+    let newest = verified_points.iter().map(|(_, records)| *records).max().unwrap_or_default();
     scenario.output.result(&format!("each point is consistent across disks; the newest has records 1..{newest}"));
     scenario
         .output
@@ -72,16 +72,16 @@ async fn vm_report(scenario: &Scenario) -> Result<VmReport, Refusal> {
 /// replica's files no longer change.
 async fn wait_until_settled(scenario: &Scenario, node: &str, guest: &SuspendedGuest) -> Result<PointStatus, Refusal> {
     until("recovery points of the stopped VM", SETTLE_TIMEOUT, async || {
-        let running: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
+        let running_pids: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
         // The thaw after an earlier freeze may have resumed the VM.
-        running.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
-        let listed = scenario.list_points(node).await?;
-        let newest = listed.last().cloned().ok_or("none is listed")?;
-        let same = listed.iter().filter(|point| point.root == newest.root).count();
-        if running.is_empty() && listed.len() > 1 && same == listed.len() {
+        running_pids.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
+        let points = scenario.list_points(node).await?;
+        let newest = points.last().cloned().ok_or("none is listed")?;
+        let identical_count = points.iter().filter(|point| point.root == newest.root).count();
+        if running_pids.is_empty() && points.len() > 1 && identical_count == points.len() {
             return Ok(newest);
         }
-        Err(format!("{same} of {} have the same content", listed.len()).into())
+        Err(format!("{identical_count} of {} have the same content", points.len()).into())
     })
     .await
 }
@@ -102,19 +102,19 @@ async fn compare_disks(scenario: &Scenario, node: &str, newest: &PointStatus) ->
         combined_root(exported.files.into_iter().map(|file| Ok((file.target, file.bytes, digest(&file.path)?))))?;
     check(export_root == disk_root, || format!("the exported images have root {export_root}, the disks {disk_root}"))?;
     scenario.output.result(&format!("root of exported images:     {export_root}"));
-    let holder = scenario.locate(node).await?.node.to_string();
-    let replica = scenario.replica_folder(&holder)?;
-    let mut compared = Vec::new();
+    let replica_host = scenario.locate(node).await?.node.to_string();
+    let replica = scenario.replica_folder(&replica_host)?;
+    let mut compared_disks = Vec::new();
     for image in &images {
         let head = newest_overlay(&replica, &image.target)?;
         if qemu_img_compare(&head, image)?.is_some() {
-            compared.push(image.target.to_string());
+            compared_disks.push(image.target.to_string());
         }
     }
-    match compared.as_slice() {
+    match compared_disks.as_slice() {
         [] => scenario.output.result("qemu-img is not installed, so this comparison is skipped"),
         disks => scenario.output.result(&format!(
-            "qemu-img compare finds {holder}'s qcow2 files and the disks identical ({})",
+            "qemu-img compare finds {replica_host}'s qcow2 files and the disks identical ({})",
             disks.join(", ")
         )),
     }

@@ -88,18 +88,18 @@ pub async fn lose_primary(scenario: &Scenario) -> Result<(), Refusal> {
 pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Value = scenario.run(COMMAND_HOST, &["settings", "set", "replication_enabled=true"]).await?;
     let _: Value = scenario.run(COMMAND_HOST, &["authorization", "add", R_CAP, "--storage", "default"]).await?;
-    let disks: u64 = scenario.show("r1").await?.disks.iter().map(|disk| disk.bytes).sum();
+    let disk_bytes: u64 = scenario.show("r1").await?.disks.iter().map(|disk| disk.bytes).sum();
     let _: FailoverStatus =
         scenario.run("r1", &["failover", "reverse", WORKLOAD, "--timeout", COMMAND_TIMEOUT]).await?;
     let sent_home = wait_for_reversal(scenario, "r1").await?;
-    scenario.output.result(&format!("reversed: {} of {} were sent", bytes(sent_home), bytes(disks)));
-    check(sent_home < disks / 4, || format!("{sent_home} bytes were sent, a quarter of the disks or more"))?;
+    scenario.output.result(&format!("reversed: {} of {} were sent", bytes(sent_home), bytes(disk_bytes)));
+    check(sent_home < disk_bytes / 4, || format!("{sent_home} bytes were sent, a quarter of the disks or more"))?;
     let _: FailoverStatus =
         scenario.run("r1", &["failover", "planned", WORKLOAD, "--yes", "--timeout", COMMAND_TIMEOUT]).await?;
-    let home = wait_for_step(scenario, COMMAND_HOST, Step::Running, POINT_TIMEOUT).await?;
-    check(home.right_to_run, || "the primary's site does not have the right to run the VM".to_owned())?;
+    let home_status = wait_for_step(scenario, COMMAND_HOST, Step::Running, POINT_TIMEOUT).await?;
+    check(home_status.right_to_run, || "the primary's site does not have the right to run the VM".to_owned())?;
     scenario.output.result("the VM runs in its first site again, and no data was lost");
-    let node = home.node.map_or_else(|| "?".to_owned(), |node| node.to_string());
+    let node = home_status.node.map_or_else(|| "?".to_owned(), |node| node.to_string());
     let file = scenario.registration(&node)?;
     let vm_config = std::fs::read_to_string(&file).unwrap_or_default();
     let uses_dhcp = vm_config.contains("[seed]") && !vm_config.contains(ADDRESS);
@@ -109,7 +109,7 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
         scenario.run(COMMAND_HOST, &["failover", "reverse", WORKLOAD, "--timeout", COMMAND_TIMEOUT]).await?;
     let sent_back = wait_for_reversal(scenario, COMMAND_HOST).await?;
     scenario.output.result(&format!("replicating in the first direction again: {} were sent", bytes(sent_back)));
-    check(sent_back < disks / 4, || format!("{sent_back} bytes were sent, a quarter of the disks or more"))
+    check(sent_back < disk_bytes / 4, || format!("{sent_back} bytes were sent, a quarter of the disks or more"))
 }
 
 async fn wait_for_step(
@@ -129,8 +129,8 @@ async fn wait_for_step(
 async fn wait_for_reversal(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
     let vm: VmDetail = until("the first point after the reversal", POINT_TIMEOUT, async || {
         let vm = scenario.show(node).await?;
-        let done = vm.status.role == VmRole::Primary && vm.status.last_point_at.is_some();
-        if done { Ok(vm) } else { Err(describe_activity(&vm).into()) }
+        let has_first_point = vm.status.role == VmRole::Primary && vm.status.last_point_at.is_some();
+        if has_first_point { Ok(vm) } else { Err(describe_activity(&vm).into()) }
     })
     .await?;
     Ok(vm.status.wire_bytes)

@@ -36,8 +36,8 @@ struct SiteState {
 
 /// Kills the replica host, waits for its replacement, and restarts the failed host.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
-    let dead = scenario.locate("r1").await?.node.to_string();
-    let survivor = if dead == "r1" { "r2" } else { "r1" };
+    let failed_host = scenario.locate("r1").await?.node.to_string();
+    let survivor = if failed_host == "r1" { "r2" } else { "r1" };
     scenario.output.explain(
         "If a replica has no second copy, the site waits 15 minutes for its host by default. Here it waits 5 \
          seconds.",
@@ -58,26 +58,26 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     .await?;
     scenario
         .output
-        .explain(&format!("{dead}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
+        .explain(&format!("{failed_host}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
     if survivor == NOT_NOTIFYING {
         scenario.output.explain(&format!(
             "({survivor} is configured not to notify the primary, which learns of the move later from the CAP.)"
         ));
     }
-    let sent = scenario.show("p4").await?.status.sent_bytes;
-    let died = Instant::now();
-    scenario.nodes.node_named(&dead)?.kill()?;
-    let now = wait_for_new_holder(scenario, &dead, survivor, newest, died).await?;
-    let sent = scenario.show("p4").await?.status.sent_bytes.saturating_sub(sent);
+    let sent_bytes = scenario.show("p4").await?.status.sent_bytes;
+    let killed_at = Instant::now();
+    scenario.nodes.node_named(&failed_host)?.kill()?;
+    let new_points = wait_for_new_holder(scenario, &failed_host, survivor, newest, killed_at).await?;
+    let sent_bytes = scenario.show("p4").await?.status.sent_bytes.saturating_sub(sent_bytes);
     scenario.output.result(&format!(
         "p4 sent {}: {survivor} still had an older copy, so only the differences were sent",
-        bytes(sent)
+        bytes(sent_bytes)
     ));
-    check_unreachable_points(scenario, &dead, survivor, &now, newest)?;
+    check_unreachable_points(scenario, &failed_host, survivor, &new_points, newest)?;
     let after = fetch_site_state(scenario, survivor).await?;
     check(before == after, || format!("{survivor} has {after:?}, and had {before:?}"))?;
     scenario.output.result("all settings, authorizations and replicas are unchanged");
-    restart_failed_host(scenario, &dead, survivor).await
+    restart_failed_host(scenario, &failed_host, survivor).await
 }
 
 /// Waits until all existing points have been replaced by newer ones. The sender can only tell a new replica host about
@@ -86,10 +86,10 @@ async fn wait_for_fresh_points(scenario: &Scenario, node: &str) -> Result<Vec<Po
     let newest = |points: &[PointStatus]| points.last().map_or(0, |point| point.point);
     let initial = newest(&scenario.list_points(node).await?);
     until("five more points", POINT_TIMEOUT, async || {
-        let listed = scenario.list_points(node).await?;
-        match listed.first() {
-            Some(oldest) if oldest.point > initial => Ok(listed),
-            _ => Err(format!("the newest point was {initial}, and is {} now", newest(&listed)).into()),
+        let current_points = scenario.list_points(node).await?;
+        match current_points.first() {
+            Some(oldest) if oldest.point > initial => Ok(current_points),
+            _ => Err(format!("the newest point was {initial}, and is {} now", newest(&current_points)).into()),
         }
     })
     .await
@@ -98,22 +98,22 @@ async fn wait_for_fresh_points(scenario: &Scenario, node: &str) -> Result<Vec<Po
 /// Waits until the new replica host has received a point, and returns the list of points.
 async fn wait_for_new_holder(
     scenario: &Scenario,
-    dead: &str,
+    failed_host: &str,
     survivor: &str,
     newest: u64,
-    died: Instant,
+    killed_at: Instant,
 ) -> Result<Vec<PointStatus>, Refusal> {
     until(&format!("{survivor} to become the replica host"), REPLACEMENT_TIMEOUT, async || {
         let location = scenario.locate(survivor).await?;
         if location.node.as_str() == survivor { Ok(()) } else { Err(format!("still {}", location.node).into()) }
     })
     .await?;
-    let committed = died.elapsed().as_millis();
+    let takeover_ms = killed_at.elapsed().as_millis();
     let points = until(&format!("a point received by {survivor}"), POINT_TIMEOUT, async || {
         // The points of the host's old copy appear immediately, so look for a newer point.
         let points = scenario.points(survivor).await?;
-        let received = |point: &PointStatus| point.point > newest && point.state == PointState::Listed;
-        if points.iter().any(received) {
+        let is_new = |point: &PointStatus| point.point > newest && point.state == PointState::Listed;
+        if points.iter().any(is_new) {
             Ok(points)
         } else {
             Err(describe_activity(&scenario.show("p4").await?).into())
@@ -123,62 +123,62 @@ async fn wait_for_new_holder(
     let file = scenario.registration(survivor)?;
     check(file.exists(), || format!("{} is missing: the replica is not registered", file.display()))?;
     scenario.output.result(&format!(
-        "{committed} ms after {dead} failed, {survivor} is the new replica host; after {} ms, the replica is \
+        "{takeover_ms} ms after {failed_host} failed, {survivor} is the new replica host; after {} ms, the replica is \
          registered there and complete",
-        died.elapsed().as_millis()
+        killed_at.elapsed().as_millis()
     ));
     Ok(points)
 }
 
 fn check_unreachable_points(
     scenario: &Scenario,
-    dead: &str,
+    failed_host: &str,
     survivor: &str,
     points: &[PointStatus],
     newest: u64,
 ) -> Result<(), Refusal> {
     scenario.output.command(survivor, &format!("point list {WORKLOAD}"));
-    let gone: Vec<&PointStatus> = points.iter().filter(|point| point.state == PointState::Unreachable).collect();
-    let is_on_dead = |point: &&PointStatus| point.copies.iter().any(|node| node.as_str() == dead);
-    check(!gone.is_empty() && gone.iter().all(is_on_dead), || {
-        format!("no point is listed as being only on {dead}: {points:?}")
+    let lost_points: Vec<&PointStatus> = points.iter().filter(|point| point.state == PointState::Unreachable).collect();
+    let is_on_failed_host = |point: &&PointStatus| point.copies.iter().any(|node| node.as_str() == failed_host);
+    check(!lost_points.is_empty() && lost_points.iter().all(is_on_failed_host), || {
+        format!("no point is listed as being only on {failed_host}: {points:?}")
     })?;
-    check(gone.iter().any(|point| point.point >= newest), || {
-        format!("point {newest}, acknowledged by {dead}, is not listed as unreachable: {points:?}")
+    check(lost_points.iter().any(|point| point.point >= newest), || {
+        format!("point {newest}, acknowledged by {failed_host}, is not listed as unreachable: {points:?}")
     })?;
     let numbers =
         |points: &[&PointStatus]| points.iter().map(|point| point.point.to_string()).collect::<Vec<_>>().join(" ");
-    let listed: Vec<&PointStatus> = points.iter().filter(|point| point.state == PointState::Listed).collect();
+    let available_points: Vec<&PointStatus> = points.iter().filter(|point| point.state == PointState::Listed).collect();
     scenario.output.result(&format!(
-        "available: {}. Unreachable, because only {dead} has them: {}",
-        numbers(&listed),
-        numbers(&gone)
+        "available: {}. Unreachable, because only {failed_host} has them: {}",
+        numbers(&available_points),
+        numbers(&lost_points)
     ));
     Ok(())
 }
 
 /// Starts the failed host again and shows that its old copy is not used as the replica.
-async fn restart_failed_host(scenario: &Scenario, dead: &str, survivor: &str) -> Result<(), Refusal> {
-    scenario.output.explain(&format!("{dead} starts again, with its old copy of the replica."));
-    let node = scenario.nodes.node_named(dead)?;
+async fn restart_failed_host(scenario: &Scenario, old_host: &str, survivor: &str) -> Result<(), Refusal> {
+    scenario.output.explain(&format!("{old_host} starts again, with its old copy of the replica."));
+    let node = scenario.nodes.node_named(old_host)?;
     node.start()?;
     node.wait_until_ready().await?;
     clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
-    until(&format!("{dead} to name {survivor}"), CATCH_UP_TIMEOUT, async || {
-        let location = scenario.locate(dead).await?;
+    until(&format!("{old_host} to name {survivor}"), CATCH_UP_TIMEOUT, async || {
+        let location = scenario.locate(old_host).await?;
         if location.node.as_str() == survivor { Ok(()) } else { Err(format!("it names {}", location.node).into()) }
     })
     .await?;
-    let location: VmLocation = scenario.run(dead, &["vm", "locate", WORKLOAD]).await?;
-    let file = scenario.registration(dead)?;
-    until(&format!("{dead} to unregister the replica"), CATCH_UP_TIMEOUT, async || {
+    let location: VmLocation = scenario.run(old_host, &["vm", "locate", WORKLOAD]).await?;
+    let file = scenario.registration(old_host)?;
+    until(&format!("{old_host} to unregister the replica"), CATCH_UP_TIMEOUT, async || {
         if file.exists() { Err(format!("{} is still there", file.display()).into()) } else { Ok(()) }
     })
     .await?;
-    let copy = scenario.replica_folder(dead)?;
+    let copy = scenario.replica_folder(old_host)?;
     check(copy.exists(), || format!("{} is gone: an old copy must not be removed yet", copy.display()))?;
     scenario.output.result(&format!(
-        "{dead} agrees that {} is the replica host, at epoch {}. {dead} unregistered the replica and kept the \
+        "{old_host} agrees that {} is the replica host, at epoch {}. {old_host} unregistered the replica and kept the \
          old files",
         location.node, location.epoch
     ));

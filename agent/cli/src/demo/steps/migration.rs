@@ -40,12 +40,12 @@ pub async fn migrate_to_new_node(scenario: &Scenario) -> Result<(), Refusal> {
 
 async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusal> {
     let (location, entries) = (scenario.locate("r1").await?, list_authorizations(scenario, "r1").await?);
-    let old = scenario.nodes.node_named(from)?.vms().join(WORKLOAD);
-    let new = scenario.nodes.node_named(to)?.vms().join(WORKLOAD);
-    let before = scenario.show(from).await?.status.sent_bytes;
+    let old_folder = scenario.nodes.node_named(from)?.vms().join(WORKLOAD);
+    let new_folder = scenario.nodes.node_named(to)?.vms().join(WORKLOAD);
+    let sent_before = scenario.show(from).await?.status.sent_bytes;
     scenario.output.explain(&format!("mv {from}/vms/{WORKLOAD} {to}/vms/"));
     let started = Instant::now();
-    std::fs::rename(&old, &new).map_err(|error| io_error(&new, &error))?;
+    std::fs::rename(&old_folder, &new_folder).map_err(|error| io_error(&new_folder, &error))?;
     let vm = until(&format!("a point sent by {to}"), MIGRATION_TIMEOUT, async || {
         let vm = scenario.show(to).await?;
         let has_arrived = vm.status.primary_host.as_deref().map(short_host_name) == Some(to);
@@ -53,21 +53,21 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
         if has_arrived && vm.status.last_point_at.is_some() { Ok(vm) } else { Err(describe_activity(&vm).into()) }
     })
     .await?;
-    let took = started.elapsed().as_millis();
+    let elapsed_ms = started.elapsed().as_millis();
     check(vm.compared.is_some(), || format!("{to} did not compare the disks; its source is {:?}", vm.source))?;
     // The counter includes what earlier nodes have sent.
-    let sent = vm.status.sent_bytes.saturating_sub(before);
+    let sent_bytes = vm.status.sent_bytes.saturating_sub(sent_before);
     let total: u64 = vm.disks.iter().map(|disk| disk.bytes).sum();
     scenario.output.result(&format!(
         "{to} does not have {from}'s hash index. It compared hashes with the replica and sent {} of \
-         {}, {:.2} %. The first point came {took} ms after the move",
-        bytes(sent),
+         {}, {:.2} %. The first point came {elapsed_ms} ms after the move",
+        bytes(sent_bytes),
         bytes(total),
-        sent as f64 * 100.0 / total as f64
+        sent_bytes as f64 * 100.0 / total as f64
     ));
-    let written = scenario.scale.written_in(started.elapsed());
-    check(sent < total / RESEND_DIVISOR + written, || {
-        format!("{to} sent {sent} of {total} bytes; {written} were written")
+    let written_bytes = scenario.scale.written_in(started.elapsed());
+    check(sent_bytes < total / RESEND_DIVISOR + written_bytes, || {
+        format!("{to} sent {sent_bytes} of {total} bytes; {written_bytes} were written")
     })?;
     let (new_location, new_entries) = (scenario.locate("r1").await?, list_authorizations(scenario, "r1").await?);
     check(new_location == location && new_entries == entries, || {

@@ -38,12 +38,12 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     output.step("One of their new hosts fails, and its VMs start on the other", site::lose_host(scenario)).await?;
     output.step("One more command fails the VMs back to their original images", site::fail_back(scenario)).await?;
     scenario.nodes.remove()?;
-    let fresh = Scenario::new(output.clone(), Nodes::create(&scenario.scale)?, scenario.scale.clone())?;
-    let outcome = run_broker_steps(&fresh).await;
+    let second_scenario = Scenario::new(output.clone(), Nodes::create(&scenario.scale)?, scenario.scale.clone())?;
+    let outcome = run_broker_steps(&second_scenario).await;
     if outcome.is_err() {
-        fresh.nodes.print_logs(output);
+        second_scenario.nodes.print_logs(output);
     }
-    outcome.and(fresh.nodes.remove())
+    outcome.and(second_scenario.nodes.remove())
 }
 
 /// Runs the second half of the demo on two new sites, showing placement, replication and failover of a single VM.
@@ -52,11 +52,11 @@ async fn run_broker_steps(scenario: &Scenario) -> Result<(), Refusal> {
     vms::create_other_vms(&scenario.nodes.node_named("p3")?.vms())?;
     output.step("Two new sites show what the broker does for one VM", clusters::run(scenario)).await?;
     output.step("The replica's site authorizes the primary's site", authorization::run(scenario)).await?;
-    let placed = async {
+    let placement_steps = async {
         placement::run(scenario).await?;
         vm_service_down::run(scenario).await
     };
-    output.step("The broker chooses hosts for replicas, but none whose VM service hangs", placed).await?;
+    output.step("The broker chooses hosts for replicas, but none whose VM service hangs", placement_steps).await?;
     output.step("Every recovery point is consistent across all disks", points::run(scenario)).await?;
     output.step("The replica moves to another host, and the primary follows", replica_move::run(scenario)).await?;
     output

@@ -22,29 +22,29 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(40);
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Settings = scenario.run("r1", &["settings", "set", "rehome_without_copy_after=", "--wait"]).await?;
     let status: BrokerStatus = scenario.run("r1", &["broker", "status"]).await?;
-    let dead = scenario.owner("r1", ELECTION_TIMEOUT, |_| true).await?;
-    let other = if dead == "r1" { "r2" } else { "r1" };
-    scenario.output.result(&format!("{dead} is the leader and serves {}", status.cap));
-    scenario.output.explain(&format!("{dead} fails: SIGKILL ends its agent and its VM service."));
-    let died = Instant::now();
-    scenario.nodes.node_named(&dead)?.kill()?;
-    let owner = scenario.owner(other, ELECTION_TIMEOUT, |owner| owner != dead).await?;
-    let took = died.elapsed().as_millis();
-    let _: BrokerStatus = scenario.run(other, &["broker", "status"]).await?;
-    scenario.output.result(&format!("{took} ms later, {owner} is the leader"));
-    check(owner == other, || format!("{owner} is the leader instead of {other}"))?;
-    let placed: VmDetail = scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", R_CAP, "--timeout", "30s"]).await?;
-    let replica_host = holder(&placed)?;
-    check(replica_host == other, || format!("{SECOND_VM} was placed on {replica_host}, although only {other} is up"))?;
+    let old_leader = scenario.owner("r1", ELECTION_TIMEOUT, |_| true).await?;
+    let survivor = if old_leader == "r1" { "r2" } else { "r1" };
+    scenario.output.result(&format!("{old_leader} is the leader and serves {}", status.cap));
+    scenario.output.explain(&format!("{old_leader} fails: SIGKILL ends its agent and its VM service."));
+    let killed_at = Instant::now();
+    scenario.nodes.node_named(&old_leader)?.kill()?;
+    let leader = scenario.owner(survivor, ELECTION_TIMEOUT, |leader| leader != old_leader).await?;
+    let elapsed_ms = killed_at.elapsed().as_millis();
+    let _: BrokerStatus = scenario.run(survivor, &["broker", "status"]).await?;
+    scenario.output.result(&format!("{elapsed_ms} ms later, {leader} is the leader"));
+    check(leader == survivor, || format!("{leader} is the leader instead of {survivor}"))?;
+    let second_vm: VmDetail = scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", R_CAP, "--timeout", "30s"]).await?;
+    let replica_host = holder(&second_vm)?;
+    check(replica_host == survivor, || format!("{SECOND_VM} was placed on {replica_host}, although only {survivor} is up"))?;
     scenario.output.result(&format!(
         "{SECOND_VM} was placed on {replica_host} ({}); its first point is acknowledged",
-        reasons(&placed.passed_over)
+        reasons(&second_vm.passed_over)
     ));
-    scenario.output.explain(&format!("{dead} starts again."));
+    scenario.output.explain(&format!("{old_leader} starts again."));
     let before = scenario.show("p4").await?;
-    scenario.nodes.node_named(&dead)?.start()?;
-    scenario.nodes.node_named(&dead)?.wait_until_ready().await?;
-    clusters::wait_for_hosts(scenario, other, 3, 2).await?;
+    scenario.nodes.node_named(&old_leader)?.start()?;
+    scenario.nodes.node_named(&old_leader)?.wait_until_ready().await?;
+    clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
     let after = scenario.next_point("p4", &before, RESUME_TIMEOUT).await?;
     scenario.output.result(&format!("replication of the first VM continues; {} receives its points", holder(&after)?));
     Ok(())

@@ -13,29 +13,29 @@ pub const ENABLE: &[&str] = &["vm", "enable", WORKLOAD, "--to", R_CAP, "--freque
 
 /// Enables replication of the VM and checks the chosen host.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
-    let enabled: VmDetail = scenario.run("p1", ENABLE).await?;
-    let chosen = holder(&enabled)?;
-    scenario.output.result(&format!("chosen: {chosen}; {}", reasons(&enabled.passed_over)));
-    let others = ["r1", "r2", "rw"].into_iter().filter(|node| *node != chosen);
+    let vm: VmDetail = scenario.run("p1", ENABLE).await?;
+    let host = holder(&vm)?;
+    scenario.output.result(&format!("chosen: {host}; {}", reasons(&vm.passed_over)));
+    let others = ["r1", "r2", "rw"].into_iter().filter(|node| *node != host);
     for other in others {
-        check(enabled.passed_over.iter().any(|node| node.node.as_str() == other), || {
-            format!("no reason is given why {other} was not chosen: {:?}", enabled.passed_over)
+        check(vm.passed_over.iter().any(|node| node.node.as_str() == other), || {
+            format!("no reason is given why {other} was not chosen: {:?}", vm.passed_over)
         })?;
     }
-    let file = scenario.registration(&chosen)?;
+    let file = scenario.registration(&host)?;
     let text = std::fs::read_to_string(&file).map_err(|error| io_error(&file, &error))?;
     check(text.contains("role = \"replica\"") && !text.contains("command"), || {
         format!("{} does not describe a replica: {text}", file.display())
     })?;
     scenario
         .output
-        .result(&format!("{chosen} has registered it: vms/{}/vm.toml says role = \"replica\"", scenario.workload.id));
-    match scenario.nodes.node_named(&chosen)?.vm_service().start(scenario.workload.id).await {
+        .result(&format!("{host} has registered it: vms/{}/vm.toml says role = \"replica\"", scenario.workload.id));
+    match scenario.nodes.node_named(&host)?.vm_service().start(scenario.workload.id).await {
         Err(refusal) if refusal.code == "vm_is_replica" => {
             scenario.output.result(&format!("a manual start there is refused: {refusal}"));
             Ok(())
         }
-        other => Err(step_failed(format!("{chosen}'s VM service did not refuse to start the replica: {other:?}"))),
+        other => Err(step_failed(format!("{host}'s VM service did not refuse to start the replica: {other:?}"))),
     }
 }
 
@@ -47,6 +47,6 @@ pub fn holder(vm: &VmDetail) -> Result<String, Refusal> {
 
 /// Formats the reasons why hosts were not chosen as one line.
 pub fn reasons(passed_over: &[PassedOver]) -> String {
-    let each = passed_over.iter().map(|node| format!("not {}: it {}", node.node, node.reason));
-    each.collect::<Vec<_>>().join("; ")
+    let phrases = passed_over.iter().map(|node| format!("not {}: it {}", node.node, node.reason));
+    phrases.collect::<Vec<_>>().join("; ")
 }

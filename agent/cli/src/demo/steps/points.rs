@@ -48,8 +48,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         vm.freeze.as_deref().unwrap_or("?"),
         vm.frozen_micros.unwrap_or_default()
     ));
-    let read = check_every_point(scenario, "r1").await?;
-    let contents: Vec<String> = read.iter().map(|(point, records)| format!("point {point}: 1..{records}")).collect();
+    let verified_points = check_every_point(scenario, "r1").await?;
+    let contents: Vec<String> = verified_points.iter().map(|(point, records)| format!("point {point}: 1..{records}")).collect();
     scenario.output.result(&format!("each point has exactly these records on both disks: {}", contents.join(", ")));
     Ok(())
 }
@@ -58,17 +58,17 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 /// deleted meanwhile. Returns pairs of point number and last record.
 pub async fn check_every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u64)>, Refusal> {
     scenario.output.command(node, "point list VirtualMachine_Workload");
-    let mut read: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut verified_points: BTreeMap<u64, u64> = BTreeMap::new();
     for attempt in 1..=MAX_ATTEMPTS {
-        let listed = scenario.list_points(node).await?;
+        let points = scenario.list_points(node).await?;
         if attempt == 1 {
-            let numbers = listed.iter().map(|point| point.point.to_string()).collect::<Vec<_>>();
+            let numbers = points.iter().map(|point| point.point.to_string()).collect::<Vec<_>>();
             scenario.output.result(&format!("points {}", numbers.join(" ")));
             scenario.output.command(node, &format!("point export {WORKLOAD} --point N DIR   (for each point)"));
         }
         let folder = scenario.nodes.folder().join(format!("export-{attempt}"));
         // Skip points that an earlier attempt verified, so that the loop makes progress on a busy machine.
-        let unread = listed.iter().filter(|point| !read.contains_key(&point.point));
+        let unread = points.iter().filter(|point| !verified_points.contains_key(&point.point));
         // Wait for all exports even if one fails, because a running export prevents removing the directory.
         let answers = join_all(unread.map(async |point| verify_point(scenario, node, point, &folder).await)).await;
         if folder.exists() {
@@ -76,14 +76,14 @@ pub async fn check_every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u
         }
         for answer in answers {
             match answer {
-                Ok((point, records)) => drop(read.insert(point, records)),
+                Ok((point, records)) => drop(verified_points.insert(point, records)),
                 // The point was deleted before its export. The next attempt picks up a newer point.
                 Err(refusal) if refusal.class == Class::NotFound => {}
                 Err(refusal) => return Err(refusal),
             }
         }
-        if read.len() >= listed.len().min(EXPECTED_POINTS) {
-            return Ok(read.into_iter().collect());
+        if verified_points.len() >= points.len().min(EXPECTED_POINTS) {
+            return Ok(verified_points.into_iter().collect());
         }
     }
     Err(step_failed(format!("in {MAX_ATTEMPTS} attempts, points were removed before they could be read")))

@@ -41,35 +41,35 @@ async fn move_replica(scenario: &Scenario, before: &VmDetail, from: &str, to: &s
     let last_seen = last_event_id(scenario, "p1").await?;
     let started = Instant::now();
     let words = ["vm", "move", WORKLOAD, "--to", to, "--wait"];
-    let (moved, gap) = tokio::join!(scenario.run::<VmLocation>("r1", &words), measure_point_gap(scenario, "p1", to));
-    let (moved, gap) = (moved?, gap?);
-    check(moved.node.as_str() == to, || format!("the move ended with the replica on {}", moved.node))?;
+    let (location, gap) = tokio::join!(scenario.run::<VmLocation>("r1", &words), measure_point_gap(scenario, "p1", to));
+    let (location, gap) = (location?, gap?);
+    check(location.node.as_str() == to, || format!("the move ended with the replica on {}", location.node))?;
     let files = copied_size(scenario, to, "replica_moved").await?;
     scenario.output.result(&format!(
         "{files} of the replica's files were copied from {from} to {to}, in {} ms",
         started.elapsed().as_millis()
     ));
     let after = scenario.show("p1").await?;
-    let sent = after.status.sent_bytes.saturating_sub(before.status.sent_bytes);
+    let sent_bytes = after.status.sent_bytes.saturating_sub(before.status.sent_bytes);
     let total: u64 = after.disks.iter().map(|disk| disk.bytes).sum();
-    let wire = after.status.wire_bytes.saturating_sub(before.status.wire_bytes);
+    let wire_bytes = after.status.wire_bytes.saturating_sub(before.status.wire_bytes);
     scenario.output.result(&format!(
         "meanwhile the primary sent only change sets, {} ({} on the wire): {} bytes in total before, {} after",
-        bytes(sent),
-        bytes(wire),
+        bytes(sent_bytes),
+        bytes(wire_bytes),
         before.status.sent_bytes,
         after.status.sent_bytes,
     ));
-    let written = scenario.scale.written_in(started.elapsed());
-    check(sent < total / RESEND_DIVISOR + written, || {
-        format!("the primary sent {sent} bytes of {total} again because of the move")
+    let written_bytes = scenario.scale.written_in(started.elapsed());
+    check(sent_bytes < total / RESEND_DIVISOR + written_bytes, || {
+        format!("the primary sent {sent_bytes} bytes of {total} again because of the move")
     })?;
-    let learned = until("p1 to say how it has learned of the move", MOVE_TIMEOUT, async || {
+    let event_summary = until("p1 to say how it has learned of the move", MOVE_TIMEOUT, async || {
         Ok(check_move_events(scenario, from, to, last_seen).await?)
     })
     .await?;
     scenario.output.result(&format!(
-        "{gap} ms passed between the last point on {from} and the first on {to}, without an operator. {learned}"
+        "{gap} ms passed between the last point on {from} and the first on {to}, without an operator. {event_summary}"
     ));
     Ok(())
 }
@@ -77,15 +77,15 @@ async fn move_replica(scenario: &Scenario, before: &VmDetail, from: &str, to: &s
 /// Returns the milliseconds between the old host's last acknowledged point and the first from `to`, as observed on the
 /// primary host `node`.
 async fn measure_point_gap(scenario: &Scenario, node: &str, to: &str) -> Result<u128, Refusal> {
-    let (mut newest, mut last) = (None, Instant::now());
+    let (mut newest, mut last_point_seen_at) = (None, Instant::now());
     until(&format!("a point acknowledged by {to}"), MOVE_TIMEOUT, async || {
         let vm = scenario.show(node).await?;
-        let acknowledged = vm.status.in_sync.iter().any(|node| node.as_str() == to);
+        let is_target_in_sync = vm.status.in_sync.iter().any(|node| node.as_str() == to);
         if vm.status.last_point_at > newest {
-            if acknowledged {
-                return Ok(last.elapsed().as_millis());
+            if is_target_in_sync {
+                return Ok(last_point_seen_at.elapsed().as_millis());
             }
-            (newest, last) = (vm.status.last_point_at, Instant::now());
+            (newest, last_point_seen_at) = (vm.status.last_point_at, Instant::now());
         }
         Err(describe_activity(&vm).into())
     })
@@ -111,22 +111,22 @@ async fn last_event_id(scenario: &Scenario, node: &str) -> Result<u64, Refusal> 
 /// Checks in the primary's events that it learned of the move as expected: by notification, or by asking the CAP.
 async fn check_move_events(scenario: &Scenario, from: &str, to: &str, last_seen: u64) -> Result<String, Refusal> {
     let events: Vec<Event> = scenario.nodes.node_named("p1")?.events().await?;
-    let since = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));
-    let find = |kind: &str| since().rfind(|event| event.kind == kind).map(|event| event.message.clone());
-    let kinds: Vec<&str> = since().map(|event| event.kind.as_str()).collect();
+    let new_events = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));
+    let find = |kind: &str| new_events().rfind(|event| event.kind == kind).map(|event| event.message.clone());
+    let kinds: Vec<&str> = new_events().map(|event| event.kind.as_str()).collect();
     if from == NOT_NOTIFYING {
         check(!kinds.contains(&"replica_moved"), || {
             "p1 was notified of the move although notifications are disabled".to_owned()
         })?;
-        let failed = find("sending_failed");
-        let located = find("replica_located");
-        return match (failed, located) {
-            (Some(failed), Some(located)) => Ok(format!("p1 reported: \"{failed}\", then: \"{located}\"")),
+        let failure_message = find("sending_failed");
+        let location_message = find("replica_located");
+        return match (failure_message, location_message) {
+            (Some(failure_message), Some(location_message)) => Ok(format!("p1 reported: \"{failure_message}\", then: \"{location_message}\"")),
             _ => Err(step_failed(format!("p1 did not fail and then ask the CAP for {to}; its events: {kinds:?}"))),
         };
     }
-    let notified = find("replica_moved");
-    notified
-        .map(|notified| format!("p1 reported: \"{notified}\""))
+    let notice = find("replica_moved");
+    notice
+        .map(|notice| format!("p1 reported: \"{notice}\""))
         .ok_or_else(|| step_failed(format!("p1 was not notified; its events: {kinds:?}")))
 }

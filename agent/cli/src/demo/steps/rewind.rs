@@ -31,7 +31,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("A new VM, shop, keeps a table of orders on its disk.");
     let folder = vms::create_scripted_vm(&scenario.nodes.node_named("p2")?.vms(), SHOP, GUEST_SCRIPT)?;
     site::protect(scenario, 1, &[]).await?;
-    let filled = change_table(scenario, &folder, "fill", ORDERS).await?;
+    let full_table_point = change_table(scenario, &folder, "fill", ORDERS).await?;
     scenario.output.explain("Somebody drops the table, and that is replicated like any other write.");
     change_table(scenario, &folder, "drop", 0).await?;
 
@@ -39,11 +39,11 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     for row in trail.rows.iter().skip(1).filter(|row| row.bytes > 0) {
         scenario.output.result(&format!("point {} at {} has changed {}", row.point, row.at, bytes(row.bytes)));
     }
-    let before = filled.at.to_string();
+    let before = full_table_point.at.to_string();
     let run: RunStatus = scenario.run("p1", &["vm", "restore", SHOP, "--before", &before, "--yes"]).await?;
-    let found = count_orders(&folder)?;
-    check(found == ORDERS && run.vms.iter().all(|vm| vm.started_at.is_some()), || format!("{found} orders: {run:?}"))?;
-    scenario.output.result(&format!("shop runs again at its own site, with all {found} orders"));
+    let order_count = count_orders(&folder)?;
+    check(order_count == ORDERS && run.vms.iter().all(|vm| vm.started_at.is_some()), || format!("{order_count} orders: {run:?}"))?;
+    scenario.output.result(&format!("shop runs again at its own site, with all {order_count} orders"));
     run.vms.iter().flat_map(|vm| &vm.notes).for_each(|note| scenario.output.result(note));
     Ok(())
 }

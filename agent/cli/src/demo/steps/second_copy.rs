@@ -26,14 +26,14 @@ const RESEND_DIVISOR: u64 = 100;
 /// Adds a second copy, kills the host that holds the replica, and waits until the second copy is complete again.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("From now on, each replica has two copies, which is the default:");
-    let began = Instant::now();
+    let started_at = Instant::now();
     let _: Settings = scenario.run("r1", &["settings", "set", "copies=2", "--wait"]).await?;
     wait_for_two_copies(scenario, "r1").await?;
     let dead = scenario.locate("r1").await?.node.to_string();
     let survivor = if dead == "r1" { "r2" } else { "r1" };
     scenario.output.result(&format!(
         "{} ms later, {survivor} is in the in-sync set. It copied {} from {dead}; p4 still sends everything only once",
-        began.elapsed().as_millis(),
+        started_at.elapsed().as_millis(),
         copied_size(scenario, survivor, "copy_joined").await?
     ));
     let before = until("a point that is on both", COPY_TIMEOUT, async || {
@@ -45,19 +45,19 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario
         .output
         .explain(&format!("{dead}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
-    let died = Instant::now();
+    let killed_at = Instant::now();
     scenario.nodes.node_named(&dead)?.kill()?;
     until(&format!("{survivor} to hold the replica"), TAKEOVER_TIMEOUT, async || {
         let location = scenario.locate(survivor).await?;
         if location.node.as_str() == survivor { Ok(()) } else { Err(format!("still {}", location.node).into()) }
     })
     .await?;
-    let committed = died.elapsed().as_millis();
+    let delay_ms = killed_at.elapsed().as_millis();
     let after = wait_for_new_points(scenario, survivor, newest).await?;
     scenario.output.result(&format!(
-        "{committed} ms after {dead} failed, {survivor} is the replica host; after {} ms, {EXPECTED_POINTS} more points are \
+        "{delay_ms} ms after {dead} failed, {survivor} is the replica host; after {} ms, {EXPECTED_POINTS} more points are \
          acknowledged",
-        died.elapsed().as_millis()
+        killed_at.elapsed().as_millis()
     ));
     check_no_resend(scenario, &before, &after)?;
     restart_failed_host(scenario, &dead, survivor).await
@@ -77,10 +77,10 @@ async fn wait_for_new_points(scenario: &Scenario, node: &str, newest: u64) -> Re
     until(&format!("{EXPECTED_POINTS} more points"), TAKEOVER_TIMEOUT, async || {
         let points = scenario.points(node).await?;
         check(points.iter().all(|point| point.state == PointState::Listed), || format!("a point is lost: {points:?}"))?;
-        let now = points.last().map_or(0, |point| point.point);
+        let latest_point = points.last().map_or(0, |point| point.point);
         let vm = scenario.show("p4").await?;
         // Wait for one extra point, because p4 counts a change set only after its point is listed.
-        if now > newest + EXPECTED_POINTS { Ok(vm) } else { Err(describe_activity(&vm).into()) }
+        if latest_point > newest + EXPECTED_POINTS { Ok(vm) } else { Err(describe_activity(&vm).into()) }
     })
     .await
 }
@@ -104,15 +104,15 @@ fn check_no_resend(scenario: &Scenario, before: &VmDetail, after: &VmDetail) -> 
 }
 
 /// Restarts the failed host and waits until its copy has caught up.
-async fn restart_failed_host(scenario: &Scenario, dead: &str, survivor: &str) -> Result<(), Refusal> {
-    scenario.output.explain(&format!("{dead} starts again, with its old copy."));
-    let node = scenario.nodes.node_named(dead)?;
+async fn restart_failed_host(scenario: &Scenario, failed_host: &str, survivor: &str) -> Result<(), Refusal> {
+    scenario.output.explain(&format!("{failed_host} starts again, with its old copy."));
+    let node = scenario.nodes.node_named(failed_host)?;
     node.start()?;
     node.wait_until_ready().await?;
     clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
     wait_for_two_copies(scenario, survivor).await?;
-    let size = copied_size(scenario, dead, "copy_joined").await?;
+    let size = copied_size(scenario, failed_host, "copy_joined").await?;
     scenario.output.command(survivor, &format!("vm show {WORKLOAD}"));
-    scenario.output.result(&format!("r1 and r2 are in sync again; only what {dead} lacked was copied, {size}"));
+    scenario.output.result(&format!("r1 and r2 are in sync again; only what {failed_host} lacked was copied, {size}"));
     Ok(())
 }

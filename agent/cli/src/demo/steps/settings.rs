@@ -27,15 +27,15 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain(&format!("SIGSTOP stops {SUSPENDED_HOST}'s VM service."));
     scenario.nodes.node_named(SUSPENDED_HOST)?.signal_vm_service(Signal::STOP)?;
     let applied = change_setting(scenario, before).await;
-    let began = Instant::now();
+    let resumed_at = Instant::now();
     scenario.nodes.node_named(SUSPENDED_HOST)?.signal_vm_service(Signal::CONT)?;
     let applied = applied?;
-    let same = |view: &SettingsView| *view == applied;
-    wait_for_settings(scenario, SUSPENDED_HOST, "what the other has", same).await?;
+    let is_applied = |view: &SettingsView| *view == applied;
+    wait_for_settings(scenario, SUSPENDED_HOST, "what the other has", is_applied).await?;
     scenario.output.result(&format!(
         "SIGCONT continues {SUSPENDED_HOST}'s VM service; {} ms later, its file has revision {} and the same settings as \
          {RUNNING_HOST}'s",
-        began.elapsed().as_millis(),
+        resumed_at.elapsed().as_millis(),
         applied.revision
     ));
     Ok(())
@@ -62,20 +62,20 @@ async fn wait_for_same_revision(scenario: &Scenario) -> Result<Revision, Refusal
 
 /// Changes the setting and returns the settings that the running VM service has applied.
 async fn change_setting(scenario: &Scenario, before: Revision) -> Result<SettingsView, Refusal> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let change = format!("{KEY}={VALUE}");
     let set = ["settings", "set", &change, "--wait", "--timeout", "3s"];
-    let changed = |view: &SettingsView| view.settings.get(KEY).is_some_and(|value| value == VALUE);
+    let has_new_value = |view: &SettingsView| view.settings.get(KEY).is_some_and(|value| value == VALUE);
     let (refusal, applied) = tokio::join!(scenario.expect_refusal(RUNNING_HOST, &set), async {
-        let view = wait_for_settings(scenario, RUNNING_HOST, &change, changed).await?;
-        Ok::<_, Refusal>((view, began.elapsed().as_millis()))
+        let view = wait_for_settings(scenario, RUNNING_HOST, &change, has_new_value).await?;
+        Ok::<_, Refusal>((view, started_at.elapsed().as_millis()))
     });
-    let (refusal, (view, took)) = (refusal?, applied?);
+    let (refusal, (view, elapsed_ms)) = (refusal?, applied?);
     let revision = view.revision;
     check(revision > before, || format!("the revision was {before}, and is {revision}"))?;
     scenario
         .output
-        .result(&format!("{took} ms after the command, {RUNNING_HOST}'s VM service has written revision {revision}"));
+        .result(&format!("{elapsed_ms} ms after the command, {RUNNING_HOST}'s VM service has written revision {revision}"));
     scenario.output.result(&format!("the command, which waits for every host, reports: {refusal}"));
     check(refusal.code == "timed_out" && refusal.message.contains(&format!("{SUSPENDED_HOST} (")), || {
         format!("--wait does not name {SUSPENDED_HOST}: {} ({})", refusal.message, refusal.code)
@@ -83,24 +83,24 @@ async fn change_setting(scenario: &Scenario, before: Revision) -> Result<Setting
     check(!refusal.message.contains(&format!("{RUNNING_HOST} (")), || {
         format!("--wait also names {RUNNING_HOST}: {}", refusal.message)
     })?;
-    let old = applied_settings(&scenario.nodes.node_named(SUSPENDED_HOST)?.vms())?
+    let stale_revision = applied_settings(&scenario.nodes.node_named(SUSPENDED_HOST)?.vms())?
         .map_or(Revision::default(), |view| view.revision);
-    check(old == before, || format!("{SUSPENDED_HOST}'s VM service has revision {old} although it is stopped"))?;
-    scenario.output.result(&format!("{SUSPENDED_HOST}'s file still has revision {old}"));
+    check(stale_revision == before, || format!("{SUSPENDED_HOST}'s VM service has revision {stale_revision} although it is stopped"))?;
+    scenario.output.result(&format!("{SUSPENDED_HOST}'s file still has revision {stale_revision}"));
     Ok(view)
 }
 
-/// Waits until the settings file of the VM service on `node` satisfies `wanted`.
+/// Waits until the settings file of the VM service on `node` satisfies `is_wanted`.
 async fn wait_for_settings(
     scenario: &Scenario,
     node: &str,
     what: &str,
-    wanted: impl Fn(&SettingsView) -> bool,
+    is_wanted: impl Fn(&SettingsView) -> bool,
 ) -> Result<SettingsView, Refusal> {
     let vms = scenario.nodes.node_named(node)?.vms();
     until(&format!("{what} in the file of {node}'s VM service"), APPLY_TIMEOUT, async || {
         let view = applied_settings(&vms)?.ok_or("no file")?;
-        if wanted(&view) { Ok(view) } else { Err(format!("revision {}", view.revision).into()) }
+        if is_wanted(&view) { Ok(view) } else { Err(format!("revision {}", view.revision).into()) }
     })
     .await
 }

@@ -44,25 +44,25 @@ pub async fn lose_host(scenario: &Scenario) -> Result<(), Refusal> {
         host.ok_or_else(|| format!("{:?}", site.host_loss).into())
     })
     .await?;
-    let dead = short_host_name(&host);
-    let other = if dead == "r1" { "r2" } else { "r1" };
-    let created: Value = until("a point of db", STEP_TIMEOUT, async || {
-        Ok(scenario.run_quietly(other, &["point", "create", "db"]).await?)
+    let failed_host = short_host_name(&host);
+    let survivor = if failed_host == "r1" { "r2" } else { "r1" };
+    let new_point: Value = until("a point of db", STEP_TIMEOUT, async || {
+        Ok(scenario.run_quietly(survivor, &["point", "create", "db"]).await?)
     })
     .await?;
-    scenario.output.explain(&format!("The VMs get recovery points here too. Now {dead}, which runs db, loses power."));
-    scenario.nodes.node_named(dead)?.cut_power()?;
-    until(&format!("{dead} to be reported unreachable"), STEP_TIMEOUT, async || {
-        Ok(scenario.run_quietly::<RunStatus>(other, &["site", "failover", "--lost-host", dead, "--dry-run"]).await?)
+    scenario.output.explain(&format!("The VMs get recovery points here too. Now {failed_host}, which runs db, loses power."));
+    scenario.nodes.node_named(failed_host)?.cut_power()?;
+    until(&format!("{failed_host} to be reported unreachable"), STEP_TIMEOUT, async || {
+        Ok(scenario.run_quietly::<RunStatus>(survivor, &["site", "failover", "--lost-host", failed_host, "--dry-run"]).await?)
     })
     .await?;
-    let run: RunStatus = scenario.run(other, &["site", "failover", "--lost-host", dead, "--yes"]).await?;
+    let run: RunStatus = scenario.run(survivor, &["site", "failover", "--lost-host", failed_host, "--yes"]).await?;
     let point = run.vms.iter().find(|vm| vm.name == "db").and_then(|db| db.point);
-    let is_recent = point.zip(created["point"].as_u64()).is_some_and(|(point, created)| point >= created);
-    check(run.state == RunState::Succeeded && is_recent, || format!("{run:?} after {created}"))?;
-    scenario.output.result(&format!("db is running on {other}, from its latest recovery point"));
-    scenario.nodes.node_named(dead)?.start()?;
-    scenario.nodes.node_named(dead)?.wait_until_ready().await
+    let is_recent = point.zip(new_point["point"].as_u64()).is_some_and(|(point, new_point)| point >= new_point);
+    check(run.state == RunState::Succeeded && is_recent, || format!("{run:?} after {new_point}"))?;
+    scenario.output.result(&format!("db is running on {survivor}, from its latest recovery point"));
+    scenario.nodes.node_named(failed_host)?.start()?;
+    scenario.nodes.node_named(failed_host)?.wait_until_ready().await
 }
 
 /// Restarts the primary site and fails the VMs back.
@@ -72,8 +72,8 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
         scenario.nodes.node_named(name)?.start()?;
     }
     bring_home(scenario).await?;
-    let unused = scenario.show_vm("p2", "db").await?.stale_images;
-    check(unused.is_empty(), || format!("db does not use {unused:?}"))?;
+    let stale_images = scenario.show_vm("p2", "db").await?.stale_images;
+    check(stale_images.is_empty(), || format!("db does not use {stale_images:?}"))?;
     scenario.output.result("db runs from its own image again");
     Ok(())
 }
@@ -82,8 +82,8 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
 pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)]) -> Result<(), Refusal> {
     until("the new VMs to be listed", STEP_TIMEOUT, async || {
         let site: SiteStatus = scenario.run_quietly("p1", &["site", "status"]).await?;
-        let ready = site.unprotected.iter().filter(|vm| vm.fault.is_none()).count();
-        if (ready, site.unprotected.len()) == (count, count) { Ok(()) } else { Err(format!("{ready}").into()) }
+        let ready_count = site.unprotected.iter().filter(|vm| vm.fault.is_none()).count();
+        if (ready_count, site.unprotected.len()) == (count, count) { Ok(()) } else { Err(format!("{ready_count}").into()) }
     })
     .await?;
     let words = ["site", "protect", "--frequency", "30", "--recovery-points", "4"];
@@ -95,8 +95,8 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     until("initial replication", STEP_TIMEOUT, async || {
         let plan: RunStatus = scenario.run_quietly("r1", &["site", "drill", "--dry-run"]).await?;
         // The plan has no point for a VM that has been off for a day, which is about five minutes in the demo.
-        let waiting = plan.vms.iter().find(|vm| vm.point.is_none() && vm.result != RunResult::Off);
-        waiting.map_or(Ok(()), |vm| Err(vm.name.clone().into()))
+        let pending_vm = plan.vms.iter().find(|vm| vm.point.is_none() && vm.result != RunResult::Off);
+        pending_vm.map_or(Ok(()), |vm| Err(vm.name.clone().into()))
     })
     .await?;
     scenario
@@ -122,9 +122,9 @@ pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Checks that a run succeeded and started its VMs in boot order, and prints each VM's result.
 pub fn print_run(scenario: &Scenario, run: &RunStatus) -> Result<(), Refusal> {
-    let started = || run.vms.iter().filter_map(|vm| Some((vm.order, vm.started_at?)));
-    let is_ordered = started().all(|(order, at)| started().all(|(other, then)| order >= other || at <= then));
-    check(run.state == RunState::Succeeded && started().count() > 1 && is_ordered, || format!("{run:?}"))?;
+    let start_times = || run.vms.iter().filter_map(|vm| Some((vm.order, vm.started_at?)));
+    let is_ordered = start_times().all(|(order, at)| start_times().all(|(other, other_at)| order >= other || at <= other_at));
+    check(run.state == RunState::Succeeded && start_times().count() > 1 && is_ordered, || format!("{run:?}"))?;
     run.vms.iter().for_each(|vm| scenario.output.result(&format!("order {}, {}: {}", vm.order, vm.name, vm.words)));
     Ok(())
 }

@@ -26,13 +26,13 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain(&format!("SIGSTOP stops {SUSPENDED_HOST}'s VM service, as if it hung."));
     let started = Instant::now();
     scenario.nodes.node_named(SUSPENDED_HOST)?.signal_vm_service(Signal::STOP)?;
-    let placed = place_replicas(scenario, started).await;
+    let placement_result = place_replicas(scenario, started).await;
     scenario.nodes.node_named(SUSPENDED_HOST)?.signal_vm_service(Signal::CONT)?;
     let started = Instant::now();
-    placed?;
+    placement_result?;
     wait_for_state(scenario, VmServiceState::Running).await?;
-    let took = started.elapsed().as_millis();
-    scenario.output.result(&format!("SIGCONT continues it; {took} ms later, `node list` shows it as running"));
+    let elapsed_ms = started.elapsed().as_millis();
+    scenario.output.result(&format!("SIGCONT continues it; {elapsed_ms} ms later, `node list` shows it as running"));
     scenario
         .output
         .command("p3", &format!("vm disable {} --wait   (the same for all {SMALL_VM_COUNT})", small_vm_name(1)));
@@ -48,23 +48,23 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 async fn place_replicas(scenario: &Scenario, started: Instant) -> Result<(), Refusal> {
     let status = wait_for_state(scenario, VmServiceState::Stopped).await?;
-    let took = started.elapsed().as_millis();
+    let elapsed_ms = started.elapsed().as_millis();
     scenario.output.command("r1", "node list");
     let reason = status.vm_service_reason.unwrap_or_default();
     scenario
         .output
-        .result(&format!("{took} ms later, the VM service of {SUSPENDED_HOST} is shown as stopped: {reason}"));
+        .result(&format!("{elapsed_ms} ms later, the VM service of {SUSPENDED_HOST} is shown as stopped: {reason}"));
     scenario.output.command(
         "p3",
         &format!("vm enable {} --to {R_CAP}   (the same for {SMALL_VM_COUNT} small VMs)", small_vm_name(1)),
     );
-    let placed: Vec<VmDetail> = stream::iter(1..=SMALL_VM_COUNT)
+    let placed_vms: Vec<VmDetail> = stream::iter(1..=SMALL_VM_COUNT)
         .map(async |number| scenario.run_quietly("p3", &["vm", "enable", &small_vm_name(number), "--to", R_CAP]).await)
         .buffer_unordered(CONCURRENCY)
         .try_collect()
         .await?;
     let mut reason = String::new();
-    for vm in &placed {
+    for vm in &placed_vms {
         let name = &vm.status.name;
         check(holder(vm)? != SUSPENDED_HOST, || format!("{name} was placed on {SUSPENDED_HOST}"))?;
         let why =
@@ -76,7 +76,7 @@ async fn place_replicas(scenario: &Scenario, started: Instant) -> Result<(), Ref
     }
     scenario.output.result(&format!(
         "{} replicas placed, none on {SUSPENDED_HOST}. Each answer gives the reason: {SUSPENDED_HOST} {reason}",
-        placed.len()
+        placed_vms.len()
     ));
     Ok(())
 }

@@ -68,9 +68,9 @@ impl FormatRecord {
         let is_same_file = self.stand
             == ImageIdentity { length: if self.stand.length == 0 { 0 } else { identity.length }, ..identity };
         match (self.format, is_same_file, self.used) {
-            (known, ..) if known == detected => Some(detected),
+            (saved_format, ..) if saved_format == detected => Some(detected),
             // Other hypervisors' formats are never detected, so the declaration was removed from `vm.toml`.
-            (known, ..) if known.is_foreign() && detected == ImageFormat::Raw => None,
+            (saved_format, ..) if saved_format.is_foreign() && detected == ImageFormat::Raw => None,
             (ImageFormat::Raw, true, true) => Some(ImageFormat::Raw),
             // No guest has used the image, so an administrator replaced it.
             (_, false, false) => Some(detected),
@@ -101,10 +101,10 @@ impl DiskFormats {
 
     /// Sets the formats that the site has committed for the images of `vm`.
     pub(in crate::directory) fn set_committed(&self, vm: VmId, images: Vec<KnownImage>) {
-        let mut recorded = self.committed.lock();
+        let mut formats = self.committed.lock();
         match images.is_empty() {
-            true => _ = recorded.remove(&vm),
-            false => _ = recorded.insert(vm, images),
+            true => _ = formats.remove(&vm),
+            false => _ = formats.insert(vm, images),
         }
     }
 
@@ -131,24 +131,24 @@ impl DiskFormats {
         let name = u64::from_le_bytes(name.as_bytes()[..8].try_into().unwrap_or_default());
         let identity = ImageIdentity { name, inode: metadata.ino(), length: metadata.len() };
         let (saved, observed) = &mut *self.records.lock();
-        let known = saved.get(&vm).and_then(|disks| disks.get(&disk.target)).copied();
-        let recorded = self.committed_image(vm, &disk.target);
-        let found = match &recorded {
-            Some(recorded) => match_committed_format(recorded, metadata.len(), detected),
-            None => known.map_or(Some(detected), |known| known.current_format(identity, detected)),
+        let record = saved.get(&vm).and_then(|disks| disks.get(&disk.target)).copied();
+        let committed = self.committed_image(vm, &disk.target);
+        let inferred_format = match &committed {
+            Some(committed) => match_committed_format(committed, metadata.len(), detected),
+            None => record.map_or(Some(detected), |record| record.current_format(identity, detected)),
         };
-        let Some(format) = disk.format.or(found) else {
-            return Err(match recorded {
-                Some(recorded) => format_mismatch_error(disk, &recorded, detected),
-                None => format_unclear_error(disk, known),
+        let Some(format) = disk.format.or(inferred_format) else {
+            return Err(match committed {
+                Some(committed) => format_mismatch_error(disk, &committed, detected),
+                None => format_unclear_error(disk, record),
             });
         };
         let length = if format == ImageFormat::Raw { identity.length } else { 0 };
-        let used = known.is_some_and(|known| known.used && known.format == format);
+        let used = record.is_some_and(|record| record.used && record.format == format);
         let current = FormatRecord { format, stand: ImageIdentity { length, ..identity }, used };
         observed.entry(vm).or_default().insert(disk.target.clone(), current);
         // A replaced file with the same format is saved later, when the VM uses it.
-        if known.is_none_or(|known| known.format != format) {
+        if record.is_none_or(|record| record.format != format) {
             self.update_records(saved, vm, |disks| _ = disks.insert(disk.target.clone(), current))?;
         }
         Ok(format)
@@ -158,8 +158,8 @@ impl DiskFormats {
     pub(in crate::directory) fn pin_formats(&self, vm: VmId) -> Result<(), Refusal> {
         let (saved, observed) = &mut *self.records.lock();
         let Some(current) = observed.get_mut(&vm) else { return Ok(()) };
-        current.values_mut().for_each(|known| known.used = true);
-        let is_new = |(target, known)| saved.get(&vm).and_then(|disks| disks.get(target)) != Some(known);
+        current.values_mut().for_each(|record| record.used = true);
+        let is_new = |(target, record)| saved.get(&vm).and_then(|disks| disks.get(target)) != Some(record);
         if !current.iter().any(is_new) {
             return Ok(());
         }
@@ -170,42 +170,42 @@ impl DiskFormats {
     /// Applies `change` to the records of `vm` and saves them. Rolls the change back if saving fails.
     fn update_records(
         &self,
-        kept: &mut RecordsByVm,
+        records: &mut RecordsByVm,
         vm: VmId,
         change: impl FnOnce(&mut BTreeMap<DiskTarget, FormatRecord>),
     ) -> Result<(), Refusal> {
-        let before = kept.get(&vm).cloned();
-        if before.is_none() && kept.len() >= VMS_MAX {
+        let old_records = records.get(&vm).cloned();
+        if old_records.is_none() && records.len() >= VMS_MAX {
             return Err(limit_error(&format!("disk formats are recorded for {VMS_MAX} VMs")));
         }
-        let disks = kept.entry(vm).or_default();
+        let disks = records.entry(vm).or_default();
         change(disks);
-        let saved = match disks.len() > DISKS_MAX {
+        let save_result = match disks.len() > DISKS_MAX {
             true => Err(limit_error(&format!("formats are recorded for {DISKS_MAX} disks of VM {vm}"))),
-            false => serde_json::to_vec(kept)
+            false => serde_json::to_vec(records)
                 .map_err(std::io::Error::from)
                 .and_then(|bytes| durable::replace(&self.file, &bytes))
                 .map_err(|error| state_file_error(&self.file, &error)),
         };
-        if saved.is_err() {
-            match before {
-                Some(before) => _ = kept.insert(vm, before),
-                None => _ = kept.remove(&vm),
+        if save_result.is_err() {
+            match old_records {
+                Some(old_records) => _ = records.insert(vm, old_records),
+                None => _ = records.remove(&vm),
             }
         }
-        saved
+        save_result
     }
 }
 
 /// Returns the committed format if an image of `length` bytes with the `detected` header is consistent with it. A guest
 /// can write any header to a raw disk, but cannot change the file's length.
-fn match_committed_format(recorded: &KnownImage, length: u64, detected: ImageFormat) -> Option<ImageFormat> {
-    let is_guest_header = recorded.format == ImageFormat::Raw && length == recorded.bytes;
-    (recorded.format == detected || is_guest_header).then_some(recorded.format)
+fn match_committed_format(committed: &KnownImage, length: u64, detected: ImageFormat) -> Option<ImageFormat> {
+    let is_guest_header = committed.format == ImageFormat::Raw && length == committed.bytes;
+    (committed.format == detected || is_guest_header).then_some(committed.format)
 }
 
-fn format_mismatch_error(disk: &DiskFile, recorded: &KnownImage, detected: ImageFormat) -> Refusal {
-    let (previous, detected) = (recorded.format.word(), detected.word());
+fn format_mismatch_error(disk: &DiskFile, committed: &KnownImage, detected: ImageFormat) -> Refusal {
+    let (previous, detected) = (committed.format.word(), detected.word());
     let (path, target) = (disk.path.display(), &disk.target);
     let message =
         format!("image {path} of disk '{target}' is replicated as {previous}, but now appears to be {detected}");
@@ -221,8 +221,8 @@ fn limit_error(why: &str) -> Refusal {
         .remedy("stop the VM service, delete .landfall/disks.json under vm_service.path, and start the service again")
 }
 
-fn format_unclear_error(disk: &DiskFile, known: Option<FormatRecord>) -> Refusal {
-    let previous = known.map_or(ImageFormat::Raw, |known| known.format).word();
+fn format_unclear_error(disk: &DiskFile, record: Option<FormatRecord>) -> Refusal {
+    let previous = record.map_or(ImageFormat::Raw, |record| record.format).word();
     let message = format!(
         "image {} of disk '{}' was {previous}, but its format appears to have changed",
         disk.path.display(),
