@@ -1,5 +1,5 @@
-//! The ALPN names of the six protocols. Each name ends in a [`Level`], so TLS negotiates the highest level that both
-//! ends support.
+//! The ALPN names of the six protocols. Each name ends in a [`Level`] (a format version), so TLS negotiates the highest
+//! level that both ends support.
 
 use std::fmt;
 

@@ -16,7 +16,8 @@ use crate::seam::{Clock, Random};
 /// The validity period of a CA, chosen to outlast the hardware. `cluster rotate-ca` replaces a CA earlier.
 pub const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The maximum length of a common name (RFC 5280). The subject alternative name has the full CAP name.
+/// The maximum length of a common name (RFC 5280). The subject alternative name is not truncated, and has the full name
+/// of the cluster's client access point (CAP).
 const COMMON_NAME_MAX: usize = 64;
 
 /// Returns the BLAKE3 hash of a DER-encoded CA certificate. Invitations identify the CA by this hash.
@@ -89,7 +90,8 @@ impl Authority {
         ca_fingerprint(&self.certificate)
     }
 
-    /// Issues a node certificate for `public_key` (SubjectPublicKeyInfo, DER). The member must already be committed.
+    /// Issues a node certificate for `public_key` (SubjectPublicKeyInfo, DER). The member's admission must already be
+    /// committed to the consensus log.
     pub fn issue(
         &self,
         fqdn: &Fqdn,
@@ -146,8 +148,8 @@ fn common_name(name: &Fqdn) -> String {
     name.as_str().chars().take(COMMON_NAME_MAX).collect()
 }
 
-/// Returns the CA's subject name. It depends only on the CAP, so the issuer can be rebuilt without parsing the
-/// certificate.
+/// Returns the CA's subject name. It depends only on the cluster's DNS name `cap`, so the issuer can be rebuilt without
+/// parsing the certificate.
 pub(crate) fn subject(cap: &Fqdn) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, "Landfall");

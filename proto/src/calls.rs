@@ -84,12 +84,13 @@ impl Calls {
         }
     }
 
-    /// Dials the node with `key` at its announced addresses from now on, falling back to the caller's address for it.
+    /// Dials the node with `key` at its announced addresses from now on, and falls back to the address in the `Target`
+    /// of each call.
     pub fn redirect(&self, key: Fingerprint, to: NodeAddresses) {
         self.0.redirects.insert(key, to);
     }
 
-    /// Returns the addresses that the node with `key` announced, if no member list had them at the time.
+    /// Returns the addresses that the node with `key` announced, if they were recorded by `redirect`.
     pub fn redirected(&self, key: &Fingerprint) -> Option<NodeAddresses> {
         self.0.redirects.get(key)
     }

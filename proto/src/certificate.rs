@@ -173,7 +173,7 @@ pub(crate) fn member_uri(member: MemberId) -> String {
 pub struct Leaf {
     /// The node's name: the first DNS name.
     pub fqdn: Fqdn,
-    /// The cluster's CAP: the second DNS name.
+    /// The cluster's client access point (CAP): the second DNS name.
     pub cap: Fqdn,
     /// The member id: the URI name.
     pub member: MemberId,

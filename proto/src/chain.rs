@@ -10,7 +10,8 @@ use crate::id::{Fingerprint, Fqdn, UnixMillis};
 use crate::succession;
 use crate::trust::{Distrust, Proven, Side};
 
-/// Verifies a server's certificate on a node that only has an invitation.
+/// Verifies a server's certificate on a node that only has an invitation (a join token or pairing code) to the cluster
+/// `cap`.
 ///
 /// `chain` holds the oldest CA that the server's cluster retains, followed by its successors. `ca` is the fingerprint
 /// from the invitation and must match one of these CAs. That CA or a successor of it must have signed `leaf`.

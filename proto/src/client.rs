@@ -37,7 +37,7 @@ pub use placing::ReplicaRequest;
 /// The answer to a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probed {
-    /// The CAP's own addresses, and every agent's control address.
+    /// The floating addresses of the cluster's client access point, and every agent's control address.
     pub agents: Vec<SocketAddr>,
     /// Whether the cluster accepts replication from this one, and if not, why.
     pub authorized: Result<(), Refusal>,
@@ -127,7 +127,8 @@ impl BrokerClient {
         .await
     }
 
-    /// Returns the location of the VM's replica. Rejects responses older than `at_least` or than the client has seen.
+    /// Returns the location of the VM's replica. Rejects a response from before the log position `at_least`, or with a
+    /// lower epoch than the client has seen.
     pub async fn locate(&self, vm: VmId, at_least: Position, deadline: Duration) -> Result<Location, Refusal> {
         let build_request = |position: Position| BrokerRequest::Locate { vm, at_least: at_least.max(position) };
         self.send_with_retries(&build_request, deadline, |answer| match answer {
@@ -175,7 +176,7 @@ impl BrokerClient {
         Ok(newest)
     }
 
-    /// Ends the VM's replication relationship. Returns the log position of the commit.
+    /// Ends the VM's replication relationship. Returns the position of that change in the remote cluster's log.
     pub async fn remove(&self, vm: VmId, deadline: Duration) -> Result<Position, Refusal> {
         self.send_mutation(
             |request| BrokerRequest::Remove { request, vm },
@@ -185,7 +186,8 @@ impl BrokerClient {
         .await
     }
 
-    /// Reports that the VM's disks or adapters changed. Returns the log position of the commit.
+    /// Reports that the VM's disks or adapters changed. Returns the position of that change in the remote cluster's
+    /// log.
     pub async fn respecify(&self, vm: &VmSpec, deadline: Duration) -> Result<Position, Refusal> {
         let build_request = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
         self.send_mutation(build_request, deadline, |answer| self.parse_commit(answer)).await
@@ -231,7 +233,7 @@ impl BrokerClient {
     /// Sends a request to one agent after another, until `parse` accepts a response, an agent returns a permanent
     /// error, or `deadline` passes.
     ///
-    /// `build_request` builds the request from the highest position seen. If an agent is slow, the next is asked in parallel.
+    /// `build_request` receives the highest log position seen. If an agent is slow, the next is asked in parallel.
     async fn send_with_retries<T>(
         &self,
         build_request: &impl Fn(Position) -> BrokerRequest,

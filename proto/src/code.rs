@@ -34,13 +34,13 @@ macro_rules! typed_codes {
 }
 
 typed_codes! {
-    /// The request is too old to tell whether it was applied (R6).
+    /// The request is too old to tell whether it was applied (R6 in ARCHITECTURE.md).
     TooOld = codes::TOO_OLD,
-    /// The proposal or order belongs to an earlier term.
+    /// The proposal or instruction comes from an earlier leader's term.
     StaleTerm = codes::STALE_TERM,
     /// The cluster has no owner (leader), or the owner is unreachable.
     NoQuorum = codes::NO_QUORUM,
-    /// The owner does not consider the VM's sending node to be down.
+    /// The owner (leader) does not consider the VM's sending node to be down.
     SenderNotDown = codes::SENDER_NOT_DOWN,
 
     /// The cluster has no replica of the VM for the caller.
@@ -88,7 +88,7 @@ typed_codes! {
 
     /// The replica is open elsewhere on its node.
     ReplicaInUse = codes::REPLICA_IN_USE,
-    /// The replica has since been reassigned.
+    /// The replica was assigned to a host again after the epoch that the request names.
     StaleEpoch = codes::STALE_EPOCH,
     /// The copy differs from the replica host's latest listing.
     NotListed = codes::NOT_LISTED,

@@ -30,7 +30,7 @@ impl BrokerClient {
 }
 
 impl Refusal {
-    /// The code for a request that is too old to tell whether it was applied (R6).
+    /// The code for a request that is too old to tell whether it was applied (R6 in ARCHITECTURE.md).
     #[deprecated(note = "renamed to Code::TooOld")]
     pub const TOO_OLD: &str = Code::TooOld.word();
 }

@@ -4,7 +4,7 @@ use crate::level::Level;
 
 /// A primary reports the format of its images.
 pub const IMAGE_FORMATS: Level = Level(2);
-/// The disk space used by each replica is committed.
+/// The committed state records the disk space that each replica uses.
 pub const REPLICA_SIZES: Level = Level(2);
 /// Hosts recognise the content of a renamed disk.
 pub const RENAMED_DISKS: Level = Level(2);
@@ -32,7 +32,7 @@ pub const HOME_DEFINITIONS: Level = Level(4);
 pub const THIN_REPLICAS: Level = Level(4);
 /// A replica host sends keep-alive notices during long operations.
 pub const WORKING_NOTICES: Level = Level(4);
-/// Every recovery point has a date, and points are accessible in every phase.
+/// Every recovery point has an arrival time, and points are accessible in every phase of a failover.
 pub const HISTORY: Level = Level(5);
 /// A site run may have more VMs than fit into one log entry.
 pub const LARGE_RUNS: Level = Level(5);
@@ -40,7 +40,7 @@ pub const LARGE_RUNS: Level = Level(5);
 pub const ORIGINS: Level = Level(5);
 /// A failback can move a VM that was failed over to its home site back into its original images.
 pub const MOVING_IN: Level = Level(5);
-/// An operator's choice overrules the branch of a suspect site.
+/// An operator's choice overrules the VM version (branch) of a suspect site, which may be compromised.
 pub const SUSPECT_SITES: Level = Level(5);
 /// A VM's options are retained after its replication ends.
 pub const FORMER_OPTIONS: Level = Level(5);
@@ -50,9 +50,9 @@ pub const REGAINED_DISKS: Level = Level(5);
 pub const VOLUME_BARS: Level = Level(5);
 /// A failed-over VM gets recovery points, and can restart on another host.
 pub const OWN_POINTS: Level = Level(6);
-/// A VM's lineage is retained after its replication ends.
+/// A VM's lineage, which is the failover that it descends from, is retained after its replication ends.
 pub const BELONGINGS: Level = Level(6);
-/// Every site that knows of an old copy notifies that copy's site.
+/// Every site that knows of an old copy, which a failover left behind, notifies the site that has the copy.
 pub const THIRD_SITES: Level = Level(6);
 /// A site records the periods in which it ran each VM, and reports why a recovery point is retained.
 pub const STAYS: Level = Level(6);
@@ -76,13 +76,14 @@ pub const ROOM_CHECKS: Level = Level(7);
 pub const ADMISSION: Level = Level(7);
 /// A disk may be larger than 4 TiB.
 pub const HUGE_DISKS: Level = Level(7);
-/// Senders keep indexes of leaf hashes, and share the indexes with each other.
+/// Senders keep indexes with one hash per leaf (64 KiB of a disk), and share the indexes with each other.
 pub const LEAF_INDEXES: Level = Level(7);
 /// The hash of an extent may be computed from the hashes of its blocks.
 pub const PROOFS_BY_BLOCKS: Level = Level(7);
 /// A failed-over VM has a record with its disks and options.
 pub const FAILED_OVER_RECORDS: Level = Level(7);
-/// The end of a failed-over VM's run on a host is committed, and a host hands back a VM that it cannot start.
+/// The committed state records when a failed-over VM's instance on a host has ended, and a host hands back a VM that it
+/// cannot start.
 pub const ENDED_RUNS: Level = Level(7);
 /// The home site fetches a failback's changes in rounds, and a replica host serves a restore during replication.
 pub const ROUNDS: Level = Level(7);
@@ -103,8 +104,8 @@ pub const TAKEOVERS: Level = Level(8);
 pub const CONSENTS: Level = Level(8);
 /// A host transfers the recovery points of a former replica to the host of the new replica.
 pub const FORMER_POINTS: Level = Level(8);
-/// Runs have typed options, a restore pins and relists its target, and a failback works from a site that is out of disk
-/// space.
+/// Site runs have typed options, a restore retains its target point and lists it again as the newest, and a failback
+/// works from a site that is out of disk space.
 pub const RECOVERY: Level = Level(8);
 /// A site tells its peer why it is not ready to take over the peer's VMs.
 pub const SHARED_READINESS: Level = Level(8);

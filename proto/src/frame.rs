@@ -138,7 +138,7 @@ pub fn encode<T: Serialize>(message: &T, max: usize) -> Result<Vec<u8>, FrameErr
     encode_about(0, message, max)
 }
 
-/// Like `encode`, but preallocates `expected_bytes` bytes to avoid copying as the frame grows.
+/// Like `encode`, but preallocates `expected_bytes` to avoid copying as the frame grows.
 pub fn encode_about<T: Serialize>(expected_bytes: usize, message: &T, max: usize) -> Result<Vec<u8>, FrameError> {
     let mut bytes = Vec::with_capacity(PREFIX_LEN + expected_bytes);
     bytes.resize(PREFIX_LEN, 0);

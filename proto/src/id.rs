@@ -82,7 +82,8 @@ macro_rules! positions {
 positions! {
     /// Identifies a cluster member by the position of the log entry that added it. Never reused.
     MemberId;
-    /// The log position at which an owner (leader) claimed the CAP. Serves as the fencing token for its actions.
+    /// The log position at which an owner (leader) claimed the cluster's client access point (CAP). Serves as the
+    /// fencing token for its actions.
     Term;
     /// The position of the entry that last changed the settings.
     Revision;

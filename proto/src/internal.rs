@@ -49,7 +49,7 @@ pub struct RunChoices {
     pub discard_damaged: bool,
     /// The folder for the images that replace damaged ones.
     pub image_dir: Option<String>,
-    /// A failback does not save the old copy.
+    /// A failback does not save the old copy: the VM's images at its home site, which it overwrites.
     pub discard_old_copy: bool,
     /// The plan of a failback has announced that it reads the disks of running VMs.
     pub reads_live_disks: bool,
@@ -62,7 +62,7 @@ pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: PromotionId(0), was_sen
 /// A request from the site of a VM that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreRequest {
-    /// Asks the VM's host what a restore of these disks would do.
+    /// Asks the VM's host what a restore would do. Lists the target point's disks and their root hashes.
     Plan(Vec<(DiskSpec, Root)>, RunChoices),
     /// Retains this recovery point until it is released.
     Pin(PointName),
@@ -72,7 +72,8 @@ pub enum RestoreRequest {
     Release(PointName),
     /// Retains the point for another week, because the restore ended early and may be retried.
     Postpone(PointName),
-    /// Retains the newest point for a week, because this target is about to be written without an undo point.
+    /// Retains the newest point for a week, because the VM is about to be restored to the given point without saving
+    /// its present state.
     KeepNewest(PointName),
 }
 
@@ -96,7 +97,7 @@ pub enum RecoveryStep {
     },
     /// Makes a failback read the VM's live disks. Holds the failback's ID and the number of the newest point.
     ServeDisks(PromotionId, u64),
-    /// This branch is no longer the newest state of the VM at this site.
+    /// The saved images (branch) with this ID are no longer the newest state of the VM at this site.
     ForgetImages(PromotionId),
     /// Retains the last point before a restore until the given time, if a slot is free.
     KeepPrevious(PointName, UnixMillis),

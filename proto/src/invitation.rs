@@ -107,7 +107,8 @@ fn checksum(purpose: Purpose, bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
 /// RFC 5705's label for the keying material that a proof covers.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-landfall-join-1";
 
-/// Computes a proof of knowing the ticket's secret. The proof is only valid on this connection.
+/// Computes a proof of knowing `secret`, the secret of the token or code whose public ID is `ticket`. The proof is only
+/// valid on this connection.
 pub fn proof(connection: &quinn::Connection, ticket: u64, secret: &[u8; 32]) -> Result<[u8; 32], Refusal> {
     let material = export_key_material(connection, ticket)?;
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &material);

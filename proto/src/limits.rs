@@ -1,5 +1,5 @@
-//! Network limits and timeouts, with the rationale for each value (R10). A peer that exceeds a limit gets an error, and
-//! cannot exhaust this process.
+//! Network limits and timeouts, with the rationale for each value (R10 in ARCHITECTURE.md). A peer that exceeds a limit
+//! gets an error, and cannot exhaust this process.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub const DIAL_ANEW_AFTER: Duration = Duration::from_secs(1);
 /// just above the five seconds after which a cluster considers a node lost. A longer outage costs a new handshake.
 pub const IDLE_TIME: Duration = Duration::from_secs(6);
 
-/// How long a stopping agent waits for its closes to be acknowledged.
+/// How long a stopping agent waits for its peers to acknowledge that their connections are closed.
 pub const SHUT_DOWN_TIME: Duration = Duration::from_secs(1);
 
 /// How often the side that dialled sends a keep-alive on an unused connection: a quarter of [`IDLE_TIME`], so that
@@ -59,8 +59,9 @@ pub const CONTROL_WINDOW: u32 = 2 * 1024 * 1024;
 /// The size of a control connection's datagram buffers. Overflow is harmless, because gossip is repeated.
 pub const DATAGRAM_BUFFER: usize = 256 * 1024;
 
-/// The maximum number of sessions (one per VM) on a data connection. A sender uses 28, since the first release allows
-/// 32, but a replica host forwards the sessions of several senders to the second copy.
+/// The maximum number of sessions (one per VM) on a data connection. A sender uses only 28, because the first release
+/// allows 32. A replica host needs more, because it forwards the sessions of several senders to the host of the second
+/// copy.
 pub const DATA_STREAMS: u32 = 128;
 
 /// The flow control window of a data stream, in bytes: 1 Gbit/s for 64 ms.
@@ -152,7 +153,7 @@ pub const SOCKET_BUFFER: usize = 8 * 1024 * 1024;
 pub const REASON_MAX: usize = 256;
 
 /// The timeout of a broker request to one agent. Long enough to place a replica, and short enough to leave time for
-/// another agent. After an owner change, a response takes 3-4 s.
+/// another agent. After a change of leader, a response takes 3-4 s.
 pub const ATTEMPT_TIME: Duration = Duration::from_secs(5);
 
 /// The minimum timeout of a broker request. With less than twice [`ATTEMPT_TIME`] left, an attempt gets half of the
@@ -160,16 +161,18 @@ pub const ATTEMPT_TIME: Duration = Duration::from_secs(5);
 pub const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
 /// The delay before a broker client also sends its request to the next agent. Many times a normal response time, and a
-/// third of the time needed to replace a dead owner.
+/// third of the time needed to replace a dead owner (leader).
 pub const HEDGE_AFTER: Duration = Duration::from_secs(1);
 
 /// A broker client's initial backoff after all agents have failed. Doubles up to [`RETRY_WAIT_MAX`].
 pub const RETRY_WAIT: Duration = Duration::from_millis(50);
 
-/// A broker client's maximum backoff, and thus its delay in finding a new owner: a seventh of an election.
+/// A broker client's maximum backoff, and thus its delay in finding a new leader: a seventh of the time that an
+/// election takes.
 pub const RETRY_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The number of referrals that a broker client follows before backing off to let an owner change settle.
+/// The number of referrals to the leader that a broker client follows before it backs off to let a change of leader
+/// settle.
 pub const REFERRALS_MAX: u32 = 3;
 
 /// The maximum number of VMs whose epochs a broker client remembers.

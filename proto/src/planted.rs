@@ -40,7 +40,7 @@ bugs! {
     CancelledPointTaken,
     /// Points from before a failover are pruned in favor of the failed-over VM's points.
     EarlierPointsDisplaced,
-    /// An owner grants its vote while it still relies on its lease.
+    /// An owner (leader) grants its vote while it still relies on its lease.
     NoVoteHold,
     /// The owner acts without checking that its lease has not expired.
     LeaseNotChecked,
@@ -60,13 +60,13 @@ bugs! {
     StoreSyncSkipped,
     /// A deposed owner's proposal is applied.
     StaleTermAccepted,
-    /// A witness may own the CAP.
+    /// A witness may become the owner (leader).
     WitnessClaims,
-    /// A leader whose term is over still releases the voters.
+    /// Voters accept a leadership transfer from a leader whose term is over.
     LateYieldTaken,
     /// The epoch that a decision was made on is not compared with the present one.
     EpochNotCompared,
-    /// Any node can become the holder of a replica.
+    /// A node outside the in-sync set can become the replica host.
     InSyncSetNotConsulted,
     /// A node whose copy was cancelled still joins the in-sync set.
     GivenUpNodeJoins,
@@ -96,7 +96,8 @@ bugs! {
     NothingGivenBack,
     /// An owner whose disk hangs keeps its role.
     HungDiskOwns,
-    /// An owner whose last write did not get a majority does not stand again before that write is committed.
+    /// An owner whose last write did not get a majority does not stand for election again before that write is
+    /// committed.
     StandsOnceCommitted,
     /// A member that refuses a consensus call is called again immediately.
     RefusalTriedAtOnce,
@@ -112,9 +113,9 @@ bugs! {
     RollbackIgnored,
     /// A restarted node joins consensus before checking with the others for a rollback.
     GateOpenUnasked,
-    /// A new owner takes the CAP's address immediately.
+    /// A new owner takes the cluster's floating IP address immediately.
     AddressTakenAtOnce,
-    /// A CAP address that was added too late is not removed again.
+    /// A floating IP address that was added too late is not removed again.
     LateAddressKept,
     /// A certificate is renewed only after it has expired.
     CertificateRenewedLate,
@@ -148,7 +149,7 @@ bugs! {
     BaseNotCompared,
     /// A change set is acknowledged before its log is synced.
     StagedNotSynced,
-    /// A base is overwritten without a marker that says so.
+    /// A base image is overwritten without first creating the marker file that flags it as incomplete.
     RewriteNotMarked,
     /// A copy discards a staged change set that the replica host has also staged.
     AgreedSetDropped,
@@ -244,15 +245,16 @@ bugs! {
     LostRunForgotten,
     /// A VM is handed back before its last round is written at home.
     LastRoundNotAwaited,
-    /// A failback overwrites the version that home has started during an earlier failback.
+    /// A failback overwrites the version of the VM that the home site started during an earlier failback.
     TakeoverIsOldCopy,
     /// A restore does not pin its target at the other site.
     TargetNotPinned,
-    /// After a failback from a full site, a failover starts from the newest point instead of the newer images.
+    /// After a failback from a site that was out of disk space, a failover starts from the newest point instead of the
+    /// newer images.
     LastImagesIgnored,
     /// A failback overwrites the old copy without first uploading its unreplicated writes.
     UnsentNotKept,
-    /// The hand-back returns the replica to its point from before the failover, as a cancel does.
+    /// Handing a VM back to its home site reverts the replica to its point from before the failover, as a cancel does.
     HandBackForksBack,
 }
 

@@ -1,7 +1,8 @@
 //! Addresses that nodes have announced, but that are not in the member list yet.
 //!
 //! A node whose address has changed contacts the others, authenticated by its key. They dial the new address until it
-//! is committed. Otherwise a cluster in which a majority has moved could never elect an owner to commit the change.
+//! is committed. Otherwise a cluster in which a majority has moved could never elect an owner (leader) to commit the
+//! change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -109,7 +109,7 @@ impl Refusal {
     ///
     /// An idle session is eventually evicted, after which its requests are rejected as too old. That is only conclusive
     /// on the first attempt. Otherwise an earlier attempt may have been applied, and a retry could apply the request
-    /// twice (R6).
+    /// twice (R6 in ARCHITECTURE.md).
     pub fn never_applied(&self, attempts: u32) -> bool {
         Code::of(self) == Some(Code::TooOld) && attempts == 1
     }

@@ -72,8 +72,8 @@ impl From<HostPort> for Destination {
 impl Ways {
     /// Builds the routes to the `role` endpoint of a node at another site.
     ///
-    /// `observed` are the source addresses of the node's connections. Pass `None` for `listed` if that address would
-    /// reach a different machine; TCP then requires an external address.
+    /// `observed` are the source addresses of the node's connections. `listed` is its address in the member list. Pass
+    /// `None` if that address would reach a different machine; TCP then requires an external address.
     pub fn new(role: Role, listed: Option<SocketAddr>, outside: &External, observed: &[SocketAddr]) -> Self {
         let mut routes = Self::default();
         if let Some(address) = &outside.address {
@@ -98,7 +98,8 @@ impl Ways {
         Self(addresses.into_iter().map(|address| (Route::Listed, Destination::Address(address))).collect())
     }
 
-    /// Builds the routes to `target`, or returns `None` unless it is a listed node of a paired site.
+    /// Builds the routes to `target`, or returns `None` unless it is a listed node of a paired site. With
+    /// `dials_observed`, they include the source addresses of its inbound connections.
     pub(crate) fn to_peer(endpoint: &Endpoint, role: Role, target: &Target, dials_observed: bool) -> Option<Self> {
         let address_of = |member: &Member| if role == Role::Data { member.data } else { member.control };
         let view = endpoint.trust().view();

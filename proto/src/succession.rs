@@ -1,9 +1,9 @@
 //! CA rotation: each CA endorses its successor, so a node that has pinned the old CA also trusts the new CA.
 //!
-//! The endorsement is a certificate called a *warrant*. Signed by the old CA, it names the CAP, the log position at
-//! which it was issued, and the new CA's fingerprint. It has a dedicated key usage and names no node, so it is valid
-//! for nothing else. A node sends its cluster's CAs and warrants after its own certificate, so a peer can accept a new
-//! CA during the handshake.
+//! The endorsement is a certificate called a *warrant*. Signed by the old CA, it names the cluster's client access
+//! point (CAP), the log position at which it was issued, and the new CA's fingerprint. It has a dedicated key usage and
+//! names no node, so it is valid for nothing else. A node sends its cluster's CAs and warrants after its own
+//! certificate, so a peer can accept a new CA during the handshake.
 
 use rcgen::{ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -98,7 +98,8 @@ fn parse_warrant(der: &CertificateDer<'_>) -> Result<Warrant, Unfit> {
     })
 }
 
-/// Verifies that the CA `previous_ca` (DER) of `cap` endorsed `step` as its successor. Returns the warrant's log position.
+/// Verifies that `previous_ca` (DER), a CA of the cluster `cap`, endorsed `step` as its successor. Returns the
+/// warrant's log position.
 pub fn verify(previous_ca: &[u8], step: &Succession, cap: &Fqdn, now: UnixMillis) -> Result<Position, Unfit> {
     let warrant = CertificateDer::from(step.warrant.as_slice());
     let claims = parse_warrant(&warrant)?;

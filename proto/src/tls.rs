@@ -48,8 +48,8 @@ struct Membership {
 }
 
 impl Membership {
-    /// Returns the chain to present: the node's certificate, then the successor CAs with their warrants. `with_oldest_ca`
-    /// adds the oldest CA, for a joining node that only knows a fingerprint.
+    /// Returns the chain to present: the node's certificate, then the successor CAs with their warrants.
+    /// `with_oldest_ca` adds the oldest CA, for a joining node that only knows the CA's fingerprint.
     fn chain(&self, with_oldest_ca: bool) -> Vec<&[u8]> {
         let oldest_ca = with_oldest_ca.then_some(self.ca.as_slice());
         let successors = self.successors.iter().flat_map(|step| [step.ca.as_slice(), step.warrant.as_slice()]);

@@ -1,4 +1,5 @@
-//! Authenticates certificates against this node's applied state (see ARCHITECTURE.md).
+//! Authenticates certificates against the CAs and member lists that this node has applied from the consensus log (see
+//! ARCHITECTURE.md).
 //!
 //! [`TrustView::prove`] verifies a certificate against the pinned CAs, and [`TrustView::identify`] looks up its subject
 //! in the member lists. The checks are separate because the second result can change while a connection is open. A
@@ -24,10 +25,11 @@ use crate::seam::{Clock, Time};
 use crate::succession;
 pub use crate::verification_errors::Distrust;
 
-/// A trusted cluster: its CA, pinned to one CAP name, and its members. During a rotation there are two CAs.
+/// A trusted cluster: its CA, pinned to the name of its client access point (CAP), and its members. During a rotation
+/// there are two CAs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterTrust {
-    /// The CAP.
+    /// The cluster's DNS name.
     pub cap: Fqdn,
     /// The certificates (DER) of the trusted CAs, oldest first.
     pub cas: Vec<Vec<u8>>,

@@ -56,7 +56,7 @@ mod parties {
 
     /// Every node of this cluster.
     pub const OWN: &[Party] = &[Member, Witness];
-    /// Nodes that may have replicas or own the CAP.
+    /// Nodes that may store replicas or become the owner (leader).
     pub const HOSTS: &[Party] = &[Member];
     /// [`OWN`], plus members whose admission this node has not applied yet.
     pub const CONSENSUS: &[Party] = &[Member, Witness, Newcomer];
@@ -69,7 +69,7 @@ mod parties {
     pub const KEEPER: &[Party] = &[Keeper, Paired];
     /// Every node on the member lists.
     pub const LISTED: &[Party] = &[Member, Witness, Primary, Keeper, Paired, Outsider];
-    /// Every node that was not removed. The ticket's proof authorizes the request.
+    /// Every node that was not removed. The proof of a join token or pairing code authorizes the request.
     pub const ANYBODY: &[Party] = &[Member, Witness, Primary, Keeper, Paired, Outsider, Newcomer, Stranger];
 }
 

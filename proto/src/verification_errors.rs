@@ -21,7 +21,7 @@ pub enum Distrust {
     /// The certificate is not valid yet.
     #[error("the certificate is not valid yet, or this host's clock is wrong")]
     NotValidYet,
-    /// A CA has signed a certificate for another cluster's CAP name.
+    /// A CA has signed a certificate for the name of another cluster's client access point (CAP).
     #[error("the CA of {pinned} has signed a certificate for {claimed}, which is another site's name")]
     WrongCap {
         /// The CAP that the CA is pinned to.

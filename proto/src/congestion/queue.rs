@@ -6,7 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The target queueing delay. Half of it is the threshold for detecting a queue, above the maximum ACK delay (25 ms).
+/// The target queueing delay. An ACK is *late* if its RTT exceeds the base RTT by more than half of this. That
+/// threshold is above the receiver's maximum ACK delay (25 ms).
 const TARGET_DELAY: Duration = Duration::from_millis(80);
 
 /// The minimum interval over which the delivery rate is measured.

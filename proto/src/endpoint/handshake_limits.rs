@@ -32,7 +32,8 @@ pub(crate) struct Load {
     pub(crate) open: usize,
 }
 
-/// Decides whether to admit a connection attempt. `is_validated` is true if its source address is validated.
+/// Decides whether to admit a connection attempt. `is_validated` is true if the client has proven that it receives
+/// packets at its source address.
 pub(crate) fn decide_admission(load: Load, is_validated: bool) -> Verdict {
     let is_endpoint_full = load.handshakes >= HANDSHAKES_MAX || load.open >= CONNECTIONS_MAX;
     let is_address_at_limit = load.from_address >= HANDSHAKES_PER_ADDRESS;
@@ -59,7 +60,7 @@ struct Counts {
 }
 
 impl Gate {
-    /// Returns the current load, in total and from `address`.
+    /// Returns the current load, in total and from `address`. `open` is the number of open connections.
     pub(crate) fn load(&self, address: IpAddr, open: usize) -> Load {
         let counts = self.counts.lock();
         let from_address = counts.by_address.get(&address).copied().unwrap_or(0);

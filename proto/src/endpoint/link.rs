@@ -1,4 +1,5 @@
-//! Authenticated connections, and the table of open connections that is used to disconnect removed nodes (R11).
+//! Authenticated connections, and the table of open connections that is used to disconnect removed nodes (R11 in
+//! ARCHITECTURE.md).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! An agent's QUIC endpoint: one UDP socket for dialling and listening, with a TCP fallback where UDP is blocked.
 //!
 //! [`Endpoint::accept`] only yields connections that are authenticated and authorized for their protocol. All work
-//! before that point is bounded (R10). Open connections are rechecked whenever [`Trust`] changes (R11). Handling the
-//! messages on a connection is left to the agent.
+//! before that point is bounded (R10 in ARCHITECTURE.md). Open connections are rechecked whenever [`Trust`] changes
+//! (R11). Handling the messages on a connection is left to the agent.
 
 mod alert;
 mod driver;
@@ -73,7 +73,7 @@ impl Role {
 /// An address to dial, and the identity expected at that address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {
-    /// The cluster whose node must answer.
+    /// The client access point (CAP), which is the DNS name, of the cluster whose node must answer.
     pub cap: Fqdn,
     /// The address: control or data, as the protocol needs.
     pub address: SocketAddr,
@@ -382,7 +382,8 @@ impl Inner {
             .table
             .insert(connection, (alpn, level), Direction::Inbound, proven, caller)
             .map_err(|_| AcceptError::Refused(name.clone(), busy_error(TOO_MANY_STRANGERS)))?;
-        // The lists may have changed before the insert. Later changes trigger a recheck of the whole table.
+        // The trust lists may have changed before the link was inserted into the table. Later changes trigger a recheck
+        // of the whole table.
         if let Some(TurnedAway { why, .. }) = link.recheck_trust(&self.trust.view()) {
             return Err(AcceptError::Refused(name, why));
         }

@@ -70,7 +70,7 @@ impl Inner {
         if links.iter().any(|link| link.direction() == Direction::Outbound) {
             return;
         }
-        // Ignore broker connections: they arrive at the CAP's address, which moves between nodes.
+        // Ignore broker connections: they arrive at the cluster's floating address, which moves between nodes.
         let is_relevant =
             |link: &&Link| link.alpn() != Alpn::Broker && matches!(*link.caller(), Caller::PeerNode { .. });
         let local_ip = links.iter().rfind(is_relevant).and_then(|link| link.connection().local_ip());

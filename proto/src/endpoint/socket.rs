@@ -58,7 +58,7 @@ pub(crate) struct Socket {
     /// Wakes the receiving task when `ipv6` is bound.
     recv_waker: AtomicWaker,
     pub(crate) streams: Arc<Streams>,
-    /// The source address to use per destination, where packets from the kernel's default may not arrive.
+    /// The source address for each destination that may drop packets from the kernel's default source address.
     sources: ArcSwap<BTreeMap<SocketAddr, IpAddr>>,
     /// A round-robin counter for the transport to read first, so that a busy transport cannot starve the others.
     next_transport: AtomicUsize,

@@ -1,4 +1,4 @@
-//! The results of preflight checks: whether a VM would start on a host (R19).
+//! The results of preflight checks: whether a VM would start on a host (R19 in ARCHITECTURE.md).
 
 use std::collections::BTreeMap;
 
@@ -73,9 +73,9 @@ pub enum Freshness {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Admission {
-    /// Why the VM must not be stopped for this start.
+    /// The problems that would prevent the start, so the VM must not be stopped where it runs now.
     pub obstacles: Vec<Refusal>,
-    /// Why the VM must not be stopped yet.
+    /// Why the assessment is not complete, so the VM must not be stopped yet.
     pub pending: Option<Refusal>,
     /// Warnings to show to the operator beforehand.
     pub warnings: Vec<String>,

@@ -1,5 +1,5 @@
 //! Messages of `landfall-broker/1`, with which a primary places and locates replicas through a cluster's client access
-//! point (CAP). Any agent accepts them, and forwards to the CAP's owner if needed.
+//! point (CAP). Any agent accepts them, and forwards them to the cluster's owner (leader) if needed.
 
 use std::net::SocketAddr;
 
@@ -85,10 +85,10 @@ pub enum BrokerAnswer {
     Located(Location),
     /// The response to `Remove` and `Respecify`.
     Done {
-        /// The log position of the commit.
+        /// The position of the change in the responding cluster's log.
         position: Position,
     },
-    /// A referral to the agent that owns the CAP.
+    /// A referral to the cluster's owner (leader).
     Owner {
         /// The owner's control address.
         control: SocketAddr,
@@ -108,7 +108,8 @@ pub struct Location {
     pub data: SocketAddr,
     /// The epoch of the assignment. A primary follows the highest epoch that it has seen.
     pub epoch: Epoch,
-    /// The answering node's applied position, for the next `at_least`.
+    /// The last log position that the answering node has applied. The client passes it as `at_least` in its next
+    /// `Locate`.
     pub position: Position,
 }
 

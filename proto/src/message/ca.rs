@@ -1,4 +1,4 @@
-//! Messages about CAs: between the issuers of a cluster, and between clusters.
+//! Messages about CAs: between the nodes of a cluster that issue certificates, and between clusters.
 
 use std::fmt;
 

@@ -36,7 +36,8 @@ pub enum ControlRequest {
     },
     /// Forwards a primary's `Place` request to the owner.
     Place {
-        /// The primary's CAP name, which the forwarding agent verified from its certificate.
+        /// The DNS name (client access point, CAP) of the primary's cluster, which the forwarding agent verified from
+        /// its certificate.
         primary: crate::id::Fqdn,
         /// The request.
         place: Box<Place>,
@@ -88,7 +89,8 @@ pub enum ControlRequest {
     ResetStatistics(VmId),
     /// *peer*: asks for the node's wall clock time.
     Clock,
-    /// *peer*: asks the receiver to accept, decline or report on a released right to run a VM.
+    /// *peer*: the caller has released the right to run a VM, and asks the receiver to accept the right, decline it or
+    /// report its decision.
     HandOff {
         /// The VM.
         vm: VmId,
@@ -156,9 +158,9 @@ pub enum ControlRequest {
         vm: VmId,
         /// The failover that is being reversed.
         back: Return,
-        /// The promotion's parent.
+        /// The earlier failover that the VM ran under before this one, if any.
         parent: Option<PromotionId>,
-        /// Only report the blockers.
+        /// Only report the problems that prevent the reversal.
         check: bool,
     },
     /// *peer*: reports that the caller runs a branch (a diverged version) of the receiver's VM.
@@ -167,37 +169,39 @@ pub enum ControlRequest {
         vm: VmId,
         /// The promotion (failover) that created the branch.
         id: PromotionId,
-        /// The promotion's parent.
+        /// The earlier failover that the VM ran under before this one, if any.
         parent: Option<PromotionId>,
         /// The recovery point that the branch started from.
         point: PointName,
     },
     /// *peer*: asks whether the receiver runs a branch of the caller's VM.
     Branches(VmId),
-    /// *peer*: resolves a split brain for the primary. The receiver abandons its branch and reports the outcome.
+    /// *peer*: resolves a split brain in favor of the primary. The receiver abandons its branch and reports the
+    /// outcome.
     Abandon {
         /// The VM.
         vm: VmId,
-        /// The promotion of the receiver's branch.
+        /// The failover that created the receiver's branch.
         id: PromotionId,
         /// Only report the outcome.
         look: bool,
     },
-    /// *peer*: resolves a split brain for the caller's branch. The receiver, which is the primary, gives up the VM.
+    /// *peer*: resolves a split brain in favor of the caller's branch. The receiver, which is the primary, gives up the
+    /// VM.
     GiveUp {
         /// The VM.
         vm: VmId,
-        /// The promotion of the caller's branch.
+        /// The failover that created the caller's branch.
         id: PromotionId,
     },
-    /// Asks the owner to transfer ownership of the CAP to another member.
+    /// Asks the owner (leader) to make another member the owner.
     HandOver {
         /// The next owner, or `None` for the best candidate.
         to: Option<MemberId>,
     },
-    /// Asks whether the node owns the CAP or receives heartbeats from a leader.
+    /// Asks whether the node is the owner (leader) or receives heartbeats from a leader.
     Hears,
-    /// Checks that the node could configure the CAP's IP address. The response is `Done` or an error.
+    /// Checks that the node could configure the cluster's floating IP address. The response is `Done` or an error.
     CouldHoldAddress,
     /// *peer*: asks which cluster has the right to run a VM. Sent after `cluster recover` starts a new incarnation.
     Rights {
@@ -208,7 +212,8 @@ pub enum ControlRequest {
         /// Whether an operator has decided that the caller has the right.
         contested: bool,
     },
-    /// Asks for the last known position of the caller's own log. Sent after a restart.
+    /// Asks how far the caller's Raft log had advanced, as far as the receiver knows. Sent after a restart, to detect a
+    /// rollback of the caller's data directory.
     Recall,
     /// Asks the owner to replace the current CA with a new CA.
     RotateCa {
@@ -244,7 +249,7 @@ pub enum ControlRequest {
     Rehearsal(Form<4>, VmId),
     /// *peer*: a request about a site's plan or runs.
     Site(Form<4>, Box<SiteRequest>),
-    /// A request about a member's part in a site run.
+    /// A request between members of one cluster, mostly on behalf of a site run.
     Job(Form<4>, Box<MemberRequest>),
 }
 
@@ -337,7 +342,8 @@ pub enum ControlAnswer {
         /// The problems that prevent the reversal, each with a remedy.
         blockers: Vec<Refusal>,
     },
-    /// The response to `Branches`: the branch's promotion, its parent, and its starting point.
+    /// The response to `Branches`: the failover that created the branch, the failover before it, and the branch's
+    /// starting point.
     Branch(Option<(PromotionId, Option<PromotionId>, PointName)>),
     /// The response to `HandOver`.
     HandedOver {

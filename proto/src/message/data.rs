@@ -51,7 +51,7 @@ pub enum Hello {
     Fetch(Form<5>, Box<FetchHello>),
     /// A replica host that runs a failed-over VM sends the VM's change sets to its local replica.
     SendOwn {
-        /// The level marker.
+        /// Marks this variant as added in format level 6.
         form: Form<6>,
         /// The VM.
         vm: VmId,
@@ -64,7 +64,8 @@ pub enum Hello {
     Rounds(Form<7>, VmId),
     /// Like `Fetch`, but starts at the given disk and offset.
     FetchFrom(Form<7>, Box<FetchHello>, FetchPlace, FetchUse),
-    /// The replica host forwards the upload of a VM's old copy to the host of the second copy.
+    /// The replica host forwards the upload of a VM's old copy (its images at the home site, saved before a failback)
+    /// to the host of the second copy.
     Branch(Form<8>, VmId),
 }
 
@@ -78,8 +79,8 @@ pub enum Welcome {
         /// A change set that an earlier session durably staged. It can be resumed if the resulting root hash is the
         /// same.
         staged: Option<Staged>,
-        /// Whether there is content to resync against without a listed point, from a seed or an interrupted initial
-        /// replication.
+        /// Whether a replica without a listed point has content to resync against, from a seed or an interrupted
+        /// initial replication.
         comparable: bool,
         /// Up to [`POINTS_TOLD`] listed points, oldest first. A sender that has just taken over does not know them.
         points: Vec<Point>,
@@ -275,7 +276,7 @@ pub enum CopyRequest {
     Complete,
     /// Requests the allocated ranges of a sparse file.
     Runs {
-        /// The level marker.
+        /// Marks this variant as added in format level 4.
         form: Form<4>,
         /// The file's name in the replica's folder.
         file: String,

@@ -1,7 +1,9 @@
-//! Messages of `landfall-join/1`, with which an untrusted node proves that it knows a ticket's secret.
+//! Messages of `landfall-join/1`, with which an untrusted node proves that it knows the secret of a ticket (a join
+//! token or pairing code).
 //!
-//! The client's TLS certificate is self-signed. The server's chains to the CA whose fingerprint is in the token. The
-//! proof is an HMAC over the TLS exporter, so it cannot be replayed on another connection and the secret is never sent.
+//! The client's TLS certificate is self-signed. The server's certificate chains to the CA whose fingerprint is in the
+//! token. The proof is an HMAC over the TLS exporter, so it cannot be replayed on another connection and the secret is
+//! never sent.
 
 use std::net::SocketAddr;
 
@@ -88,7 +90,7 @@ pub struct Invitation {
     pub secret: [u8; 32],
     /// The fingerprint of the CA that the server's certificate must chain to.
     pub ca: Fingerprint,
-    /// The cluster's CAP.
+    /// The name of the cluster's client access point (CAP).
     pub cap: crate::id::Fqdn,
     /// Agents to ask, at most [`INVITATION_AGENTS`].
     pub agents: Vec<SocketAddr>,

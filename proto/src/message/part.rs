@@ -12,7 +12,8 @@ const PART_NUMBERS: std::ops::Range<u64> = 1 << 62..1 << 63;
 /// years at the shortest interval.
 const PART_COUNTER_BITS: u32 = 28;
 
-/// Returns the sequence number of the next part of recovery point `point`, given the replica's current `head`.
+/// Returns the sequence number of the next part of recovery point `point`, where `head` is the newest point or part
+/// that the replica has.
 pub fn next_number(point: u64, head: Option<Tip>) -> u64 {
     let first = PART_NUMBERS.start.saturating_add(point.saturating_mul(1 << PART_COUNTER_BITS));
     let after_head = head.filter(Tip::is_part).map_or(first, |part| part.sequence + 1);

@@ -15,11 +15,11 @@ pub const GUEST_FREEZES_MAX: usize = 6;
 pub struct ReadingFigures {
     /// Per-disk statistics for the last cycle.
     pub disks: Vec<DiskReading>,
-    /// The last time that more than the changes had to be read, and why.
+    /// When and why whole disks last had to be read, instead of only their changed blocks.
     pub read_whole: Option<Compared>,
     /// The last times that the guest was asked to freeze its file systems, oldest first.
     pub guest_freezes: Vec<GuestFreeze>,
-    /// Why there has been no application-consistent point for two of their intervals.
+    /// Why there has been no application-consistent point for twice the interval at which such points are due.
     pub application_overdue: Option<String>,
     /// Why a newly added disk is not replicated.
     pub left_out: Option<Refusal>,

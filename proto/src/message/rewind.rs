@@ -116,7 +116,7 @@ pub struct Gap {
     pub from: UnixMillis,
     /// The time of the first rewind point after the gap, or the end of the journal.
     pub to: UnixMillis,
-    /// Whether a damaged log is the cause.
+    /// Whether the gap is caused by a damaged file of the journal.
     pub is_damage: bool,
 }
 
@@ -163,7 +163,7 @@ pub struct FetchPlace {
 pub enum FetchUse {
     /// The primary logs all extents before writing any.
     Log,
-    /// The primary is about to write in place, so the replica must have all its copies.
+    /// The primary is about to write the first batch in place, so all copies of the replica must be in sync.
     FirstPart,
     /// The primary has already written some extents in place.
     LaterPart,

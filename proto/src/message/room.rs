@@ -42,7 +42,8 @@ pub struct RoomNeed {
     pub lasting_bytes: u64,
     /// The space needed temporarily. VMs take turns if it is short, so only the maximum across VMs counts.
     pub passing_bytes: u64,
-    /// The space for the log of the largest round. Not needed with `--in-place`.
+    /// The space to log the changes of the largest failback round before they are written. Not needed with
+    /// `--in-place`.
     pub log_bytes: u64,
 }
 

@@ -9,7 +9,7 @@ use crate::message::data::DataRequest;
 use crate::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
 use crate::refusal::Refusal;
 
-/// The maximum number of leaves per request, chosen so that their data fits into a frame.
+/// The maximum number of leaves (64 KiB ranges of a disk) per request, chosen so that their data fits into a frame.
 pub const LEAVES_MAX: usize = 8;
 
 /// The number of hashes per response, and thus the fan-out of the hash tree comparison.
@@ -21,7 +21,8 @@ pub const HASHES: u64 = 128;
 pub enum RoundRequest {
     /// Opens the point for the next round: the given point if it is still retained, or else the newest.
     Open(Option<PointName>),
-    /// Starts saving the home site's old copy as a branch, and opens the point that the branch is based on.
+    /// Starts saving the old copy (the VM's images at the home site) as a branch, and opens the point that the branch
+    /// is based on.
     OpenBranch {
         /// The disks of the old copy.
         disks: Vec<(DiskSpec, Root)>,
@@ -76,7 +77,8 @@ pub struct OfferedPoint {
     pub was_off: bool,
     /// Whether all copies that the VM should have are in sync.
     pub has_all_copies: bool,
-    /// Whether the operator at the recovery site passed `--in-place`.
+    /// Whether the home site may write the round without logging it first, which leaves its disks inconsistent
+    /// meanwhile. Set by `--in-place`, or if the round reads the disks of a running VM.
     pub may_tear: bool,
 }
 

@@ -65,7 +65,7 @@ pub enum SiteRequest {
     Needs(Form<7>, Vec<VmLoad>),
     /// Asks whether a VM would start at the receiver if the caller stopped it now.
     Admit {
-        /// The level marker.
+        /// Marks this variant as added in format level 7.
         form: Form<7>,
         /// The VM.
         vm: VmId,
@@ -74,13 +74,13 @@ pub enum SiteRequest {
     },
     /// Asks how much disk space the receiver has for the caller's replicas.
     Room(Form<7>),
-    /// Asks whether the receiver started a VM during its failback. The flag is true if the caller believes so.
+    /// Asks whether the receiver started a VM during its failback. The flag is true if the caller believes that it did.
     Takeover(Form<8>, VmId, bool),
     /// Like `Failback`, with options. The flag requests a dry run.
     FailbackWith(Form<8>, Box<SiteRun>, bool, crate::internal::RunChoices),
     /// Fails if a disk of the VM is unreadable.
     CheckStorage(Form<8>, VmId),
-    /// Asks what would keep the other site from starting the VMs of the asking site.
+    /// Asks what would keep the receiver from starting the caller's VMs.
     Readiness(Form<8>),
 }
 
@@ -146,7 +146,7 @@ pub enum MemberRequest {
     Choose(VmId),
     /// Asks what would happen to a VM's old images on the node if the VM failed back with these disks.
     OldImages(Form<5>, VmId, Vec<DiskSpec>),
-    /// Lists the node's remaining points of a VM whose replication has ended.
+    /// Lists the node's remaining recovery points of a VM whose replication has ended.
     Former(Form<5>, VmId),
     /// Lists the node's saved branches of a VM.
     Branches(Form<5>, VmId),

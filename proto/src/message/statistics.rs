@@ -11,7 +11,8 @@ use crate::message::traffic::Traffic;
 use crate::model::PromotionId;
 use crate::refusal::Refusal;
 
-/// One node's replication statistics for a VM. They change often, so they are fetched on demand instead of committed.
+/// One node's replication statistics for a VM. They change often, so they are fetched on demand instead of being stored
+/// in the consensus log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
     /// Present if the node is the VM's replica host.

@@ -8,7 +8,7 @@ use crate::id::{Fingerprint, PrimaryPattern, StorageName, TrustGroup, UnixMillis
 /// One row of the authorization table (Hyper-V: VMReplicationAuthorizationEntry). The pattern is its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorizationEntry {
-    /// The primary server, or the CAP of a primary cluster.
+    /// The primary server, or the client access point (CAP) of a primary cluster.
     pub primary: PrimaryPattern,
     /// Where replicas created under this entry are stored.
     pub storage: StorageName,

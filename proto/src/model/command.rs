@@ -37,7 +37,8 @@ pub struct Proposal {
 pub enum Command {
     /// Initializes the cluster. Always the first command.
     Found(Box<Found>),
-    /// Makes this member, the Raft leader, the owner of the CAP. The entry's position becomes the term.
+    /// Makes this member, the Raft leader, the owner, which serves the cluster's client access point (CAP). The entry's
+    /// position becomes the term.
     Claim(MemberId),
     /// A no-op that checks that writes still commit and apply.
     Probe,
@@ -157,7 +158,7 @@ pub enum Command {
     Acknowledged {
         /// The replica.
         vm: VmId,
-        /// The epoch of the holder.
+        /// The epoch of the replica host's assignment.
         epoch: Epoch,
     },
     /// Starts (`Some`) or cancels (`None`) moving a replica to another node. An in-sync node takes over immediately,
@@ -188,11 +189,12 @@ pub enum Command {
         /// The node to rebuild the replica on.
         to: MemberId,
     },
-    /// Records the seeding node's first complete point, making it the replica host and the only in-sync node.
+    /// Records the first complete point on the node that rebuilds the replica, making that node the replica host and
+    /// the only in-sync node.
     Seeded {
         /// The replica.
         vm: VmId,
-        /// The epoch of the seeding.
+        /// The epoch at which the rebuild (`Seed`) was assigned.
         epoch: Epoch,
     },
     /// Removes a replica.
@@ -270,7 +272,7 @@ pub enum Command {
         /// The sender's bandwidth limit. An unlimited schedule removes the limit.
         limit: Option<Bandwidth>,
     },
-    /// Releases this member's ownership of the CAP. No command is executed until another node claims it.
+    /// Makes this member step down as owner (leader). No command is executed until another node commits a `Claim`.
     Yield(MemberId),
     /// Starts or stops draining a node. A drained node gets no new replicas, and its replicas are moved away.
     Drain {
@@ -325,7 +327,7 @@ pub enum Command {
     Raise(Form<2>, Level),
     /// Makes another cluster the primary of a replica. The replica keeps its host and its points.
     TakeOver {
-        /// The level marker.
+        /// Marks this variant as added in format level 2.
         form: Form<2>,
         /// The VM.
         vm: Box<VmSpec>,
@@ -342,7 +344,7 @@ pub enum Command {
     },
     /// Records the image formats that a VM's sender reports, for disks without a committed format.
     RecordFormats {
-        /// The level marker.
+        /// Marks this variant as added in format level 2.
         form: Form<2>,
         /// The VM.
         vm: VmId,
@@ -351,11 +353,11 @@ pub enum Command {
     },
     /// Records a replica's size on its host, which is the disk space that another copy needs.
     Measured {
-        /// The level marker.
+        /// Marks this variant as added in format level 2.
         form: Form<2>,
         /// The replica.
         vm: VmId,
-        /// The epoch of the holder.
+        /// The epoch of the replica host's assignment.
         epoch: Epoch,
         /// The disk space used.
         bytes: u64,
@@ -366,7 +368,7 @@ pub enum Command {
     Amend(Form<4>, PrimaryPattern, Box<super::Amendment>),
     /// Saves a VM's original definition, if this cluster is the VM's home.
     RetainDefinition {
-        /// The level marker.
+        /// Marks this variant as added in format level 4.
         form: Form<4>,
         /// The VM.
         vm: VmId,
@@ -382,11 +384,12 @@ pub enum Command {
 pub enum Outcome {
     /// The command was applied and returns no data.
     Done,
-    /// The CAP is claimed.
+    /// The member has become the owner (leader).
     Claimed {
         /// The new owner's term.
         term: Term,
-        /// Whether there was no previous owner or it yielded, so no other node still holds the CAP's resources.
+        /// Whether there was no previous owner or it yielded, so no other node still holds the owner's resources, such
+        /// as the floating IP address.
         vacant: bool,
     },
     /// The node was admitted with this ID.

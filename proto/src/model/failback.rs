@@ -50,7 +50,7 @@ impl HomeContent {
 pub enum FailbackStep {
     /// At the recovery site: offers the point that the home site fetches next.
     Offer {
-        /// The token of the site run.
+        /// The ID that both sites' halves of the failback share (`SiteRun::token`).
         token: PromotionId,
         /// The point.
         point: PointName,
@@ -71,7 +71,8 @@ pub enum HomeStep {
     Holds(HomeContent),
     /// The host begins to replace the VM's definition.
     Define,
-    /// Returns the VM to normal operation. Has its specification from the recovery site, if a round was written.
+    /// Returns the VM to normal operation. If a round was written, carries the VM's specification from the recovery
+    /// site.
     Arrive(Option<Box<VmSpec>>),
     /// The VM failed to start with this error. It never ran and is now blocked from starting.
     Refuse(Box<Refusal>),

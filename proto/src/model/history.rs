@@ -8,7 +8,7 @@ use crate::level::Form;
 use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, SeenDisk, TakenIn, VmSpec};
 use crate::refusal::Refusal;
 
-/// A state change for one VM. Requires level 5.
+/// A state change for one VM. Requires format level 5.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum HistoryStep {
@@ -39,7 +39,7 @@ pub enum HistoryStep {
     ReturnEmpty {
         /// The failover that is being reversed.
         back: Return,
-        /// The promotion's parent.
+        /// The earlier failover that the VM ran under before this one, if any.
         parent: Option<PromotionId>,
         /// The site that runs the VM, verified from its certificate.
         from: Fqdn,
@@ -67,7 +67,8 @@ pub enum StayStep {
     Fork {
         /// The epoch of the replica host that chose the number.
         epoch: Epoch,
-        /// The run whose points follow. `None` after a cancel: the primary's points follow again.
+        /// The run that produces the replica's next points. `None` after a cancelled failover, when the primary
+        /// produces them again.
         run: Option<PromotionId>,
         /// The earlier point.
         from: PointName,
@@ -129,7 +130,7 @@ pub struct OldCopy {
     pub site: Fqdn,
     /// The failover.
     pub back: Return,
-    /// The failover's parent promotion.
+    /// The earlier failover that the VM ran under before `back`, if any.
     pub parent: Option<PromotionId>,
 }
 
@@ -147,7 +148,7 @@ pub struct Provenance {
 /// A failover to an older point, for a VM that is already at this site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
-    /// The new promotion.
+    /// The ID of the new failover.
     pub id: PromotionId,
     /// The recovery point to start from.
     pub point: PointName,
@@ -166,7 +167,7 @@ pub struct Rewind {
 pub struct Dating {
     /// The replica.
     pub vm: VmId,
-    /// The holder's epoch.
+    /// The epoch of the replica host's assignment.
     pub epoch: Epoch,
     /// The points that have no date yet, each with its arrival time.
     pub add: Vec<(PointName, UnixMillis)>,

@@ -43,7 +43,7 @@ pub struct LogMark {
 }
 
 impl LogMark {
-    /// Returns the field-wise maximum of both marks.
+    /// Returns the field-wise maximum of `self` and `other`.
     pub fn highest(self, other: Self) -> Self {
         Self { vote: self.vote.max(other.vote), index: self.index.max(other.index) }
     }
@@ -64,7 +64,7 @@ pub struct MemberList {
     pub position: Position,
     /// Every member, by id.
     pub members: Vec<Member>,
-    /// The CAP's floating addresses, if any, which lead to the current owner.
+    /// The floating addresses of the client access point (CAP), if any, which lead to the current owner (leader).
     pub cap_addresses: Vec<SocketAddr>,
     /// The cluster's committed level: the lowest level among its members.
     pub level: Since<2, Level>,
@@ -97,7 +97,7 @@ impl MemberList {
     }
 }
 
-/// A paired cluster, identified by its CAP name and its founding CA.
+/// A paired cluster, identified by the name of its client access point (CAP) and its founding CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The cluster's display name.
@@ -168,6 +168,7 @@ pub struct Found {
 }
 
 impl Found {
-    /// The founder's id: index 1 is the first leader's blank entry, which no join can have.
+    /// The founder's member ID. Other members get the log index of their `Join` entry, which is never 1: that index is
+    /// the first leader's blank entry.
     pub const FOUNDER: MemberId = MemberId::from_number(1);
 }

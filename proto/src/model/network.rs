@@ -51,7 +51,7 @@ pub enum NetworkChange {
     AddRule(NetworkRule),
     /// Removes a subnet mapping rule.
     RemoveRule {
-        /// The peer's CAP.
+        /// The name of the peer's client access point (CAP).
         peer: Fqdn,
         /// The subnet at the peer's site.
         from: Subnet,

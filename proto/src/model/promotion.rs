@@ -91,7 +91,8 @@ pub struct Promotion {
     pub point: PointName,
     /// The node that runs the VM.
     pub holder: MemberId,
-    /// The order of the departure whose right was taken, or `None` if the primary released nothing.
+    /// The `Departure::order` of the planned failover that released the right to run, or `None` if the primary released
+    /// nothing.
     pub order: Option<Position>,
     /// The current state.
     pub state: PromotionState,
@@ -137,7 +138,7 @@ pub struct TestRun {
 pub struct Departure {
     /// The ID, shared with the resulting promotion at the replica cluster.
     pub id: PromotionId,
-    /// The log position of the commit, which orders a VM's departures.
+    /// The log position at which the departure was committed, which orders a VM's departures.
     pub order: Position,
     /// The current state.
     pub state: DepartureState,
@@ -200,22 +201,22 @@ pub enum FailoverStep {
     },
     /// Replica side: checks that the replica host may start the VM now.
     Start {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Replica side: makes the failover final.
     Complete {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Replica side: starts cancelling the failover.
     Withdraw {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Replica side: finishes the cancellation, after the host has stopped the VM and ended its run.
     Withdrawn {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Primary side: starts a planned failover.
@@ -225,33 +226,33 @@ pub enum FailoverStep {
     },
     /// Primary side: releases the right to run the VM, which is off and whose last change set is acknowledged.
     Release {
-        /// The departure.
+        /// The ID of the planned failover.
         id: PromotionId,
         /// The last acknowledged recovery point.
         point: PointName,
     },
     /// Primary side: an operator cancels the planned failover.
     Recall {
-        /// The departure.
+        /// The ID of the planned failover.
         id: PromotionId,
     },
     /// Primary side: records that the replica cluster has taken the right to run.
     Departed {
-        /// The departure.
+        /// The ID of the planned failover.
         id: PromotionId,
     },
     /// Primary side: keeps the right to run, because it was not yet released or was declined.
     Reinstate {
-        /// The departure.
+        /// The ID of the planned failover.
         id: PromotionId,
     },
     /// Replica side: takes the right to run that the primary released.
     Take {
         /// The replica's expected epoch.
         epoch: Epoch,
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
-        /// The departure's order.
+        /// The position of the departure in the primary's log (`Departure::order`).
         order: Position,
         /// The primary cluster, verified from its certificate.
         from: Fqdn,
@@ -260,33 +261,33 @@ pub enum FailoverStep {
     },
     /// Replica side: irrevocably declines the released right to run.
     Decline {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
-        /// The departure's order.
+        /// The position of the departure in the primary's log (`Departure::order`).
         order: Position,
         /// The primary cluster, verified from its certificate.
         from: Fqdn,
     },
     /// Replica side: starts reversing the replication.
     Reverse {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Replica side: finishes the reversal. This cluster is now the primary, and the other cluster has the replica.
     Reversed {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Replica side: ends replication permanently. The VM now belongs to this cluster.
     Detach {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
     /// Primary side: turns the local VM into a replica for the cluster that now runs it.
     Return {
         /// The failover that is being reversed.
         back: Return,
-        /// The promotion's parent.
+        /// The earlier failover that the VM ran under before this one, if any.
         parent: Option<PromotionId>,
         /// The cluster that runs the VM, verified from its certificate.
         from: Fqdn,
@@ -300,29 +301,30 @@ pub enum FailoverStep {
     Branch(Box<Rival>),
     /// Primary side: records which branch the operator chose to keep.
     Resolve {
-        /// The other branch.
+        /// The ID of the failover that created the other cluster's branch.
         id: PromotionId,
         /// The side whose branch is kept.
         keep: Side,
     },
     /// Primary side: records that the VM is permanently off here, in favor of the other branch.
     Yielded {
-        /// The other branch.
+        /// The ID of the failover that created the other cluster's branch.
         id: PromotionId,
     },
     /// Primary side: records that the other branch has ended.
     Merged {
-        /// The other branch.
+        /// The ID of the failover that created the other cluster's branch.
         id: PromotionId,
     },
     /// Replica side: abandons this cluster's branch.
     Abandon {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
         /// Whether the other cluster made the decision.
         decided_there: bool,
     },
-    /// Reports on the right to run to a cluster that went through `cluster recover`, and voids its earlier releases.
+    /// Tells a cluster that went through `cluster recover` who has the right to run the VM. Any right that it released
+    /// before the recovery can no longer be taken.
     Account {
         /// The start of the recovered cluster's current incarnation.
         before: Position,
@@ -347,7 +349,7 @@ pub enum FailoverStep {
     },
     /// Replica side: ends the failover after an operator confirmed that its node is permanently lost.
     GiveUp {
-        /// The promotion.
+        /// The ID of the failover.
         id: PromotionId,
     },
 }

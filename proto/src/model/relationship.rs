@@ -117,7 +117,7 @@ pub struct Joiner {
 pub struct Replica {
     /// The VM.
     pub vm: VmSpec,
-    /// The primary's CAP (or its FQDN, where it is a standalone server).
+    /// The primary's client access point, or CAP (or its FQDN, where it is a standalone server).
     pub primary: Fqdn,
     /// Data is accepted only from primaries whose entry has this trust group.
     pub trust_group: TrustGroup,
@@ -129,9 +129,9 @@ pub struct Replica {
     pub recovery_points: u8,
     /// The replica host, which receives the change sets.
     pub holder: MemberId,
-    /// The nodes that have every acknowledged byte, the holder included once it has a complete point.
+    /// The nodes that have every acknowledged byte. Includes the replica host once it has a complete point.
     pub in_sync: BTreeSet<MemberId>,
-    /// The log position at which the holder was assigned. Data for any other epoch is rejected.
+    /// The log position at which the replica host was assigned. Data for any other epoch is rejected.
     pub epoch: Epoch,
     /// The node on which the replica is being rebuilt, because no in-sync node was alive.
     pub seeding: Option<MemberId>,
@@ -149,13 +149,14 @@ pub struct Replica {
     pub paused: Option<UnixMillis>,
     /// The start time of the last test failover.
     pub tested_at: Option<UnixMillis>,
-    /// The replica's disk usage: first the primary's estimate, then, from the first point on, the holder's measurement.
-    /// `None` if neither was reported.
+    /// The replica's disk usage: first the primary's estimate, then, from the first point on, the replica host's
+    /// measurement. `None` if neither was reported.
     pub allocated: Since<2, Option<u64>>,
 }
 
 impl Replica {
-    /// Returns the node that the primary should send to: the seeding node if there is one, or else the holder.
+    /// Returns the node that the primary should send to: the node that rebuilds the replica, if any, or else the
+    /// replica host.
     pub fn receiver(&self) -> MemberId {
         self.seeding.unwrap_or(self.holder)
     }

@@ -26,9 +26,9 @@ pub enum Right {
     },
     /// The responder is the primary and has released the right.
     Released {
-        /// The departure.
+        /// The ID of the planned failover.
         id: PromotionId,
-        /// The departure's order.
+        /// The position of the planned failover in the primary's log (`Departure::order`).
         order: Position,
         /// The recovery point at which the right was released.
         point: PointName,
@@ -38,18 +38,18 @@ pub enum Right {
     NotTaken,
     /// The responder has a replica and has taken the right.
     Taken {
-        /// The shared ID of the promotion and the departure.
+        /// The ID of the planned failover, which both clusters share.
         id: PromotionId,
-        /// The departure's order.
+        /// The position of the planned failover in the primary's log (`Departure::order`).
         order: Position,
         /// The recovery point that the VM started from.
         point: PointName,
     },
     /// The responder runs a branch without having the right.
     Branch {
-        /// The promotion.
+        /// The ID of the failover that created the branch.
         id: PromotionId,
-        /// The parent promotion.
+        /// The earlier failover that the VM ran under before this one, if any.
         parent: Option<PromotionId>,
         /// The recovery point that the branch started from.
         point: PointName,

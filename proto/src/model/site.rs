@@ -223,7 +223,7 @@ pub struct SiteRun {
     pub ended_at: Option<UnixMillis>,
     /// Whether the run was cancelled.
     pub cancelled: bool,
-    /// The error that cancelled the run, unless an operator did.
+    /// The error that cancelled the run. `None` if an operator cancelled it.
     pub fault: Option<Refusal>,
     /// The run's VMs, in boot order.
     pub vms: Vec<RunVm>,
@@ -329,7 +329,7 @@ pub enum SiteChange {
     },
     /// Allows the nodes to hand over a run's VMs, once all are off and fully replicated.
     Release(u64),
-    /// Cancels a run. Has the error, unless an operator cancelled.
+    /// Cancels a run. Carries the error that caused this, or `None` if an operator did.
     Cancel(u64, Option<Refusal>),
     /// Ends a run.
     End(u64),
@@ -339,7 +339,7 @@ pub enum SiteChange {
     Arrived {
         /// The replica.
         vm: VmId,
-        /// The holder's epoch.
+        /// The epoch of the replica host's assignment.
         epoch: Epoch,
         /// The replica's newest point.
         point: PointName,
@@ -348,7 +348,8 @@ pub enum SiteChange {
         /// The kept points to release.
         drop: Vec<u64>,
     },
-    /// Excludes these disks again after the given failover brought the VM home, whatever substitutes it had meanwhile.
+    /// Excludes these disks from replication again after the given failover brought the VM home, even if it had
+    /// substitutes at the other site.
     ExcludedAgain(Form<5>, VmId, PromotionId, Vec<DiskTarget>),
     /// Records the arrival times of points on the given replica host.
     Dated(Form<5>, MemberId, Vec<Dating>),
@@ -369,7 +370,8 @@ pub enum SiteChange {
     Provenances(Form<5>, Fqdn, Vec<Provenance>),
     /// Records whether a VM's replication is stuck until an operator fixes it.
     Stuck(Form<5>, VmId, bool),
-    /// Blocks the volumes that a node is about to write for a VM that left in this failover. An empty list unblocks.
+    /// Blocks VMs from starting with the volumes that a node is about to write, for a VM that left in this failover. An
+    /// empty list unblocks.
     Bar(Form<5>, MemberId, VmId, PromotionId, Vec<LaunchImage>),
     /// Confirms that a node blocks its VMs from starting with these volumes, or reports why it cannot.
     Barred(Form<5>, MemberId, VmId, Vec<LaunchImage>, Option<Refusal>),
@@ -401,7 +403,7 @@ pub enum SiteChange {
     PauseFor(Form<7>, VmId, u64),
     /// Ends a VM's timed pause after it has expired.
     EndPause(Form<7>, VmId),
-    /// Records when the home site took over this run of a failed-over VM. `None` withdraws the claim.
+    /// Records when the home site started a VM that is failed over under this ID. `None` withdraws the claim.
     TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
     /// Records an operator's consent for a VM's failback to this site.
     Allow(Form<8>, VmId, crate::internal::Consent),

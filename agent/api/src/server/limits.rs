@@ -17,7 +17,7 @@ pub(super) const FEEDS_MAX: usize = 32;
 /// The maximum size of a request body in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
 
-/// The maximum size of a VM service's report: 2,000 VMs at 4 KiB each, twice the limit of a Hyper-V host.
+/// The maximum size of a VM service's report: 2,000 VMs at 4 KiB each, twice as many as a Hyper-V host may run.
 pub(super) const REPORT_MAX: usize = 8 * 1024 * 1024;
 
 /// The maximum size of a request line and headers in bytes.

@@ -121,7 +121,8 @@ impl ConnectionSlots {
     }
 }
 
-/// Returns true if the caller is root or the agent's own user. Backs up the socket's file mode, which may be changed.
+/// Returns true if the caller is root or the agent's own user. This is a second check, in case someone widens the
+/// socket's file mode.
 fn is_allowed(caller: &Caller) -> bool {
     caller.uid == 0 || caller.uid == rustix::process::geteuid().as_raw()
 }

@@ -68,7 +68,8 @@ impl Extractor {
         body(std::mem::take(&mut self.body), REPORT_MAX).await
     }
 
-    /// Parses a `RunStart` body in two halves, because serde's `flatten` would accept unknown fields.
+    /// Parses a `RunStart` body in two passes, one for the `RunRequest` and one for the other fields, because serde's
+    /// `flatten` would accept unknown fields.
     pub(super) async fn joined(&mut self) -> Result<RunStart, ErrorResponse> {
         #[derive(Default, serde::Deserialize)]
         #[serde(default)]
@@ -220,7 +221,7 @@ impl Parameters {
         self.take(name, |text| text.parse().map_err(|_| Refusal::invalid(name, text, "specify true or false")))
     }
 
-    /// Fails if any parameter was not consumed. `remedy` lists the valid parameters for the error's remedy.
+    /// Fails if any parameter was not consumed. `remedy` names the valid parameters.
     fn reject_unknown(self, remedy: &str) -> Result<(), Refusal> {
         match self.0.first() {
             None => Ok(()),

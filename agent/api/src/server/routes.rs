@@ -100,7 +100,8 @@ impl Api {
 /// An HTTP method, a path and their handler.
 type Route = (MethodFilter, &'static str, fn(Api, Extractor) -> BoxFuture<'static, HandlerResult>);
 
-/// Builds the routes of an operation table. The caller defines `reach`, which maps an agent to the table's trait.
+/// Builds the routes of an operation table. The caller defines a function `reach`, which returns the agent's
+/// implementation of the trait that the table declares.
 macro_rules! routes {
     ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {

@@ -1,4 +1,4 @@
-//! An agent that does nothing but remember what it was asked, for tests of what carries requests to a real one.
+//! A fake agent that records its calls and returns sample values, for tests of the API's server and clients.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "for tests only, which fail by panicking")]
 
 use std::sync::Mutex;
@@ -14,17 +14,17 @@ use super::table::names::*;
 use super::table::{operations, site_operations};
 use super::{Operations, samples};
 
-/// What it was asked, in order: the operation and its arguments.
+/// The fake agent. `calls` lists each operation that was called, with its arguments, oldest first.
 #[derive(Debug)]
 pub struct Fake {
     pub calls: Mutex<Vec<(&'static str, Value)>>,
-    /// What every operation answers from now on.
+    /// The error that every operation returns, if set.
     pub refusal: Mutex<Option<Refusal>>,
-    /// What the next settings watch gives before it ends, or goes on without an end.
+    /// The events of the next settings watch. If `None`, that watch stays open without events.
     pub feed: Mutex<Option<mpsc::Receiver<Result<SettingsEvent, Refusal>>>>,
-    /// `vm_move` takes one permit before it is done.
+    /// Each `vm_move` waits for one permit, so that a test can keep the call pending.
     pub gate: Semaphore,
-    /// One permit for each `vm_move` that is done.
+    /// Gains one permit whenever a `vm_move` completes.
     pub moved: Semaphore,
 }
 
@@ -53,7 +53,7 @@ impl Fake {
         refusal.map_or_else(|| Ok(T::sample(self, &asked)), Err)
     }
 
-    /// The calls since this was last asked.
+    /// Removes and returns the recorded calls.
     pub fn take(&self) -> Vec<(&'static str, Value)> {
         std::mem::take(&mut self.calls.lock().unwrap())
     }
@@ -109,7 +109,7 @@ macro_rules! for_site {
 operations!(for_agent);
 site_operations!(for_site);
 
-/// What every operation with such an answer returns.
+/// Builds the response of every operation that returns this type. `asked` holds the call's arguments as JSON.
 trait Sample {
     fn sample(fake: &Fake, asked: &Value) -> Self;
 }

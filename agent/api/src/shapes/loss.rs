@@ -22,7 +22,8 @@ impl From<model::LossIfDied> for LossIfDied {
     }
 }
 
-/// Describes a data loss of `age` seconds, along with `if_died` if present. `span` formats a number of seconds.
+/// Describes a data loss of `age` seconds, along with `if_died`, the loss if the VM's unreachable site has failed.
+/// `span` formats a number of seconds.
 pub fn text(age: u64, if_died: Option<LossIfDied>, span: impl Fn(u64) -> String) -> String {
     match if_died {
         Some(LossIfDied { at, seconds }) => {

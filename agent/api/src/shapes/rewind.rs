@@ -107,7 +107,8 @@ pub struct PointLabel {
 }
 
 impl TrailStatus {
-    /// Converts the listing from the replica host at `site`, dropping labels whose points no longer exist.
+    /// Converts the listing from the replica host at `site` (`None` for this site), dropping labels whose points no
+    /// longer exist.
     pub fn of(uuid: VmId, site: Option<Fqdn>, listing: TrailListing) -> Self {
         let TrailListing { node, rewind_seconds, trail, points, mut labels } = listing;
         labels.retain(|label| {
@@ -169,7 +170,7 @@ pub struct HoldStatus {
 }
 
 impl PointHolds {
-    /// Converts the report from the replica host at `site`.
+    /// Converts the report from the replica host at `site` (`None` for this site).
     pub fn of(site: Option<Fqdn>, held: HeldPoint) -> Self {
         let holds = held.holds.into_iter().map(|hold| HoldStatus { reason: hold.reason, until: hold.until.map(Utc) });
         Self { site, point: held.point, is_abandoned: held.is_abandoned, holds: holds.collect() }

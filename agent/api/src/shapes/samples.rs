@@ -1,4 +1,4 @@
-//! One value of every shape, for tests of the shapes and of what carries them.
+//! A sample value of every API type, for tests of their JSON and of the API's server and clients.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "for tests only, which fail by panicking")]
 
 mod cap_address;

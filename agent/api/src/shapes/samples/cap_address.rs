@@ -1,4 +1,4 @@
-//! Sample values for the broker and the CAP's floating address.
+//! Sample values for the broker and the floating address of the client access point (CAP).
 
 use landfall_proto::id::Term;
 
