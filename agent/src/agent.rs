@@ -296,11 +296,11 @@ impl Agent {
     /// Checks that this node can hold the CAP's address, so that `cluster init` reports a problem immediately.
     fn check_cap_address(&self, cap: CapAddress) -> Result<CapAddress, Refusal> {
         let config = &self.inner.config;
-        for (field, own) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
-            if cap.has(&own.ip()) {
+        for (field, host_address) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
+            if cap.has(&host_address.ip()) {
                 let remedy =
                     format!("this is the host's own address ({field}); choose an address that no machine uses");
-                return Err(Refusal::invalid("cap_address", &own.ip().to_string(), &remedy));
+                return Err(Refusal::invalid("cap_address", &host_address.ip().to_string(), &remedy));
             }
         }
         let interface = config.cap_interface.as_ref().unwrap_or(cap.interface());
@@ -322,25 +322,25 @@ impl Agent {
         }
     }
 
-    /// Opens the store and starts the membership. `new` is true if the node has just created or joined the cluster.
-    async fn start_membership(&self, enrolment: Enrolment, new: bool) -> Result<(), Refusal> {
+    /// Opens the store and starts the membership. `is_new` is true if the node has just created or joined the cluster.
+    async fn start_membership(&self, enrolment: Enrolment, is_new: bool) -> Result<(), Refusal> {
         let (inner, folder) = (&self.inner, self.inner.config.data_dir.join(STORE_FOLDER));
-        if !new && inner.identity_files.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
+        if !is_new && inner.identity_files.members()?.is_some() && !inner.seams.storage.has_store(&folder) {
             return Err(enrolment::store_missing_error(&folder, &enrolment));
         }
         let kv = inner.seams.storage.store(&folder, &inner.config.node)?;
-        if !new && inner.identity_files.members()?.is_some() && enrolment::is_store_empty(&*kv)? {
+        if !is_new && inner.identity_files.members()?.is_some() && enrolment::is_store_empty(&*kv)? {
             return Err(enrolment::store_empty_error(&folder, &enrolment));
         }
         crate::node::work_dir::relocate_dirs(&inner.config, inner.work_dir.as_deref(), &inner.events).await;
-        self.start_membership_with_store(kv, enrolment, new).await
+        self.start_membership_with_store(kv, enrolment, is_new).await
     }
 
     async fn start_membership_with_store(
         &self,
         kv: Arc<dyn Kv>,
         enrolment: Enrolment,
-        new: bool,
+        is_new: bool,
     ) -> Result<(), Refusal> {
         let inner = &self.inner;
         let ca_chain = &enrolment.line;
@@ -359,7 +359,7 @@ impl Agent {
             events: inner.events.clone(),
             kv,
             hosts: Arc::clone(&inner.seams.hosts),
-            new,
+            new: is_new,
         };
         let membership = Membership::start(setup, enrolment).await?;
         inner.membership.send_replace(Some(Arc::new(membership)));
@@ -399,11 +399,11 @@ impl Agent {
             let links = inner.calls.endpoint(alpn).links();
             links.iter().for_each(|link| link.close(Close::Done, "this host's site is being recovered"));
         }
-        let recovered = consensus::recover(Arc::clone(&kv), &survivor).await;
+        let new_state = consensus::recover(Arc::clone(&kv), &survivor).await;
         // Reload the identity files, which may hold a renewed certificate. I/O errors must not abort the recovery: a
         // node left between two incarnations would create a second cluster.
         let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
-        if let Ok(state) = &recovered {
+        if let Ok(state) = &new_state {
             enrolment.line = state.ca.line.clone();
             let saved = state.member_list().map_or(Ok(()), |list| inner.identity_files.save_members(&list));
             if let Err(refusal) = saved.and_then(|()| inner.identity_files.save_enrolment(&enrolment, &[])) {
@@ -411,7 +411,7 @@ impl Agent {
             }
         }
         self.start_membership_with_store(kv, enrolment, false).await?;
-        recovered.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
+        new_state.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
     }
 
     /// Leaves the cluster locally: archives the node's membership data and generates a new key. The agent then waits

@@ -57,18 +57,18 @@ pub fn agent_alone(file: &Path) -> Result<(), Vec<Refusal>> {
 }
 
 fn run_agent(file: &Path, starts_service: bool) -> Result<(), Vec<Refusal>> {
-    let loaded = NodeFile::load(file).map_err(|faults| config_errors(&faults))?;
+    let node_file = NodeFile::load(file).map_err(|faults| config_errors(&faults))?;
     init_logging();
     raise_open_file_limit();
-    if let Some(notice) = loaded.config.testing.notice() {
+    if let Some(notice) = node_file.config.testing.notice() {
         tracing::warn!("{notice}");
     }
     let file = absolute_path(file)?;
-    build_runtime()?.block_on(run(loaded, file, starts_service)).map_err(|refusal| vec![refusal])
+    build_runtime()?.block_on(run(node_file, file, starts_service)).map_err(|refusal| vec![refusal])
 }
 
-async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<(), Refusal> {
-    let (config, metrics) = (&loaded.config, loaded.metrics);
+async fn run(node_file: NodeFile, file: PathBuf, starts_service: bool) -> Result<(), Refusal> {
+    let (config, metrics) = (&node_file.config, node_file.metrics);
     let stop = shutdown_signal()?;
     let mut socket = LocalSocket::bind(&config.socket)?;
     if config.socket.starts_with("/run/landfall") && rustix::process::geteuid().is_root() {
@@ -78,7 +78,7 @@ async fn run(loaded: NodeFile, file: PathBuf, starts_service: bool) -> Result<()
     }
     let vm_path = config.vm_service.as_ref().map(|service| service.path.clone());
     let service = config.vm_service.as_ref().map(|service| Arc::new(Remote::of(service)) as Arc<dyn VmService>);
-    let agent = Agent::start_from(loaded, Seams::machine(), service).await?;
+    let agent = Agent::start_from(node_file, Seams::machine(), service).await?;
     tracing::info!(node = %agent.config().node, control = %agent.config().listen, "agent runs");
     let operations = operations::api_handler(&agent);
     let supervisor = agent.supervisor();
@@ -128,18 +128,18 @@ async fn serve_metrics(address: SocketAddr, operations: Arc<dyn Operations>) {
 
 /// Starts the VM service whenever it does not respond.
 async fn supervise_vm_service(agent: Agent, spawn: Spawn) {
-    let mut failing = false;
+    let mut is_failing = false;
     loop {
         match spawn.ensure().await {
-            Ok(Spawned::Answers) => failing = false,
+            Ok(Spawned::Answers) => is_failing = false,
             Ok(Spawned::Started(pid)) => {
-                failing = false;
+                is_failing = false;
                 let message = format!("the host's VM service was started (process {pid})");
                 agent.events().record(Happening::info("vm_service_started", message).node(&agent.config().node));
             }
-            Err(refusal) if failing => tracing::debug!(%refusal, "the VM service failed to start again"),
+            Err(refusal) if is_failing => tracing::debug!(%refusal, "the VM service failed to start again"),
             Err(refusal) => {
-                failing = true;
+                is_failing = true;
                 let event = Happening::warning("vm_service_not_started", refusal.to_string());
                 agent.events().record(event.node(&agent.config().node));
             }
@@ -171,10 +171,10 @@ pub fn shut_down_guests(file: &Path) -> Result<(), Vec<Refusal>> {
 
 /// Validates the configuration file, then the VM service's prerequisites. Returns all errors of the failing stage.
 pub fn check_config(file: &Path) -> Result<(), Vec<Refusal>> {
-    let loaded = NodeFile::load(file).map_err(|errors| config_errors(&errors))?;
-    let mut missing = build_runtime()?.block_on(landfall_vm::attach::missing(&loaded.config));
-    missing.extend(loaded.work_dir.and_then(|folder| work_dir::check_exists(&folder).err()));
-    let errors: Vec<Refusal> = missing.into_iter().map(|fault| Refusal { class: Class::Usage, ..fault }).collect();
+    let node_file = NodeFile::load(file).map_err(|errors| config_errors(&errors))?;
+    let mut problems = build_runtime()?.block_on(landfall_vm::attach::missing(&node_file.config));
+    problems.extend(node_file.work_dir.and_then(|folder| work_dir::check_exists(&folder).err()));
+    let errors: Vec<Refusal> = problems.into_iter().map(|fault| Refusal { class: Class::Usage, ..fault }).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
@@ -208,8 +208,8 @@ fn raise_open_file_limit() {
 
 /// Returns `limit` with a higher soft limit, or `None` if it cannot or need not be raised.
 fn raised_limit(limit: Rlimit) -> Option<Rlimit> {
-    let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_MAX);
-    (limit.current? < wanted).then_some(Rlimit { current: Some(wanted), ..limit })
+    let soft_limit = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_MAX);
+    (limit.current? < soft_limit).then_some(Rlimit { current: Some(soft_limit), ..limit })
 }
 
 fn build_runtime() -> Result<Runtime, Vec<Refusal>> {

@@ -173,7 +173,7 @@ impl Membership {
         let liveness = (down.subscribe(), view_rx.clone());
         let proposer =
             Proposer::new(me, consensus.clone(), owner.clone(), calls.clone(), &outside, liveness.0, liveness.1);
-        let (twins, tasks) = (watch::Sender::new(Vec::new()), TaskSet::default());
+        let (duplicate_keys_tx, tasks) = (watch::Sender::new(Vec::new()), TaskSet::default());
         let node = Node::from(Handles {
             me,
             name: enrolment.node.clone(),
@@ -189,7 +189,7 @@ impl Membership {
             view: view_rx,
             down: down.subscribe(),
             vms,
-            duplicate_keys: twins.subscribe(),
+            duplicate_keys: duplicate_keys_tx.subscribe(),
             registered: watch::Sender::new(Arc::default()),
             cap_address,
             events,
@@ -207,20 +207,20 @@ impl Membership {
             started_at: Instant::now(),
         });
         renewal::set_clock_floor(&node);
-        let control = build_context(&node, &identity_files);
+        let context = build_context(&node, &identity_files);
         let membership =
-            Self { enrolment, control: control.clone(), kv: store, tasks, fatal_error: watch::Sender::new(None) };
-        let confirmed = StateFreshness::new(Arc::clone(&node.outside.clock), timing.lease());
+            Self { enrolment, control: context.clone(), kv: store, tasks, fatal_error: watch::Sender::new(None) };
+        let freshness = StateFreshness::new(Arc::clone(&node.outside.clock), timing.lease());
         let receiver =
-            Receiver::new(node.clone(), control.replicas.clone(), Arc::new(control.senders.clone()), confirmed.clone());
+            Receiver::new(node.clone(), context.replicas.clone(), Arc::new(context.senders.clone()), freshness.clone());
         let gossip = GossipInbox::new(Arc::clone(&node.outside.clock));
-        let services = build_services(control, &gossip, &receiver, &identity_files);
+        let services = build_services(context, &gossip, &receiver, &identity_files);
         membership.start_vital_workers(health);
         membership.start_membership_workers(wire, saved_members);
         start_leader_workers(&node, down);
-        duplicate_keys::start(&node, twins);
+        duplicate_keys::start(&node, duplicate_keys_tx);
         node.start_loop("gossip", &node, move |node| gossip_worker::run(node, gossip.clone(), view.clone()));
-        confirmed.start(&node);
+        freshness.start(&node);
         node.start_loop("zeroes", &node, crate::node::zeroes::keep);
         crate::node::largest_files::start_worker(&node);
         node.tasks.spawn(start_workers_when_caught_up(membership.control.clone(), receiver));

@@ -78,19 +78,19 @@ impl Announcer {
     /// Returns the other hosts that have claimed one of the addresses since the last call.
     pub fn claimants(&self) -> Vec<Mac> {
         let mut bytes = [0; FRAME_BYTES_MAX];
-        let mut found = Vec::new();
+        let mut claimant_macs = Vec::new();
         for ip in &self.ips {
             for _ in 0..FRAMES_PER_CHECK {
                 let Some(length) = self.transport.receive(*ip, &mut bytes) else { break };
                 let frame = &bytes[..length.min(FRAME_BYTES_MAX)];
                 // A transport may deliver both address families through one queue.
-                found.extend(self.ips.iter().filter_map(|ip| frame::parse_claim(frame, *ip)));
+                claimant_macs.extend(self.ips.iter().filter_map(|ip| frame::parse_claim(frame, *ip)));
             }
         }
-        found.retain(|mac| *mac != self.mac);
-        found.sort();
-        found.dedup();
-        found
+        claimant_macs.retain(|mac| *mac != self.mac);
+        claimant_macs.sort();
+        claimant_macs.dedup();
+        claimant_macs
     }
 }
 
@@ -110,8 +110,8 @@ fn no_transport_error(denied: &io::Error, error: &io::Error) -> io::Error {
 
 /// Returns the link-layer socket address of `interface`, for binding a packet socket.
 fn link_address(interface: &InterfaceName) -> io::Result<Option<LinkAddr>> {
-    let matching_address = |found: nix::ifaddrs::InterfaceAddress| {
-        (found.interface_name == interface.as_str()).then_some(found.address).flatten()?.as_link_addr().copied()
+    let matching_address = |entry: nix::ifaddrs::InterfaceAddress| {
+        (entry.interface_name == interface.as_str()).then_some(entry.address).flatten()?.as_link_addr().copied()
     };
     Ok(getifaddrs()?.find_map(matching_address))
 }

@@ -81,16 +81,16 @@ pub fn parse_claim(frame: &[u8], ip: IpAddr) -> Option<Mac> {
         // Any ARP packet whose sender address is `ip` counts as a claim.
         IpAddr::V4(ip) => {
             let is_valid = ether_type == ETHER_ARP && body.len() >= ARP_LENGTH && body[..6] == [0, 1, 8, 0, 6, 4];
-            let claims = is_valid && body[14..18] == ip.octets();
-            claims.then(|| parse_mac(&body[8..14])).flatten()
+            let is_claim = is_valid && body[14..18] == ip.octets();
+            is_claim.then(|| parse_mac(&body[8..14])).flatten()
         }
         IpAddr::V6(ip) => {
             let is_valid = ether_type == ETHER_IPV6 && body.len() >= IPV6_HEADER + 24 && body[6] == NEXT_ICMPV6;
-            let claims = is_valid
+            let is_claim = is_valid
                 && body[7] == HOP_LIMIT
                 && body[IPV6_HEADER] == NEIGHBOUR_ADVERTISEMENT
                 && body[IPV6_HEADER + 8..IPV6_HEADER + 24] == ip.octets();
-            claims.then(|| parse_mac(&frame[6..12])).flatten()
+            is_claim.then(|| parse_mac(&frame[6..12])).flatten()
         }
     }
 }
@@ -128,8 +128,8 @@ fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
 fn icmpv6_frame(mac: Mac, from: Ipv6Addr, group: Ipv6Addr, mut body: Vec<u8>) -> Vec<u8> {
     let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
     let mut sum: u32 = 0;
-    let pseudo = [0, 0, length.to_be_bytes()[0], length.to_be_bytes()[1], 0, 0, 0, NEXT_ICMPV6];
-    for part in [&from.octets()[..], &group.octets()[..], &pseudo[..], &body[..]] {
+    let pseudo_header = [0, 0, length.to_be_bytes()[0], length.to_be_bytes()[1], 0, 0, 0, NEXT_ICMPV6];
+    for part in [&from.octets()[..], &group.octets()[..], &pseudo_header[..], &body[..]] {
         sum +=
             part.chunks(2).map(|pair| u32::from(pair[0]) << 8 | pair.get(1).map_or(0, |b| u32::from(*b))).sum::<u32>();
     }

@@ -135,9 +135,9 @@ impl CapAddressKeeper {
     pub async fn release(&self) -> Result<(), Refusal> {
         let sequence = self.mailbox.drop_address();
         let mut dropped = self.dropped.clone();
-        let done = timeout(DROP_DEADLINE, dropped.wait_for(|done| done.sequence >= sequence)).await;
-        let fault = match done {
-            Ok(Ok(done)) => done.fault.clone(),
+        let drop_result = timeout(DROP_DEADLINE, dropped.wait_for(|result| result.sequence >= sequence)).await;
+        let fault = match drop_result {
+            Ok(Ok(result)) => result.fault.clone(),
             Ok(Err(_)) => None,
             Err(_) => Some(format!("no response within {DROP_DEADLINE:?}")),
         };

@@ -75,9 +75,9 @@ impl Host for LinuxHost {
     fn means(&mut self) -> io::Result<HostState> {
         let assigned = self.kernel.addresses()?;
         let permitted = capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN));
-        let fixed = assigned.iter().find(|assigned| assigned.permanent && self.is_cap_address(assigned));
-        let fixed = fixed.map(|assigned| format!("{}/{}", assigned.ip, assigned.prefix_len));
-        Ok(HostState { link: self.kernel.link(&self.interface)?, permitted, static_address: fixed })
+        let static_address = assigned.iter().find(|assigned| assigned.permanent && self.is_cap_address(assigned));
+        let static_address = static_address.map(|assigned| format!("{}/{}", assigned.ip, assigned.prefix_len));
+        Ok(HostState { link: self.kernel.link(&self.interface)?, permitted, static_address })
     }
 
     fn link(&mut self) -> io::Result<Option<Link>> {
@@ -85,20 +85,20 @@ impl Host for LinuxHost {
     }
 
     fn put(&mut self, link: &Link, address: &HostAddress) -> io::Result<()> {
-        let index = self.cap.addresses().iter().position(|own| own == address);
+        let index = self.cap.addresses().iter().position(|cap_address| cap_address == address);
         let has_route = index.and_then(|index| self.has_route.get(index)).copied().unwrap_or(true);
         self.kernel.add_address(link.index, address, has_route)
     }
 
     fn clear(&mut self) -> io::Result<usize> {
-        let mut ours = self.kernel.addresses()?;
-        ours.retain(|found| !found.permanent && self.is_cap_address(found));
-        let mut cleared = 0;
-        for found in ours {
-            let address = HostAddress::new(found.ip, found.prefix_len).map_err(io::Error::other)?;
-            cleared += usize::from(self.kernel.delete_address(found.index, &address)?);
+        let mut cap_addresses = self.kernel.addresses()?;
+        cap_addresses.retain(|assigned_address| !assigned_address.permanent && self.is_cap_address(assigned_address));
+        let mut removed_count = 0;
+        for assigned_address in cap_addresses {
+            let address = HostAddress::new(assigned_address.ip, assigned_address.prefix_len).map_err(io::Error::other)?;
+            removed_count += usize::from(self.kernel.delete_address(assigned_address.index, &address)?);
         }
-        Ok(cleared)
+        Ok(removed_count)
     }
 
     fn attend(&mut self) -> io::Result<()> {
@@ -129,8 +129,8 @@ impl Host for LinuxHost {
     }
 
     fn claimants(&mut self) -> Vec<String> {
-        let found = self.announcer.as_ref().map(Announcer::claimants).unwrap_or_default();
-        found.iter().map(ToString::to_string).collect()
+        let macs = self.announcer.as_ref().map(Announcer::claimants).unwrap_or_default();
+        macs.iter().map(ToString::to_string).collect()
     }
 
     fn leave(&mut self) {

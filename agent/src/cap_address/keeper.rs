@@ -55,9 +55,9 @@ pub struct Requests {
 }
 
 impl Mailbox {
-    /// Asks the thread to add or renew the address under the lease in `hold`.
-    pub fn renew(&self, hold: AddressLease) {
-        self.pending.lock().renewal = Some(hold);
+    /// Asks the thread to add or renew the address under `address_lease`.
+    pub fn renew(&self, address_lease: AddressLease) {
+        self.pending.lock().renewal = Some(address_lease);
         self.wakeup.notify_one();
     }
 
@@ -80,10 +80,10 @@ impl Mailbox {
     /// Takes the pending requests, waiting up to `max_wait` if there are none.
     fn take_requests(&self, handled_drops: u64, max_wait: Duration) -> Requests {
         let mut pending = self.pending.lock();
-        let idle = |pending: &mut PendingRequests| {
+        let is_idle = |pending: &mut PendingRequests| {
             pending.renewal.is_none() && pending.drops == handled_drops && !pending.stop
         };
-        self.wakeup.wait_while_for(&mut pending, idle, max_wait);
+        self.wakeup.wait_while_for(&mut pending, is_idle, max_wait);
         Requests { renewal: pending.renewal.take(), drops: pending.drops, stop: pending.stop }
     }
 }
@@ -142,8 +142,8 @@ impl Keeper {
             if requests.stop {
                 return;
             }
-            if let Some(hold) = requests.renewal.or_else(|| self.deferred.take()) {
-                self.renew(hold);
+            if let Some(address_lease) = requests.renewal.or_else(|| self.deferred.take()) {
+                self.renew(address_lease);
             }
             let now = self.clock.now();
             if checked_at.is_none_or(|at| now.since(at) >= self.check_interval()) {
@@ -160,45 +160,45 @@ impl Keeper {
 
     /// Returns the time until the deferred renewal or the next announcement is due.
     fn next_timer(&self, now: Time) -> Option<Duration> {
-        let waiting = self.deferred.map(|hold| hold.not_before);
+        let renewal_due = self.deferred.map(|address_lease| address_lease.not_before);
         let announcement = self.held.as_ref().and_then(|held| held.announcements.next_due());
-        waiting.into_iter().chain(announcement).map(|at| at.since(now)).min()
+        renewal_due.into_iter().chain(announcement).map(|at| at.since(now)).min()
     }
 
-    /// Adds or renews the address, if the current time is within the window that `hold` allows.
-    pub fn renew(&mut self, hold: AddressLease) {
+    /// Adds or renews the address, if the current time is within the window that `address_lease` allows.
+    pub fn renew(&mut self, address_lease: AddressLease) {
         let link = match self.usable_link() {
             Ok(link) => link,
             Err(fault) => return self.abandon_address(fault),
         };
-        let opened = if self.held.is_none() { self.host.attend() } else { Ok(()) };
-        let mut sent = Ok(());
+        let open_result = if self.held.is_none() { self.host.attend() } else { Ok(()) };
+        let mut add_result = Ok(());
         for address in self.cap.addresses() {
             // Read the clock immediately before and after the kernel call. Do not add other work in between.
-            match cap_address::decide_renewal(hold.requested_at, hold.not_before, self.lease, self.clock.now()) {
+            match cap_address::decide_renewal(address_lease.requested_at, address_lease.not_before, self.lease, self.clock.now()) {
                 Renewal::Wait(_) => {
-                    self.deferred = Some(hold);
+                    self.deferred = Some(address_lease);
                     return;
                 }
                 // The kernel lets the address expire.
                 Renewal::TooLate => return,
-                Renewal::Send => sent = self.host.put(&link, address),
+                Renewal::Send => add_result = self.host.put(&link, address),
             }
-            if cap_address::is_late(hold.requested_at, self.lease, self.clock.now()) {
+            if cap_address::is_late(address_lease.requested_at, self.lease, self.clock.now()) {
                 tracing::warn!("the CAP's address was renewed too late and is being removed from this host");
                 drop(self.release());
                 return;
             }
-            if sent.is_err() {
+            if add_result.is_err() {
                 break;
             }
         }
-        match sent {
+        match add_result {
             Ok(()) => {
                 if self.held.is_none() {
                     self.record_acquired();
                 }
-                if let Err(error) = opened {
+                if let Err(error) = open_result {
                     self.report_announce_failure(&error);
                 }
             }
@@ -254,9 +254,9 @@ impl Keeper {
             let message = format!("{} has removed the CAP's address {}", self.node, self.format_addresses());
             self.record_event(Happening::info("cap_address_dropped", message));
         }
-        let cleared = self.remove_address();
+        let removal_result = self.remove_address();
         self.update_state(|state| *state = AddressState { fault: state.fault.take(), ..AddressState::default() });
-        cleared
+        removal_result
     }
 
     /// Removes the address from the kernel, whether or not this thread believes that it is assigned.
@@ -282,8 +282,8 @@ impl Keeper {
             (None, Ok(host_state)) => cap_address::interface_problem(&self.interface, &host_state),
             (None, Err(error)) => Some(kernel_error(&self.interface, &error)),
         };
-        let before = self.state.borrow().fault.clone();
-        if fault == before {
+        let previous_fault = self.state.borrow().fault.clone();
+        if fault == previous_fault {
             return;
         }
         match &fault {
@@ -310,38 +310,38 @@ impl Keeper {
             }
             return;
         };
-        let mut announce = held.announcements.is_due(now);
-        let mut probed = Ok(());
+        let mut should_announce = held.announcements.is_due(now);
+        let mut probe_result = Ok(());
         if held.probed_at.is_none_or(|at| now.since(at) >= PROBE_INTERVAL) {
             held.probed_at = Some(now);
-            probed = self.host.probe();
+            probe_result = self.host.probe();
         }
         let mut conflicts = Vec::new();
-        for who in self.host.claimants() {
-            let defence = held.rival.record_claim(&who, now);
-            announce |= defence.announce;
+        for mac in self.host.claimants() {
+            let defence = held.rival.record_claim(&mac, now);
+            should_announce |= defence.announce;
             if defence.alarm {
-                conflicts.push(who);
+                conflicts.push(mac);
             }
         }
-        let gone = held.rival.take_expired(now);
+        let former_claimant = held.rival.take_expired(now);
         let rival = held.rival.claimant().map(str::to_owned);
         // Announce after a conflict ends too, to correct hosts that cached the other machine's MAC address.
-        let announced = if announce || gone.is_some() { self.host.announce() } else { Ok(()) };
-        if let Err(error) = announced.and(probed) {
+        let announce_result = if should_announce || former_claimant.is_some() { self.host.announce() } else { Ok(()) };
+        if let Err(error) = announce_result.and(probe_result) {
             self.report_announce_failure(&error);
         }
-        for who in conflicts {
+        for mac in conflicts {
             let message = format!(
-                "IP address conflict: {who} also has the CAP's address {}, so other sites may not reach this \
+                "IP address conflict: {mac} also has the CAP's address {}, so other sites may not reach this \
                      site; remove the address from that machine",
                 self.format_addresses()
             );
-            self.record_event(Happening::critical("cap_address_foreign", message).with("link_address", &who));
+            self.record_event(Happening::critical("cap_address_foreign", message).with("link_address", &mac));
         }
-        if let Some(who) = gone {
-            let message = format!("{who} no longer has the CAP's address {}", self.format_addresses());
-            self.record_event(Happening::info("cap_address_foreign_gone", message).with("link_address", &who));
+        if let Some(mac) = former_claimant {
+            let message = format!("{mac} no longer has the CAP's address {}", self.format_addresses());
+            self.record_event(Happening::info("cap_address_foreign_gone", message).with("link_address", &mac));
         }
         self.update_state(|state| state.conflicting_mac = rival);
     }

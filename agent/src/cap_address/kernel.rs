@@ -64,17 +64,17 @@ impl Rtnetlink {
 
     /// Looks up an interface by name.
     pub fn link(&mut self, interface: &InterfaceName) -> io::Result<Option<Link>> {
-        let mut found = None;
+        let mut link_header = None;
         let result = self.request(libc::RTM_GETLINK, NLM_F_REQUEST, &LinkQuery(interface), |kind, payload| {
             if kind == libc::RTM_NEWLINK {
-                found = LinkHeader::parse(payload).ok();
+                link_header = LinkHeader::parse(payload).ok();
             }
         });
         match result {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(None),
             result => result?,
         }
-        Ok(found.map(|header| Link {
+        Ok(link_header.map(|header| Link {
             index: header.index,
             up: header.flags.contains(LinkFlags::Up),
             running: header.flags.contains(LinkFlags::Running),
@@ -83,16 +83,16 @@ impl Rtnetlink {
 
     /// Lists the addresses of all interfaces.
     pub fn addresses(&mut self) -> io::Result<Vec<InterfaceAddress>> {
-        let mut found = Vec::new();
-        let all = AddressMessage::default();
-        self.request(libc::RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP, &all, |kind, payload| {
+        let mut addresses = Vec::new();
+        let dump_request = AddressMessage::default();
+        self.request(libc::RTM_GETADDR, NLM_F_REQUEST | NLM_F_DUMP, &dump_request, |kind, payload| {
             if kind == libc::RTM_NEWADDR
                 && let Ok(message) = AddressMessage::parse(payload)
             {
-                found.extend(parse_address(&message));
+                addresses.extend(parse_address(&message));
             }
         })?;
-        Ok(found)
+        Ok(addresses)
     }
 
     /// Adds or renews `address` for [`LIFETIME`]. Also adds a route to its subnet, unless `has_route` is set (in IPv6,

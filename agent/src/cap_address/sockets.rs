@@ -23,11 +23,11 @@ impl PacketSockets {
 
 impl FrameTransport for PacketSockets {
     fn send(&self, ip: IpAddr, frame: &[u8]) -> io::Result<()> {
-        self.0.iter().filter(|(own, _)| *own == ip).try_for_each(|(_, socket)| socket.send(frame).map(drop))
+        self.0.iter().filter(|(socket_ip, _)| *socket_ip == ip).try_for_each(|(_, socket)| socket.send(frame).map(drop))
     }
 
     fn receive(&self, ip: IpAddr, bytes: &mut [u8; FRAME_BYTES_MAX]) -> Option<usize> {
-        let (_, socket) = self.0.iter().find(|(own, _)| *own == ip)?;
+        let (_, socket) = self.0.iter().find(|(socket_ip, _)| *socket_ip == ip)?;
         recv(socket.as_raw_fd(), bytes, MsgFlags::MSG_DONTWAIT).ok()
     }
 }

@@ -90,9 +90,9 @@ pub struct MessageFilter {
 }
 
 impl MessageFilter {
-    /// Resets the filter for the local generation `own` in `cluster`.
-    pub fn reset(&mut self, own: ChitchatId, cluster: String) {
-        *self = Self { own_id: Some(own), cluster, senders: BTreeMap::new() };
+    /// Resets the filter for the local generation `own_id` in `cluster`.
+    pub fn reset(&mut self, own_id: ChitchatId, cluster: String) {
+        *self = Self { own_id: Some(own_id), cluster, senders: BTreeMap::new() };
     }
 
     /// Filters a message from `member`, whose listed address is `address`, and re-encodes the accepted part for
@@ -104,7 +104,7 @@ impl MessageFilter {
         bytes: &[u8],
         now: Time,
     ) -> Result<Option<Vec<u8>>, RejectReason> {
-        let Some(own) = self.own_id.clone() else { return Ok(None) };
+        let Some(own_id) = self.own_id.clone() else { return Ok(None) };
         let sender = self.senders.entry(member).or_insert_with(|| SenderState {
             last_contact: None,
             messages: Allowance::full(MESSAGE_QUOTA, now),
@@ -125,7 +125,7 @@ impl MessageFilter {
             sender.record_contact(generation, now)?;
         }
         let sender_id = sender.last_contact.as_ref().map(|contact| contact.generation.clone());
-        let digest = self.filter_digest(&own, sender_id.as_ref(), message.digest)?;
+        let digest = self.filter_digest(&own_id, sender_id.as_ref(), message.digest)?;
         let delta = match message.deltas.into_iter().find(|delta| Some(&delta.id) == sender_id.as_ref()) {
             Some(delta) => filter_delta(delta)?,
             None => Vec::new(),
@@ -137,26 +137,26 @@ impl MessageFilter {
     /// entries just tell chitchat what not to resend.
     fn filter_digest(
         &self,
-        own: &ChitchatId,
+        own_id: &ChitchatId,
         sender_id: Option<&ChitchatId>,
         digest: Vec<NodeDigest>,
     ) -> Result<Vec<NodeDigest>, RejectReason> {
         let contacts = self.senders.values().filter_map(|sender| sender.last_contact.as_ref());
-        let heard: BTreeSet<&ChitchatId> = contacts.map(|heard| &heard.generation).collect();
-        let mut kept: BTreeMap<ChitchatId, NodeDigest> = BTreeMap::new();
+        let contact_ids: BTreeSet<&ChitchatId> = contacts.map(|contact| &contact.generation).collect();
+        let mut accepted_entries: BTreeMap<ChitchatId, NodeDigest> = BTreeMap::new();
         for mut entry in digest {
             if Some(&entry.id) == sender_id {
                 if entry.heartbeat > COUNTER_MAX || entry.version > COUNTER_MAX || entry.last_gc_version != 0 {
                     return Err(RejectReason::Beyond);
                 }
-            } else if entry.id == *own || heard.contains(&entry.id) {
+            } else if entry.id == *own_id || contact_ids.contains(&entry.id) {
                 entry.heartbeat = 0;
             } else {
                 continue;
             }
-            kept.insert(entry.id.clone(), entry);
+            accepted_entries.insert(entry.id.clone(), entry);
         }
-        Ok(kept.into_values().collect())
+        Ok(accepted_entries.into_values().collect())
     }
 
     /// Records that `member` has announced its shutdown.

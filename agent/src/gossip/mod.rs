@@ -68,10 +68,10 @@ impl Gossip {
         links: GossipLinks,
         inbox: GossipInbox,
     ) -> Result<Self, Refusal> {
-        let own = ChitchatId::new(me.number().to_string(), started.0, address);
-        inbox.lock_filter().reset(own.clone(), cluster.to_string());
+        let own_id = ChitchatId::new(me.number().to_string(), started.0, address);
+        inbox.lock_filter().reset(own_id.clone(), cluster.to_string());
         let config = ChitchatConfig {
-            chitchat_id: own,
+            chitchat_id: own_id,
             cluster_id: cluster.to_string(),
             gossip_interval: pace.round,
             listen_addr: address,
@@ -133,18 +133,18 @@ impl Gossip {
 
     /// Updates the view from chitchat's state, ignoring nodes that are not in `members`.
     pub async fn refresh(&self, members: &BTreeSet<MemberId>) {
-        let heard: BTreeMap<MemberId, LastContact> = {
+        let contacts: BTreeMap<MemberId, LastContact> = {
             let mut filter = self.inbox.lock_filter();
             filter.retain(members);
             members.iter().filter_map(|member| Some((*member, filter.last_contact(*member)?.clone()))).collect()
         };
         let now = self.inbox.clock().now();
-        let is_unreachable = |heard: &LastContact| now.since(heard.at) >= self.unreachable_after;
-        let fresh = self.handle.with_chitchat(|state| build_view(state, &heard, is_unreachable)).await;
+        let is_unreachable = |contact: &LastContact| now.since(contact.at) >= self.unreachable_after;
+        let new_view = self.handle.with_chitchat(|state| build_view(state, &contacts, is_unreachable)).await;
         self.view.send_if_modified(|view| {
-            let changed = **view != fresh;
+            let changed = **view != new_view;
             if changed {
-                *view = Arc::new(fresh.clone());
+                *view = Arc::new(new_view.clone());
             }
             changed
         });
@@ -176,23 +176,23 @@ pub fn is_decodable(bytes: &[u8]) -> bool {
 /// Builds the view from each member's liveness and the status published by its current generation.
 fn build_view(
     state: &chitchat::Chitchat,
-    heard: &BTreeMap<MemberId, LastContact>,
+    contacts: &BTreeMap<MemberId, LastContact>,
     is_unreachable: impl Fn(&LastContact) -> bool,
 ) -> View {
     let live: BTreeSet<&ChitchatId> = state.live_nodes().collect();
     let own = state.self_chitchat_id();
     let me = own.node_id.parse().ok().map(MemberId::from_number);
     let facts = |id: &ChitchatId| state.node_state(id).and_then(|node| node.get(FACTS_KEY)).and_then(Facts::parse);
-    let others = heard.iter().map(|(member, heard)| {
-        let live = live.contains(&heard.generation);
-        let silent_since = (!live || is_unreachable(heard)).then_some(heard.at);
+    let others = contacts.iter().map(|(member, contact)| {
+        let live = live.contains(&contact.generation);
+        let unreachable_since = (!live || is_unreachable(contact)).then_some(contact.at);
         (
             *member,
             MemberStatus {
                 live,
-                unreachable_since: silent_since,
-                is_stopping: heard.is_stopping,
-                facts: facts(&heard.generation),
+                unreachable_since,
+                is_stopping: contact.is_stopping,
+                facts: facts(&contact.generation),
             },
         )
     });

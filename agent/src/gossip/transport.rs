@@ -169,7 +169,7 @@ impl Socket for QuicSocket {
         };
         let mut bytes = Vec::with_capacity(message.serialized_len());
         message.serialize(&mut bytes);
-        if self.queues.get(&to).is_some_and(|(known, _)| *known != target) {
+        if self.queues.get(&to).is_some_and(|(queued_target, _)| *queued_target != target) {
             // Dropping the queue also stops its send task.
             self.queues.remove(&to);
         }

@@ -98,9 +98,9 @@ impl Message {
             _ => return None,
         };
         let digest = if kind == MessageKind::Ack { Vec::new() } else { bytes.read_digest()? };
-        let news = if kind == MessageKind::Syn { Vec::new() } else { parse_deltas(&bytes.read_blocks()?)? };
+        let deltas = if kind == MessageKind::Syn { Vec::new() } else { parse_deltas(&bytes.read_blocks()?)? };
         let cluster = if kind == MessageKind::Syn { bytes.read_string(NAME_MAX_BYTES)? } else { String::new() };
-        bytes.0.is_empty().then_some(Self { kind, digest, deltas: news, cluster })
+        bytes.0.is_empty().then_some(Self { kind, digest, deltas, cluster })
     }
 
     /// Encodes the message in chitchat's wire format.
@@ -126,13 +126,13 @@ impl Message {
     }
 }
 
-fn put_deltas(out: &mut Vec<u8>, news: &[NodeDelta]) {
+fn put_deltas(out: &mut Vec<u8>, deltas: &[NodeDelta]) {
     let mut plain = Vec::new();
-    for news in news {
+    for delta in deltas {
         plain.push(0);
-        put_id(&mut plain, &news.id);
-        [news.last_gc_version, news.from_version].iter().for_each(|n| plain.extend(n.to_le_bytes()));
-        for value in &news.values {
+        put_id(&mut plain, &delta.id);
+        [delta.last_gc_version, delta.from_version].iter().for_each(|n| plain.extend(n.to_le_bytes()));
+        for value in &delta.values {
             plain.push(1);
             put_text(&mut plain, &value.key);
             put_text(&mut plain, &value.text);
@@ -239,8 +239,8 @@ impl<'a> ByteReader<'a> {
         let mut entries = Vec::new();
         for _ in 0..count {
             let id = self.read_id()?;
-            let (heartbeat, collected, version) = (self.read_u64()?, self.read_u64()?, self.read_u64()?);
-            entries.push(NodeDigest { id, heartbeat, last_gc_version: collected, version });
+            let (heartbeat, last_gc_version, version) = (self.read_u64()?, self.read_u64()?, self.read_u64()?);
+            entries.push(NodeDigest { id, heartbeat, last_gc_version, version });
         }
         Some(entries)
     }

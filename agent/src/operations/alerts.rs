@@ -33,7 +33,7 @@ pub async fn watch_peers(agent: Agent) {
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let Ok(AgentContext { node, monitor: watch, .. }) = &agent.context() else { continue };
+        let Ok(AgentContext { node, monitor, .. }) = &agent.context() else { continue };
         let (state, probed_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
             state.replicas.values().any(|record| record.primary == cap)
@@ -48,17 +48,17 @@ pub async fn watch_peers(agent: Agent) {
             );
             Some((cap.clone(), since, unreachable_peer::classify_peer(since, last_heard, node.outside.clock.wall())))
         });
-        let failed: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
-        failing_since = failed.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();
-        let mut watched = watch.lock();
-        let before = std::mem::take(&mut watched.unreachable);
-        watched.one_way.clear();
-        for (cap, _, verdict) in failed {
+        let failed_probes: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        failing_since = failed_probes.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();
+        let mut monitor_state = monitor.lock();
+        let previously_unreachable = std::mem::take(&mut monitor_state.unreachable);
+        monitor_state.one_way.clear();
+        for (cap, _, verdict) in failed_probes {
             match verdict {
                 UnresponsivePeer::Lately => {}
-                UnresponsivePeer::OneWay => drop(watched.one_way.insert(cap)),
+                UnresponsivePeer::OneWay => drop(monitor_state.one_way.insert(cap)),
                 UnresponsivePeer::Silent(since) => {
-                    if !before.contains_key(&cap) {
+                    if !previously_unreachable.contains_key(&cap) {
                         node.events.record(Happening::warning(
                             codes::PEER_SILENT,
                             format!(
@@ -68,8 +68,8 @@ pub async fn watch_peers(agent: Agent) {
                         ));
                     }
                     // Never move the time back: the only host that received the peer's last message may be down now.
-                    let since = before.get(&cap).map_or(since, |known| since.max(*known));
-                    watched.unreachable.insert(cap, since);
+                    let since = previously_unreachable.get(&cap).map_or(since, |earlier| since.max(*earlier));
+                    monitor_state.unreachable.insert(cap, since);
                 }
             }
         }
@@ -79,7 +79,7 @@ pub async fn watch_peers(agent: Agent) {
 /// Returns the `doctor` findings about unreachable peers and this host's installation.
 pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let mut found: Vec<Finding> = context
+    let mut findings: Vec<Finding> = context
         .monitor
         .lock()
         .unreachable
@@ -88,7 +88,7 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
         .collect();
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = context.node.name.to_string();
-        found.push(Finding {
+        findings.push(Finding {
             level: Level::Warning,
             code: code.into(),
             about,
@@ -103,12 +103,12 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
         let remedy = "run `systemctl restart landfall-vms landfall`; running VMs are not affected";
         warn(codes::PROGRAM_REPLACED, "the Landfall binary was replaced, but the agent is running the old one", remedy);
     }
-    found
+    findings
 }
 
 /// Records the previous delivery, and returns the notice that this host should deliver now, if any.
 pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> Result<NoticeDue, Refusal> {
-    let AgentContext { node, monitor: watch, .. } = context;
+    let AgentContext { node, monitor, .. } = context;
     let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);
     let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
     let mut due = NoticeDue { notice: None, mail: settings.notify_mail.clone(), again_seconds };
@@ -117,15 +117,15 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
         return Ok(NoticeDue { notice: Some(notice_text::test_notice(&origin)), ..due });
     }
     let (is_leader, committed) = (node.owner.active_term().is_some(), node.state().notified.clone());
-    let (site, has_reported_alone) = {
-        let mut watched = watch.lock();
-        watched.site_alerts.record_delivery(request.delivered, &committed);
-        watched.leaderless_alert.record_delivery(request.delivered, &Notified::default());
-        (watched.site_alerts.notified.clone(), watched.leaderless_alert.has_conditions())
+    let (site_notified, has_leaderless_alert) = {
+        let mut alerts = monitor.lock();
+        alerts.site_alerts.record_delivery(request.delivered, &committed);
+        alerts.leaderless_alert.record_delivery(request.delivered, &Notified::default());
+        (alerts.site_alerts.notified.clone(), alerts.leaderless_alert.has_conditions())
     };
-    if is_leader && site != *committed {
-        let message = format!("a notification was sent; {} alerts are active", site.conditions.len());
-        match node.proposer.commit(Command::Notified(Form, site)).await {
+    if is_leader && site_notified != *committed {
+        let message = format!("a notification was sent; {} alerts are active", site_notified.conditions.len());
+        match node.proposer.commit(Command::Notified(Form, site_notified)).await {
             Ok(_) => node.events.record(Happening::info("notified", message)),
             Err(refusal) => {
                 tracing::debug!(%refusal, "could not record that the last alert was sent, so a new leader may send it again")
@@ -133,19 +133,19 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
         }
     }
     if !is_leader {
-        watch.lock().site_alerts.reset_timers();
+        monitor.lock().site_alerts.reset_timers();
     }
-    let should_notify = is_leader || has_reported_alone || !cluster.quorate || cluster.owner.is_none();
+    let should_notify = is_leader || has_leaderless_alert || !cluster.quorate || cluster.owner.is_none();
     if !should_notify || (due.mail.is_none() && !request.hook) {
         return Ok(due);
     }
     let report = doctor::run_checks(context, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
-    let is_ownerless = |finding: &Finding| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
-    let (ownerless, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_ownerless);
-    let mut watched = watch.lock();
-    let news = watched.leaderless_alert.check(&ownerless, &ownerless, after, now);
-    let news = news.or_else(|| is_leader.then(|| watched.site_alerts.check(&report.findings, &causes, after, now))?);
+    let is_leaderless = |finding: &Finding| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
+    let (leaderless_causes, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_leaderless);
+    let mut alerts = monitor.lock();
+    let news = alerts.leaderless_alert.check(&leaderless_causes, &leaderless_causes, after, now);
+    let news = news.or_else(|| is_leader.then(|| alerts.site_alerts.check(&report.findings, &causes, after, now))?);
     due.notice = news.map(|news| notice_text::alert_notice(&origin, news));
     Ok(due)
 }

@@ -76,8 +76,8 @@ pub async fn change(
 
 /// Fails if no host has the storage location.
 pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
-    let absent = storage_name::alternatives_if_unknown(storage, &storage_hosts(node, &node.state()));
-    absent.map_or(Ok(()), |available| Err(storage_name::unknown_storage_error(storage, &available)))
+    let alternatives = storage_name::alternatives_if_unknown(storage, &storage_hosts(node, &node.state()));
+    alternatives.map_or(Ok(()), |available| Err(storage_name::unknown_storage_error(storage, &available)))
 }
 
 fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
@@ -144,8 +144,8 @@ fn storage_hosts(node: &Node, state: &State) -> Vec<HostStorage> {
         }
         let facts = view.get(&member)?.facts.as_ref()?;
         // Every host has a location, so an empty list means that its VM service has not reported yet.
-        let known = !facts.storage.is_empty();
-        known.then(|| facts.storage.iter().map(|location| location.name.clone()).collect())
+        let has_reported = !facts.storage.is_empty();
+        has_reported.then(|| facts.storage.iter().map(|location| location.name.clone()).collect())
     };
     let hosts = state.members.values().filter(|member| !member.witness);
     hosts.map(|member| HostStorage { node: member.node.clone(), storage: storage(member.id) }).collect()
@@ -159,12 +159,12 @@ pub fn unknown_storage(node: &Node, state: &State) -> Vec<UnknownStorage> {
     // The default location only applies if `allowed_from_any_server` is set.
     let setting = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
     let setting = setting.map(|name| ("default_storage_location".to_owned(), name));
-    let named = entries.chain(setting);
-    named
-        .filter_map(|(by, name)| {
+    let references = entries.chain(setting);
+    references
+        .filter_map(|(referenced_by, name)| {
             Some(UnknownStorage {
                 available: storage_name::alternatives_if_unknown(&name, &hosts)?,
-                referenced_by: by,
+                referenced_by,
                 name,
             })
         })

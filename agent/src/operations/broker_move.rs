@@ -37,8 +37,8 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
     let gap_ms = |gap: Duration| u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
     confirm::catch_up(node).await?;
     if node.owner.active_term().is_some() {
-        let done = owner::transfer_leadership(node, to).await?;
-        return Ok((done.owner, done.term, gap_ms(done.gap)));
+        let transfer = owner::transfer_leadership(node, to).await?;
+        return Ok((transfer.owner, transfer.term, gap_ms(transfer.gap)));
     }
     let target = node.owner_target()?;
     rpc::change_owner(to).ask(&node.calls, &target, MOVE_DEADLINE).await?

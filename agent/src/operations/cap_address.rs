@@ -20,8 +20,8 @@ pub fn member_facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
         Some(keeper) if member == node.me => Some(keeper.facts()),
         _ => {
             let view = node.view.borrow();
-            let seen = view.get(&member).filter(|seen| seen.live)?;
-            seen.facts.as_ref().map(|facts| facts.cap_address.clone())
+            let status = view.get(&member).filter(|status| status.live)?;
+            status.facts.as_ref().map(|facts| facts.cap_address.clone())
         }
     }
 }
@@ -31,11 +31,11 @@ pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<Ca
     let cap = state.found.as_ref()?.cap_address.as_ref()?;
     let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
     let reported = member.and_then(|member| member_facts(node, member)).unwrap_or_default();
-    let configured = node.config.cap_interface.as_ref().unwrap_or(cap.interface());
+    let interface = node.config.cap_interface.as_ref().unwrap_or(cap.interface());
     Some(CapAddressStatus {
         addresses: cap.addresses().to_vec(),
         port: cap.port(),
-        interface: configured.clone(),
+        interface: interface.clone(),
         holder: owner.filter(|_| reported.held).cloned(),
         fault: reported.fault,
         foreign: reported.foreign,
@@ -65,17 +65,17 @@ pub fn doctor_fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Opti
 /// Connects to each CAP address, accepting any host of the site. Returns each address with its error, if any.
 pub async fn probe_addresses(node: &Node, state: &State, deadline: Instant) -> Vec<(String, Option<String>)> {
     let Some(found) = &state.found else { return Vec::new() };
-    let mut dialled = Vec::new();
+    let mut results = Vec::new();
     for address in found.cap_address.iter().flat_map(CapAddress::sockets) {
         let target = Target { cap: found.cap.clone(), address, key: None };
-        let way = AgentPort { target, alpn: Alpn::Control };
-        let why = match timeout_at(deadline, connectivity::test_connection(node, &way)).await {
+        let agent_port = AgentPort { target, alpn: Alpn::Control };
+        let why = match timeout_at(deadline, connectivity::test_connection(node, &agent_port)).await {
             Ok(reached) => reached.err(),
             Err(_) => Some("there was no answer in time".to_owned()),
         };
-        dialled.push((address.to_string(), why));
+        results.push((address.to_string(), why));
     }
-    dialled
+    results
 }
 
 /// Returns the hosts that cannot hold the CAP's address, each with the reason.

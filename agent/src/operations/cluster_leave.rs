@@ -42,8 +42,8 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
     let (cluster, name) = (membership.enrolment.found.cluster.clone(), node.name.clone());
     ensure_not_last_host(node)?;
     let mut warnings = Vec::new();
-    let blocked = leave_blockers(node);
-    match (request.force, blocked.into_iter().next()) {
+    let blockers = leave_blockers(node);
+    match (request.force, blockers.into_iter().next()) {
         (false, Some(refusal)) => return Err(refusal),
         (false, None) => {
             drain_self(node, request.wait_seconds).await?;
@@ -116,7 +116,7 @@ fn leave_blockers(node: &Node) -> Vec<Refusal> {
     let unmovable: Vec<String> = crate::cluster::owner::drain_worker::remaining_replicas(node, &state, node.me)
         .into_iter()
         .filter(|(replica, _)| replica.in_sync.iter().all(|member| *member == node.me) || replica.receiver() == node.me)
-        .filter_map(|(replica, tie)| match tie {
+        .filter_map(|(replica, action)| match action {
             DrainAction::Stays(why) => Some(format!("{}: {why}", replica.vm.name)),
             _ => None,
         })

@@ -88,7 +88,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
 async fn reachable_members(context: &AgentContext, state: &State) -> Vec<NodeName> {
     let node = &context.node;
     let live: BTreeSet<MemberId> =
-        node.view.borrow().iter().filter(|(_, seen)| seen.live).map(|(member, _)| *member).collect();
+        node.view.borrow().iter().filter(|(_, status)| status.live).map(|(member, _)| *member).collect();
     let probes = state.members.values().filter(|member| member.id != node.me).map(|member| async {
         if live.contains(&member.id) {
             return Some(member.node.clone());
@@ -105,8 +105,8 @@ async fn vms_with_points(context: &AgentContext, state: &State) -> BTreeSet<VmId
     for replica in state.replicas.values() {
         let vm = replica.vm.id;
         let Ok(folder) = context.replicas.folder(&replica.storage, vm) else { continue };
-        let found = blocking(move || Ok(leftover::manifest_of(&folder, vm))).await;
-        if found.ok().flatten().is_some_and(|manifest| !manifest.points.is_empty()) {
+        let manifest_result = blocking(move || Ok(leftover::manifest_of(&folder, vm))).await;
+        if manifest_result.ok().flatten().is_some_and(|manifest| !manifest.points.is_empty()) {
             vms.insert(vm);
         }
     }

@@ -46,12 +46,12 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     warnings
         .extend(rollback::rolled_back_nodes(node).iter().map(|(name, loss)| decided::message_with_remedy(name, loss)));
     warnings.extend(no_majority_warnings(node, &state));
-    for (unfit, why) in cap_address::ineligible_hosts(node, &state) {
-        warnings.push(format!("{unfit} cannot hold the CAP's address: {why}"));
+    for (host, why) in cap_address::ineligible_hosts(node, &state) {
+        warnings.push(format!("{host} cannot hold the CAP's address: {why}"));
     }
     let owner = current_leader(node, &state);
-    let programs = member_versions(&state, &node.view.borrow());
-    let program = |name: &NodeName| programs.iter().find(|program| program.node == *name);
+    let versions = member_versions(&state, &node.view.borrow());
+    let program = |name: &NodeName| versions.iter().find(|program| program.node == *name);
     let members = state
         .members
         .values()
@@ -153,9 +153,9 @@ fn has_majority(node: &Node) -> bool {
 /// Returns true if a majority of the remaining voters would be active after `leaving` is removed.
 pub(super) fn has_quorum_without(node: &Node, leaving: MemberId) -> bool {
     let voters = node.consensus.status().voters;
-    let live = |voter: &&MemberId| is_active_voter(node, **voter);
-    let rest = || voters.iter().filter(|voter| **voter != leaving);
-    rest().filter(live).count() * 2 > rest().count()
+    let is_active = |voter: &&MemberId| is_active_voter(node, **voter);
+    let remaining_voters = || voters.iter().filter(|voter| **voter != leaving);
+    remaining_voters().filter(is_active).count() * 2 > remaining_voters().count()
 }
 
 /// Counts the voters that are reachable and take part in consensus.
@@ -169,7 +169,7 @@ fn is_active_voter(node: &Node, voter: MemberId) -> bool {
         return node.gate.is_open();
     }
     let is_rolled_back = |facts: &Facts| facts.rolled_back.is_some();
-    node.view.borrow().get(&voter).is_some_and(|seen| seen.live && !seen.facts.as_ref().is_some_and(is_rolled_back))
+    node.view.borrow().get(&voter).is_some_and(|peer| peer.live && !peer.facts.as_ref().is_some_and(is_rolled_back))
 }
 
 fn member_role(node: &Node, member: &Member) -> MemberRole {
@@ -181,7 +181,7 @@ fn member_role(node: &Node, member: &Member) -> MemberRole {
 }
 
 pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
-    let live = member == node.me || node.view.borrow().get(&member).is_some_and(|seen| seen.live);
+    let live = member == node.me || node.view.borrow().get(&member).is_some_and(|status| status.live);
     match (live, is_declared_down(node, member)) {
         (true, _) if node.state().drained.contains(&member) => NodeState::Drained,
         (true, _) => NodeState::Up,
@@ -196,7 +196,7 @@ fn is_declared_down(node: &Node, member: MemberId) -> bool {
         return node.down.borrow().contains_key(&member);
     };
     let view = node.view.borrow();
-    let owner = view.get(&owner).filter(|seen| seen.live).and_then(|seen| seen.facts.as_ref());
+    let owner = view.get(&owner).filter(|status| status.live).and_then(|status| status.facts.as_ref());
     owner.is_some_and(|facts| facts.lost.contains(&member))
 }
 
@@ -206,7 +206,7 @@ pub fn list_nodes(node: &Node) -> Vec<NodeStatus> {
 }
 
 fn gossip_facts(node: &Node, member: MemberId) -> Option<Facts> {
-    node.view.borrow().get(&member).and_then(|seen| seen.facts.clone())
+    node.view.borrow().get(&member).and_then(|status| status.facts.clone())
 }
 
 fn node_status(node: &Node, member: &Member) -> NodeStatus {
@@ -253,11 +253,11 @@ fn count_replicas(state: &State, member: MemberId) -> u32 {
 }
 
 pub(super) fn find_member(state: &State, name: &NodeName) -> Result<Member, Refusal> {
-    let found = state.members.values().find(|member| member.node == *name);
-    found.cloned().ok_or_else(|| {
-        let known: Vec<&str> = state.members.values().map(|member| member.node.as_str()).collect();
+    let matching_member = state.members.values().find(|member| member.node == *name);
+    matching_member.cloned().ok_or_else(|| {
+        let host_names: Vec<&str> = state.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", name.as_str())
-            .remedy(format!("choose one of this site's hosts: {}", known.join(", ")))
+            .remedy(format!("choose one of this site's hosts: {}", host_names.join(", ")))
     })
 }
 
@@ -266,11 +266,11 @@ pub fn show_node(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     let state = node.state();
     let member = find_member(&state, name)?;
     let facts = gossip_facts(node, member.id);
-    let paths = |name| {
+    let local_path_of = |name| {
         node.config.storage.iter().find(|storage| member.id == node.me && storage.name == name).map(|s| s.path.clone())
     };
     let storage = facts.iter().flat_map(|facts| facts.storage.clone()).map(|location| StorageRoom {
-        path: paths(location.name.clone()),
+        path: local_path_of(location.name.clone()),
         name: location.name,
         free_bytes: location.free_bytes,
         fault: location.fault,
@@ -294,7 +294,7 @@ fn ensure_no_failovers(node: &Node, member: &Member) -> Result<(), Refusal> {
     let mut failed_over =
         state.failovers().filter(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == member.id));
     let Some(spec) = failed_over.find_map(|vm| vm.spec()) else { return Ok(()) };
-    let first = match member_view::liveness(node).get(&member.id) {
+    let first_step = match member_view::liveness(node).get(&member.id) {
         Some(true) => {
             format!("run `landfall node drain {} --restart --wait` to move the VM without data loss", member.node)
         }
@@ -303,7 +303,7 @@ fn ensure_no_failovers(node: &Node, member: &Member) -> Result<(), Refusal> {
     let message = format!("{} is failed over to {}", spec.name, member.node);
     Err(Refusal::new(Class::Refused, codes::FAILED_OVER, message)
         .field("node")
-        .remedy(format!("{first}; then repeat this command")))
+        .remedy(format!("{first_step}; then repeat this command")))
 }
 
 /// Permanently removes a member from the site.
@@ -376,14 +376,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn wait_for_quorum(node: &Node) -> Result<ClusterStatus, Refusal> {
     let deadline = Instant::now() + QUORUM_TIMEOUT;
     let mut states = node.consensus.watch_state();
-    let known = states.wait_for(|state| state.claim.is_some() && state.members.contains(&node.me));
-    drop(timeout(QUORUM_TIMEOUT, known).await);
+    let membership_applied = states.wait_for(|state| state.claim.is_some() && state.members.contains(&node.me));
+    drop(timeout(QUORUM_TIMEOUT, membership_applied).await);
     let mut consensus = node.consensus.watch_status();
     drop(tokio::time::timeout_at(deadline, consensus.wait_for(|status| status.leader.is_some())).await);
     loop {
-        let seen = status(node)?;
-        if (seen.quorate && seen.owner.is_some()) || Instant::now() >= deadline {
-            return Ok(seen);
+        let site_status = status(node)?;
+        if (site_status.quorate && site_status.owner.is_some()) || Instant::now() >= deadline {
+            return Ok(site_status);
         }
         sleep(CHECK_INTERVAL).await;
     }

@@ -57,9 +57,9 @@ pub(super) async fn probe_all_hosts(
     state: &State,
     deadline: Instant,
 ) -> Vec<(String, Fqdn, Option<HostProbe>)> {
-    let own = state.member_list();
+    let own_list = state.member_list();
     let peers = state.peers.values().map(|peer| (&peer.list, true));
-    let lists: Vec<(&MemberList, bool)> = own.iter().map(|list| (list, false)).chain(peers).collect();
+    let lists: Vec<(&MemberList, bool)> = own_list.iter().map(|list| (list, false)).chain(peers).collect();
     let others = lists.into_iter().flat_map(|(list, peer)| {
         list.members.iter().filter(move |member| peer || member.id != node.me).map(move |member| (list, member, peer))
     });
@@ -85,15 +85,15 @@ async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str
     let (me, mut probe, state) = (node.name.as_str(), HostProbe::default(), node.state());
     let is_peer = state.cap() != Some(&list.cap);
     if let Ok((link, _, skew_ms)) = &outbound {
-        let until = link.certificate().and_then(|leaf| node.trust.view().expires_at(&leaf));
-        probe.certificate = until.map(|until| (label.to_owned(), until));
+        let expires_at = link.certificate().and_then(|leaf| node.trust.view().expires_at(&leaf));
+        probe.certificate = expires_at.map(|expires_at| (label.to_owned(), expires_at));
         probe.clock = Some((label.to_owned(), *skew_ms));
         probe.round_trip = Some((doctor::Line::about(me, label), link.connection().rtt()));
     }
     let [control, data] = preferred_addresses(member, is_peer);
     probe.record_link([me, label], "control", control, outbound.map(|(_, path, _)| path));
     probe.record_link([me, label], "data", data, data_result);
-    let [control, data] = state.members.get(&node.me).map(|own| preferred_addresses(own, is_peer)).unwrap_or_default();
+    let [control, data] = state.members.get(&node.me).map(|host| preferred_addresses(host, is_peer)).unwrap_or_default();
     let outcome = |Reach { mtu, fault, route }| fault.map_or(Ok(LinkInfo { mtu, route: route.0 }), Err);
     match inbound {
         Some(Ok(reached)) => {

@@ -50,8 +50,8 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     let mut facts = local_facts(node, &state)?;
     // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
     let alerts = super::alerts::findings(context);
-    let dialled = cap_address::probe_addresses(node, &state, deadline);
-    let (estimated, hooks, low_space, run_space, site, noted, probes, vms, dialled, leftovers) = tokio::join!(
+    let cap_probes = cap_address::probe_addresses(node, &state, deadline);
+    let (estimates, hooks, low_space, run_space, site, vm_notes, probes, vms, cap_probes, leftovers) = tokio::join!(
         timeout_at(deadline, Box::pin(estimate::advice(context))),
         timeout_at(deadline, Box::pin(hook_scripts::findings(context))),
         timeout_at(deadline, Box::pin(free_space::findings(context))),
@@ -60,21 +60,21 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         timeout_at(deadline, notes::findings(node)),
         probe_all_hosts(node, &state, deadline),
         timeout_at(deadline, status::list(context)),
-        dialled,
+        cap_probes,
         timeout_at(deadline, storage::leftover_replicas(context))
     );
     facts.vm_service_findings =
-        [noted.unwrap_or_default(), alerts, low_space.unwrap_or_default(), hooks.unwrap_or_default()].concat();
+        [vm_notes.unwrap_or_default(), alerts, low_space.unwrap_or_default(), hooks.unwrap_or_default()].concat();
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     let advice =
-        [add_site_findings(node, &state, site.ok().as_ref(), &mut facts), estimated.unwrap_or_default()].concat();
+        [add_site_findings(node, &state, site.ok().as_ref(), &mut facts), estimates.unwrap_or_default()].concat();
     match leftovers {
         Ok(Ok(leftovers)) => facts.leftovers = leftovers,
         Ok(Err(_)) | Err(_) => facts.timed_out.push("storage list".to_owned()),
     }
     if let Some(fact) = &mut facts.cap_address {
-        fact.connect_results = dialled;
+        fact.connect_results = cap_probes;
     }
     let mut routes = Vec::new();
     for (label, cap, probe) in probes {
@@ -107,15 +107,15 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         }
         Err(_) => facts.timed_out.push("vm list".to_owned()),
     }
-    let found = findings(&facts);
+    let all_findings = findings(&facts);
     routes.sort();
     Ok(DoctorReport {
         node: node.name.clone(),
         at: facts.now.into(),
-        level: found.first().map_or(Level::Ok, |worst| worst.level),
+        level: all_findings.first().map_or(Level::Ok, |worst| worst.level),
         checks: facts.check_count(),
-        causes: crate::decide::operations::causes::root_causes(&state, &found),
-        findings: found,
+        causes: crate::decide::operations::causes::root_causes(&state, &all_findings),
+        findings: all_findings,
         routes,
         advice,
     })
@@ -156,16 +156,16 @@ fn failback_findings(state: &State) -> Vec<Finding> {
 /// Replaces failed connections towards a site behind NAT with one finding, if no replication needs that direction.
 /// `links` are the probe results between this host and one host of `peer`.
 fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &mut Vec<LinkFact>) -> Option<Finding> {
-    let (own, me) = (state.cap()?, context.node.name.as_str());
+    let (own_site, me) = (state.cap()?, context.node.name.as_str());
     let sends = state.primaries.values().any(|primary| primary.to == *peer);
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
     let dial_back_failed = links.iter().any(|link| link.to == me && link.port == "control" && link.outcome.is_err());
     if receives && !sends && context.monitor.lock().one_way.contains(peer) {
         links.retain(|link| link.from != me || link.outcome.is_ok());
-        Some(unreachable_peer::one_way_finding(peer, own))
+        Some(unreachable_peer::one_way_finding(peer, own_site))
     } else if sends && !receives && dial_back_failed {
         links.retain(|link| link.to != me || link.outcome.is_ok());
-        Some(unreachable_peer::one_way_finding(own, peer))
+        Some(unreachable_peer::one_way_finding(own_site, peer))
     } else {
         None
     }
@@ -179,7 +179,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let voters = node.consensus.status().voters;
     let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     let own_expiry = certificate_expiry(node);
-    let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|seen| seen.facts.clone());
+    let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|gossip| gossip.facts.clone());
     let now = node.outside.clock.wall();
     let are_settings_new = state.settings.history.iter().any(|change| may_be_spreading(change.at, now));
     Ok(Facts {
@@ -254,7 +254,7 @@ fn node_fact(
     live: impl Fn(&MemberId) -> bool,
     facts: Option<&NodeFacts>,
 ) -> NodeFact {
-    let behind = facts.is_some_and(|facts| facts.settings_revision < state.revision());
+    let has_old_settings = facts.is_some_and(|facts| facts.settings_revision < state.revision());
     let member = candidate.member;
     let level =
         if facts.is_some_and(|facts| facts.vm_service.state == "degraded") { Level::Warning } else { Level::Critical };
@@ -276,7 +276,7 @@ fn node_fact(
         node: candidate.node,
         live: live(&member),
         vm_service: service,
-        settings_behind: behind && !candidate.witness,
+        settings_behind: has_old_settings && !candidate.witness,
         locations: locations.collect(),
     }
 }

@@ -43,10 +43,10 @@ pub async fn drain(node: &Node, name: &NodeName, wait: Option<WaitSeconds>) -> R
             stuck_since = None;
         } else if stuck_since.get_or_insert_with(Instant::now).elapsed() >= STUCK_AFTER {
             // The host is not needed if each replica that cannot be moved also has a copy elsewhere.
-            let redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
-            return match redundant && has_quorum_without(node, member.id) {
+            let is_redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
+            return match is_redundant && has_quorum_without(node, member.id) {
                 true => Ok(full_drain_status(node, &member).await),
-                false => Err(incomplete_drain_error(&status, redundant)),
+                false => Err(incomplete_drain_error(&status, is_redundant)),
             };
         }
         if Instant::now() >= deadline {
@@ -65,12 +65,12 @@ pub async fn restore(node: &Node, name: &NodeName) -> Result<NodeDrained, Refusa
     Ok(full_drain_status(node, &member).await)
 }
 
-async fn set_drained(node: &Node, name: &NodeName, on: bool) -> Result<Member, Refusal> {
+async fn set_drained(node: &Node, name: &NodeName, is_drained: bool) -> Result<Member, Refusal> {
     let state = node.state();
     let member = find_member(&state, name)?;
-    node.proposer.commit(Command::Drain { member: member.id, on }).await?;
-    if state.drained.contains(&member.id) != on {
-        let (kind, what) = match on {
+    node.proposer.commit(Command::Drain { member: member.id, on: is_drained }).await?;
+    if state.drained.contains(&member.id) != is_drained {
+        let (kind, what) = match is_drained {
             true => ("node_drained", "is drained; its replicas are moving to other hosts, and it receives no new ones"),
             false => ("node_restored", "is no longer drained and can receive new replicas"),
         };
@@ -82,14 +82,14 @@ async fn set_drained(node: &Node, name: &NodeName, on: bool) -> Result<Member, R
 fn drain_status(node: &Node, member: &Member) -> NodeDrained {
     let state = node.state();
     let drained = state.drained.contains(&member.id);
-    let ties = if drained { drain_worker::remaining_replicas(node, &state, member.id) } else { Vec::new() };
+    let replica_actions = if drained { drain_worker::remaining_replicas(node, &state, member.id) } else { Vec::new() };
     let (candidates, down) =
         (member_view::placement_candidates(node, VmId(uuid::Uuid::nil())), node.down.borrow().clone());
     let down = down.keys().copied().collect();
-    let remaining = ties.into_iter().map(|(replica, tie)| RemainingReplica {
+    let remaining = replica_actions.into_iter().map(|(replica, action)| RemainingReplica {
         uuid: replica.vm.id,
         name: replica.vm.name.to_string(),
-        stays: if let DrainAction::Stays(why) = tie { Some(why) } else { None },
+        stays: if let DrainAction::Stays(why) = action { Some(why) } else { None },
         kept_by: drain::other_healthy_holder(replica, member.id, &candidates, &down)
             .map(|at| census::member_name(&state, at)),
     });
@@ -111,10 +111,10 @@ async fn full_drain_status(node: &Node, member: &Member) -> NodeDrained {
         running.map(|vm| NamedVm { uuid: vm.vm.id, name: vm.vm.name.to_string() }).collect::<Vec<_>>()
     });
     let status = drain_status(node, member);
-    let redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
-    let idle = running.as_ref().is_some_and(Vec::is_empty);
+    let is_redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
+    let is_idle = running.as_ref().is_some_and(Vec::is_empty);
     let may_be_off =
-        redundant && idle && node.state().drained.contains(&member.id) && has_quorum_without(node, member.id);
+        is_redundant && is_idle && node.state().drained.contains(&member.id) && has_quorum_without(node, member.id);
     NodeDrained { may_be_off, running, ..status }
 }
 
@@ -127,15 +127,15 @@ fn has_quorum_without(node: &Node, member: MemberId) -> bool {
 
 /// Joins the first few `names` with commas, followed by the number omitted.
 pub(super) fn format_names(names: &[String]) -> String {
-    let more = names.len().saturating_sub(LISTED_NAMES_MAX);
+    let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
     let shown = names.iter().take(LISTED_NAMES_MAX).cloned().collect::<Vec<_>>().join(", ");
-    if more > 0 { format!("{shown} and {more} more") } else { shown }
+    if omitted_count > 0 { format!("{shown} and {omitted_count} more") } else { shown }
 }
 
-/// Builds the error for an incomplete drain. If `redundant`, every VM has a copy elsewhere, and the host is needed only
-/// for the quorum.
-fn incomplete_drain_error(status: &NodeDrained, redundant: bool) -> Refusal {
-    if redundant {
+/// Builds the error for an incomplete drain. If `is_redundant`, every VM has a copy elsewhere, and the host is needed
+/// only for the quorum.
+fn incomplete_drain_error(status: &NodeDrained, is_redundant: bool) -> Refusal {
+    if is_redundant {
         let message = format!(
             "{} is drained and every VM has a copy on another host, but shutting down {} would leave the site \
              without quorum and stop replication",
@@ -146,8 +146,8 @@ fn incomplete_drain_error(status: &NodeDrained, redundant: bool) -> Refusal {
             .remedy("start the voting hosts that are down, or add a witness: landfall token create --witness");
     }
     let reasons = status.remaining.iter().filter_map(|replica| Some((&replica.name, replica.stays.as_ref()?)));
-    let kept: Vec<String> = reasons.map(|(name, why)| format!("{name} ({why})")).collect();
-    let message = format!("{} is drained, but still stores the replicas of {}", status.node, format_names(&kept));
+    let unmovable: Vec<String> = reasons.map(|(name, why)| format!("{name} ({why})")).collect();
+    let message = format!("{} is drained, but still stores the replicas of {}", status.node, format_names(&unmovable));
     Refusal::new(Class::Failed, codes::NOT_EMPTY, message).field("node").remedy(format!(
         "Landfall moves the remaining replicas automatically as soon as it can; to cancel the drain, run \
          `landfall node restore {}`",

@@ -77,22 +77,22 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
         await_level(node, &format!("the outside address of {}", invitation.cap), feature::OUTSIDE_ADDRESSES).await?;
     }
     wait_until_announced(node).await?;
-    let own = Box::new(join::own_peer_record(node)?);
+    let own_record = Box::new(join::own_peer_record(node)?);
     let (JoinAnswer::Paired(mut peer), key) =
-        ask_with_tcp_fallback(endpoint, &invitation, &Ask::Pair { peer: own }).await?
+        ask_with_tcp_fallback(endpoint, &invitation, &Ask::Pair { peer: own_record }).await?
     else {
         return Err(unexpected_response_error("the peer"));
     };
-    let (cap, given) = (peer.list.cap.clone(), manual_address(&invitation));
-    if let Some(before) = node.state().peers.get(&cap) {
-        peer.list = peers::with_manual_addresses(peer.list, &before.list);
+    let (cap, given_address) = (peer.list.cap.clone(), manual_address(&invitation));
+    if let Some(existing_peer) = node.state().peers.get(&cap) {
+        peer.list = peers::with_manual_addresses(peer.list, &existing_peer.list);
     }
-    given.iter().for_each(|given| record_manual_address(&mut peer.list, &key, given));
+    given_address.iter().for_each(|given_address| record_manual_address(&mut peer.list, &key, given_address));
     let peer = peer.known_at(node.state().level);
     node.proposer.commit(Command::Pair { peer: Box::new(peer.clone()), ticket: None }).await?;
     node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
-    if let Some(given) = given {
-        check_connected(node, &peer.list, &key, &given).await?;
+    if let Some(given_address) = given_address {
+        check_connected(node, &peer.list, &key, &given_address).await?;
     }
     let state = node.state();
     Ok(peer_status(node, state.peers.get(&cap).ok_or_else(no_quorum_error)?))
@@ -105,9 +105,9 @@ async fn ask_with_tcp_fallback(
     invitation: &Invitation,
     ask: &Ask,
 ) -> Result<(JoinAnswer, Fingerprint), Refusal> {
-    let (udp_error, given) =
+    let (udp_error, given_address) =
         match (join::request_with_responder(endpoint, invitation, ask).await, manual_address(invitation)) {
-            (Err(udp_error), Some(given)) if udp_error.class == Class::Unreachable => (udp_error, given),
+            (Err(udp_error), Some(given_address)) if udp_error.class == Class::Unreachable => (udp_error, given_address),
             (answer, _) => return answer,
         };
     let over_tcp = |port| {
@@ -115,7 +115,7 @@ async fn ask_with_tcp_fallback(
         let invitation = Invitation { outside: Since(vec![outside]), ..invitation.clone() };
         Box::pin(async move { join::request_with_responder(endpoint, &invitation, ask).await })
     };
-    let attempts = BTreeSet::from([given.port(), USUAL_TCP_PORT]).into_iter().map(over_tcp);
+    let attempts = BTreeSet::from([given_address.port(), USUAL_TCP_PORT]).into_iter().map(over_tcp);
     select_ok(attempts).await.map(|(answer, _)| answer).map_err(|_| udp_error)
 }
 

@@ -91,16 +91,16 @@ async fn wait_for_all_hosts(node: &Node, revision: Revision, wait: WaitSeconds) 
     let state = node.state();
     let data_nodes: Vec<Member> = state.members.values().filter(|member| !member.witness).cloned().collect();
     let waits = data_nodes.iter().map(|member| wait_for_host(node, member, revision, deadline));
-    let missing: Vec<String> = data_nodes
+    let lagging_hosts: Vec<String> = data_nodes
         .iter()
         .zip(join_all(waits).await)
         .filter_map(|(member, outcome)| outcome.err().map(|why| format!("{} ({why})", member.node)))
         .collect();
-    match missing.is_empty() {
+    match lagging_hosts.is_empty() {
         true => Ok(()),
         false => Err(timed_out(
             &format!("the settings were saved as revision {revision}"),
-            &format!("the VM service has not applied the settings on {}", missing.join(", ")),
+            &format!("the VM service has not applied the settings on {}", lagging_hosts.join(", ")),
             wait,
         )),
     }
@@ -129,18 +129,18 @@ async fn wait_for_host(node: &Node, member: &Member, revision: Revision, deadlin
         }
     };
     let gone_after = node.state().resolved_settings().node_down_after;
-    let live = || {
+    let is_alive = || {
         let (view, now) = (node.view.borrow(), node.outside.clock.now());
         may_be_alive(view.get(&member.id), now, node.started_at.elapsed(), gone_after)
     };
-    poll_until_applied(ask, live, deadline).await
+    poll_until_applied(ask, is_alive, deadline).await
 }
 
 /// Returns true if a host may still be alive, judging by its last gossip message. `gone_after` is the failure detection
 /// time, so a host that was never seen counts as alive until this agent has been up that long.
-fn may_be_alive(seen: Option<&MemberStatus>, now: Time, uptime: Duration, gone_after: Duration) -> bool {
-    match seen {
-        Some(seen) => seen.live || seen.unreachable_since.is_none_or(|at| now.since(at) < gone_after),
+fn may_be_alive(status: Option<&MemberStatus>, now: Time, uptime: Duration, gone_after: Duration) -> bool {
+    match status {
+        Some(status) => status.live || status.unreachable_since.is_none_or(|at| now.since(at) < gone_after),
         None => uptime < gone_after,
     }
 }
@@ -149,7 +149,7 @@ fn may_be_alive(seen: Option<&MemberStatus>, now: Time, uptime: Duration, gone_a
 /// member (`ask` returns `None`), or is both unreachable and considered dead.
 async fn poll_until_applied<F: Future<Output = Option<Result<Reply<()>, String>>>>(
     ask: impl Fn(Duration) -> F,
-    live: impl Fn() -> bool,
+    is_alive: impl Fn() -> bool,
     deadline: Instant,
 ) -> Result<(), String> {
     let mut why = "the host does not answer".to_owned();
@@ -161,7 +161,7 @@ async fn poll_until_applied<F: Future<Output = Option<Result<Reply<()>, String>>
         match ask(remaining).await {
             None | Some(Ok(Ok(()))) => return Ok(()),
             Some(Ok(Err(refusal))) => why = refusal.message,
-            Some(Err(_)) if !live() => return Ok(()),
+            Some(Err(_)) if !is_alive() => return Ok(()),
             Some(Err(error)) => why = error,
         }
         sleep(RETRY_PAUSE).await;
@@ -232,10 +232,10 @@ impl SettingsStream {
 }
 
 /// Returns the status of all paired sites, ordered by CAP.
-pub fn peer_list(AgentContext { node, monitor: watch, .. }: &AgentContext) -> Vec<PeerStatus> {
+pub fn peer_list(AgentContext { node, monitor, .. }: &AgentContext) -> Vec<PeerStatus> {
     let status = |peer: &Peer| {
         let mut status = peer_status(node, peer);
-        if let Some(since) = watch.unreachable_since(&peer.list.cap) {
+        if let Some(since) = monitor.unreachable_since(&peer.list.cap) {
             (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
             status.health_reasons.push(
                 crate::decide::operations::causes::unreachable_peer_finding(&node.state(), &peer.list.cap, since)

@@ -32,7 +32,7 @@ const UDP_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// Runs one reachability task for each peer. Never returns.
 pub async fn stay_reachable(agent: Agent) {
     let (mut tasks, mut by_peer) = (JoinSet::new(), BTreeMap::<Fqdn, AbortHandle>::new());
-    let mut udp_tried = Instant::now();
+    let mut udp_tried_at = Instant::now();
     loop {
         sleep(CHECK_INTERVAL).await;
         while tasks.try_join_next().is_some() {}
@@ -46,8 +46,8 @@ pub async fn stay_reachable(agent: Agent) {
                 })
             });
         }
-        if udp_tried.elapsed() >= UDP_RETRY_INTERVAL {
-            udp_tried = Instant::now();
+        if udp_tried_at.elapsed() >= UDP_RETRY_INTERVAL {
+            udp_tried_at = Instant::now();
             context.node.calls.return_to_udp().await;
         }
     }
@@ -84,12 +84,12 @@ async fn keep_connections_open(agent: &Agent, cap: &Fqdn) -> Option<()> {
     tracing::info!(%cap, "the other site cannot connect to this host, so this host will keep outgoing connections to that site open");
     loop {
         let (node, peer) = node_and_peer(agent, cap)?;
-        let ways = peer
+        let agent_ports = peer
             .list
             .members
             .iter()
             .flat_map(|member| [Alpn::Control, Alpn::Data].map(|alpn| AgentPort::for_member(cap, member, alpn)));
-        join_all(ways.map(async |way| drop(node.calls.link(&way.target, way.alpn).await))).await;
+        join_all(agent_ports.map(async |port| drop(node.calls.link(&port.target, port.alpn).await))).await;
         drop(node);
         sleep(CHECK_INTERVAL).await;
     }
@@ -99,8 +99,8 @@ async fn keep_connections_open(agent: &Agent, cap: &Fqdn) -> Option<()> {
 async fn can_peer_connect(node: &Node, peer: &Peer) -> Option<bool> {
     let is_direct = |reach: &Reach| reach.fault.is_none() && matches!(reach.route.0, Route::Listed | Route::Outside);
     for member in &peer.list.members {
-        let way = AgentPort::for_member(&peer.list.cap, member, Alpn::Control);
-        if let Ok((control, data)) = connectivity::request_reverse_test(node, &way.target).await {
+        let control_port = AgentPort::for_member(&peer.list.cap, member, Alpn::Control);
+        if let Ok((control, data)) = connectivity::request_reverse_test(node, &control_port.target).await {
             return Some(is_direct(&control) && is_direct(&data));
         }
     }
@@ -110,13 +110,13 @@ async fn can_peer_connect(node: &Node, peer: &Peer) -> Option<bool> {
 /// Sends each new member list to a peer that connects to this host from behind NAT. The leader also sends the list, but
 /// such a peer has no connection to a leader that it does not know yet.
 async fn announce_members(agent: &Agent, cap: &Fqdn) -> Option<()> {
-    let mut announced = None;
+    let mut announced_version = None;
     loop {
         let (node, peer) = node_and_peer(agent, cap)?;
-        let members = Some(node.state().members_changed);
-        if announced != members && uses_unlisted_address(&node, &peer) {
+        let list_version = Some(node.state().members_changed);
+        if announced_version != list_version && uses_unlisted_address(&node, &peer) {
             match peers::sync_with_peer(&node, &peer).await {
-                Ok(()) => announced = members,
+                Ok(()) => announced_version = list_version,
                 Err(refusal) => {
                     tracing::debug!(%cap, %refusal, "could not send the list of hosts to the other site; retrying")
                 }

@@ -81,13 +81,13 @@ pub async fn record_findings(agent: Agent) {
 async fn record_run_findings(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
     let report = doctor::run_checks(context, None).await?;
     let truncate = |text: String| text.chars().take(FINDING_CHARS_MAX).collect::<String>();
-    let found = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
-    let found: Vec<_> = found
+    let findings = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
+    let findings: Vec<_> = findings
         .map(|finding| (truncate(format!("{} ({})", finding.about, finding.code)), truncate(finding.message)))
         .collect();
     // Ignore a failed commit, so that the report is available even without a quorum.
-    drop(site::commit(&context.node, SiteChange::Findings(run, found.clone())).await);
-    Ok(found)
+    drop(site::commit(&context.node, SiteChange::Findings(run, findings.clone())).await);
+    Ok(findings)
 }
 
 #[async_trait]
@@ -181,7 +181,7 @@ impl SiteOperations for Agent {
             Some(findings) => findings.clone(),
             None => Box::pin(record_run_findings(context, id)).await?,
         };
-        let earlier = state
+        let previous_findings = state
             .site
             .runs_with(&run.peer)
             .filter(|(number, _)| *number < id)
@@ -195,7 +195,7 @@ impl SiteOperations for Agent {
             screenshots: &screenshots,
             steps: &Vec::from_iter(state.site.steps_of(id)),
             findings: &findings,
-            previous_findings: earlier.unwrap_or_default(),
+            previous_findings: previous_findings.unwrap_or_default(),
         };
         Ok(RunReport { id, html: report.html() })
     }
@@ -218,8 +218,8 @@ impl SiteOperations for Agent {
         else {
             return Err(unexpected_response_error("the VM's host"));
         };
-        let (node, running) = (member_name(&state, test.node), test_vm_id(test.id));
-        let console = vm.spec().and_then(|spec| Starter::of(&spec.launch.command).console(running));
+        let (node, test_vm) = (member_name(&state, test.node), test_vm_id(test.id));
+        let console = vm.spec().and_then(|spec| Starter::of(&spec.launch.command).console(test_vm));
         Ok(GuestStatus {
             has_agent: signs != GuestSigns::Unaskable,
             proof: if let GuestSigns::Answers(proof) = signs { Some(proof) } else { None },
@@ -234,14 +234,14 @@ impl SiteOperations for Agent {
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
         let context = self.context()?;
         let (state, id) = (context.node.state(), resolve(&context.node, &vm).await?);
-        let started = state.site.runs.iter().filter(|(_, run)| run.arrives);
-        let started =
-            started.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
+        let vm_starts = state.site.runs.iter().filter(|(_, run)| run.arrives);
+        let vm_starts =
+            vm_starts.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
         let not_found = || {
             Refusal::not_found("screenshot", &vm.to_string())
                 .remedy("run `landfall site drill` to take a screenshot; the VM must have a video device")
         };
-        let (number, run, row, started_at) = started.last().ok_or_else(not_found)?;
+        let (number, run, row, started_at) = vm_starts.last().ok_or_else(not_found)?;
         let png = screenshots::fetch(&context, run, row).await.ok_or_else(not_found)?;
         Ok(Screenshot { run: number, started_at: started_at.into(), png: data_encoding::BASE64.encode(&png) })
     }
@@ -342,24 +342,24 @@ impl SiteOperations for Agent {
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {
         let (context, PointFiles { point, path, file_system, dir, .. }) = (&self.context()?, request);
         let folder = dir.map(|dir| dir.to_string_lossy().into_owned());
-        let (point, member, found) = with_point(context, &vm, point, |vm, member, point| {
+        let (point, member, listing) = with_point(context, &vm, point, |vm, member, point| {
             let (point, path, file_system, folder) =
                 (point.sequence, path.clone(), file_system.clone(), folder.clone());
             let query = MemberRequest::Files(FilesRequest { vm, point, path, file_system, folder });
             async move {
                 match ask_node(context, member, query, Duration::from_secs(WaitSeconds::MAX)).await? {
-                    MemberAnswer::Files(found) => Ok((point, member, found)),
+                    MemberAnswer::Files(listing) => Ok((point, member, listing)),
                     _ => Err(unexpected_response_error("the replica host")),
                 }
             }
         })
         .await?;
-        let (file, bytes) = found.written.map(|(file, bytes)| (file.into(), bytes)).unzip();
+        let (file, bytes) = listing.written.map(|(file, bytes)| (file.into(), bytes)).unzip();
         Ok(GuestFiles {
             point,
             node: member_name(&context.node.state(), member),
-            lines: found.lines,
-            left_out: found.left_out,
+            lines: listing.lines,
+            left_out: listing.left_out,
             file,
             bytes,
         })

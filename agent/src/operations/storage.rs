@@ -73,11 +73,11 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
         FilesUse::Superseded => (StoredState::Superseded, None),
         FilesUse::Ended => (StoredState::Ended, None),
     };
-    let known = state.replicas.get(&files.vm).map(|replica| replica.vm.name.to_string());
+    let committed_name = state.replicas.get(&files.vm).map(|replica| replica.vm.name.to_string());
     StoredReplica {
         node,
         uuid: files.vm,
-        name: known.or(files.name),
+        name: committed_name.or(files.name),
         storage: files.storage,
         path: files.path.into(),
         bytes: files.bytes,
@@ -108,10 +108,10 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
             return Err(in_use(why).remedy(in_use_remedy(&node.state(), id)));
         }
         let Some(manifest) = stored.manifest else { continue };
-        let aside = context.replicas.move_for_deletion(id, folder.clone(), manifest).await?;
-        let aside =
-            aside.ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
-        freed_bytes += blocking(move || remove_folder(&aside)).await?;
+        let trash_folder = context.replicas.move_for_deletion(id, folder.clone(), manifest).await?;
+        let trash_folder =
+            trash_folder.ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
+        freed_bytes += blocking(move || remove_folder(&trash_folder)).await?;
         let message = format!(
             "the replica files of {vm} in {} were removed from this host, as an operator asked",
             folder.display()

@@ -15,8 +15,8 @@ const LEVEL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Sets the site's time zone to this host's, unless the host's zone is UTC or unknown.
 pub(super) async fn init_from_host(node: &Node) {
-    let machine = jiff::tz::TimeZone::try_system().ok();
-    let Some(zone) = machine.and_then(|zone| Zone::find(zone.iana_name()?)) else { return };
+    let system_zone = jiff::tz::TimeZone::try_system().ok();
+    let Some(zone) = system_zone.and_then(|zone| Zone::find(zone.iana_name()?)) else { return };
     if is_utc(zone) {
         return;
     }
@@ -28,10 +28,10 @@ pub(super) async fn init_from_host(node: &Node) {
 }
 
 async fn commit_setting(node: &Node, command: Command) -> Result<(), Refusal> {
-    let needed = settings::level_of(&command);
+    let required_level = settings::level_of(&command);
     let mut states = node.consensus.watch_state();
     // After a timeout, the commit reports the reason.
-    drop(timeout(LEVEL_DEADLINE, states.wait_for(|state| state.level >= needed)).await);
+    drop(timeout(LEVEL_DEADLINE, states.wait_for(|state| state.level >= required_level)).await);
     node.proposer.commit(command).await.map(drop)
 }
 

@@ -228,8 +228,8 @@ async fn forward_placement(
 /// Handles a placement forwarded by another agent. Waits briefly in case this node is still acquiring its lease.
 pub async fn place_forwarded(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     let mut tenure = node.owner.watch();
-    let owns = tenure.wait_for(Option::is_some);
-    _ = timeout(CLAIM_WAIT, owns).await;
+    let lease_acquired = tenure.wait_for(Option::is_some);
+    _ = timeout(CLAIM_WAIT, lease_acquired).await;
     self::place(node, primary, place).await
 }
 

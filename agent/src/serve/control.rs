@@ -164,8 +164,8 @@ impl AgentContext {
                 Err(refusal) => ControlAnswer::Refused(refusal),
             },
             ControlRequest::Difference { vm, from, to, limit } => {
-                let found = self.replicas.diff_points(vm, from, to, limit).await;
-                found.map_or_else(ControlAnswer::Refused, ControlAnswer::Difference)
+                let differences = self.replicas.diff_points(vm, from, to, limit).await;
+                differences.map_or_else(ControlAnswer::Refused, ControlAnswer::Difference)
             }
             ControlRequest::Seed { vm, folder, import } => self.answer_seed(vm, folder, import).await,
             ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.list_vm_files(vm).await)),
@@ -184,8 +184,8 @@ impl AgentContext {
         address_change::record_announcement(node, from, &command);
         let Some(term) = node.owner.active_term() else { return ControlAnswer::Refused(no_quorum_error()) };
         let state = node.state();
-        let remembered = request.is_some_and(|request| state.remembers(request));
-        if !remembered && let Err(refusal) = proposal_rights::check_proposer(&state, from, &command) {
+        let is_already_committed = request.is_some_and(|request| state.remembers(request));
+        if !is_already_committed && let Err(refusal) = proposal_rights::check_proposer(&state, from, &command) {
             node.events.turn_away("request_refused", from.node.as_str(), &refusal);
             return ControlAnswer::Applied { answer: Err(refusal), position: state.applied };
         }
@@ -198,10 +198,10 @@ impl AgentContext {
     async fn answer_export(&self, vm: VmId, point: Option<u64>, folder: String) -> ControlAnswer {
         let exported = self.replicas.export(vm, point, folder.into()).await;
         let node = self.node.name.clone();
-        exported.map_or_else(ControlAnswer::Refused, |done| ControlAnswer::Exported {
+        exported.map_or_else(ControlAnswer::Refused, |summary| ControlAnswer::Exported {
             node,
-            point: done.point,
-            files: done.files,
+            point: summary.point,
+            files: summary.files,
         })
     }
 

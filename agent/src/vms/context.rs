@@ -41,7 +41,7 @@ impl AgentContext {
             holder.fault = Some(fault.to_string());
         }
         Figures {
-            read_back_at: Since(holder.as_ref().and(self.replicas.scrub_status(vm)).map(|unread| unread.verified_at)),
+            read_back_at: Since(holder.as_ref().and(self.replicas.scrub_status(vm)).map(|scrub| scrub.verified_at)),
             holder,
             sender: match self.node.state().makes_own_points(vm) {
                 true => self.senders.sender_status(vm),

@@ -133,14 +133,14 @@ impl Receiver {
     async fn evict_copy(&self, vm: VmId, epoch: Epoch, member: MemberId, why: Option<&Refusal>) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Leave { vm, epoch, member }).await?;
         let state = self.node.state();
-        let (Some(replica), Some(lost)) = (state.replicas.get(&vm), state.members.get(&member)) else { return Ok(()) };
+        let (Some(replica), Some(host)) = (state.replicas.get(&vm), state.members.get(&member)) else { return Ok(()) };
         let why = why.map_or_else(
             || "the latest changes were not sent to that host".to_owned(),
             |refusal| refusal.message.clone(),
         );
         let message =
-            format!("the second copy on {} of the replica of {} is out of sync: {why}", lost.node, replica.vm.name);
-        self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&lost.node));
+            format!("the second copy on {} of the replica of {} is out of sync: {why}", host.node, replica.vm.name);
+        self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&host.node));
         Ok(())
     }
 

@@ -213,10 +213,10 @@ impl Forwarder {
 
     /// Opens a stream, retrying while the second copy reports progress on applying an earlier change set.
     async fn open_when_free(&self, member: MemberId, store: &ReplicaStore) -> Result<CopyStream, Refusal> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             match self.open_stream(member, store, Instant::now() + COPY_TIMEOUT).await {
-                Err(refusal) if refusal.code == codes::COPY_BUSY && begun.elapsed() < APPLY_DEADLINE => {
+                Err(refusal) if refusal.code == codes::COPY_BUSY && started_at.elapsed() < APPLY_DEADLINE => {
                     store.pulse().beat()
                 }
                 opened => return opened,

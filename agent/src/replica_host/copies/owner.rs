@@ -24,28 +24,28 @@ const SEED_CONTEXT: &str = "landfall 2026 another copy draw";
 /// Starts the leader's worker that adds and removes second copies.
 pub fn start(node: &Node) {
     let wake = Wake::every(CHECK_INTERVAL).per_tenure();
-    node.start_worker("second-copies", wake, node, |node, ledger| Box::pin(reconcile_copies(node, ledger)));
+    node.start_worker("second-copies", wake, node, |node, history| Box::pin(reconcile_copies(node, history)));
 }
 
-async fn reconcile_copies(node: &Node, ledger: &mut CopyHistory) {
+async fn reconcile_copies(node: &Node, history: &mut CopyHistory) {
     let state = node.state();
     let settings = state.resolved_settings();
-    ledger.update(state.replicas.values(), node.outside.clock.now());
+    history.update(state.replicas.values(), node.outside.clock.now());
     let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
     // Use the nil VM id: only the members' health matters here, not their disk space for a particular replica.
     let members = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     for replica in state.replicas.values() {
-        let unfit = ledger.update_unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
+        let unfit = history.update_unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
         let has_lost_copy = replica.in_sync.iter().any(|member| down.contains(member));
         if !copies::needs_adjustment(replica, settings.copies) && unfit.is_empty() && !has_lost_copy {
             continue;
         }
         let candidates = candidates(node, replica, &down);
-        let resting = ledger.members_in_cooldown(replica.vm.id);
-        let site = ClusterNodes { candidates: &candidates, down: &down, unfit: &unfit, in_cooldown: &resting };
-        let promoted = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
+        let in_cooldown = history.members_in_cooldown(replica.vm.id);
+        let site = ClusterNodes { candidates: &candidates, down: &down, unfit: &unfit, in_cooldown: &in_cooldown };
+        let awaits_fork = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
         let seed = member_view::random_seed(&state, replica.vm.id, SEED_CONTEXT);
-        let (step, passed_over) = copies::next_step(replica, settings.copies, promoted, site, seed);
+        let (step, passed_over) = copies::next_step(replica, settings.copies, awaits_fork, site, seed);
         if let Some(step) = step {
             commit_step(node, &state, replica, step, &passed_over).await;
         }

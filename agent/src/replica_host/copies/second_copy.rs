@@ -111,8 +111,8 @@ impl CopySession<'_> {
     }
 
     async fn handshake(&self) -> Result<(SharedStore, PassAnswer), Refusal> {
-        let reached = self.node.proposer.wait_applied(self.hello.epoch.0, Instant::now() + CATCH_UP_TIMEOUT).await;
-        let state = reached.unwrap_or_else(|_| self.node.state());
+        let wait_result = self.node.proposer.wait_applied(self.hello.epoch.0, Instant::now() + CATCH_UP_TIMEOUT).await;
+        let state = wait_result.unwrap_or_else(|_| self.node.state());
         let replica = self.check_assignment(&state)?;
         let store = self.replicas.store(replica).await?;
         let (epochs, PassHello { newest, staged, .. }) = (self.epochs(), self.hello.clone());
@@ -136,7 +136,7 @@ impl CopySession<'_> {
         let (replicas, replica) = (self.replicas.clone(), replica.clone());
         let (guard, (newest, staged)) = blocking(move || {
             guard.set_recovery_points(points)?;
-            if guard.manifest().newest().is_some_and(|own| own.sequence < newest.sequence) {
+            if guard.manifest().newest().is_some_and(|local_point| local_point.sequence < newest.sequence) {
                 replicas.apply_fork(&replica, &mut guard)?;
             }
             let tips = guard.agree(&epochs, newest, staged)?;
@@ -150,8 +150,8 @@ impl CopySession<'_> {
 
     /// Returns a "busy" error once other work on the store makes progress. Never returns if the disk hangs.
     async fn wait_for_busy_error(&self) -> Refusal {
-        let before = self.replicas.progress_count(self.hello.vm);
-        while self.replicas.progress_count(self.hello.vm) == before {
+        let initial_count = self.replicas.progress_count(self.hello.vm);
+        while self.replicas.progress_count(self.hello.vm) == initial_count {
             sleep(BUSY_POLL_INTERVAL).await;
         }
         Refusal::new(

@@ -26,10 +26,10 @@ impl<'a> Keepalive<'a> {
 
     /// Waits until a keepalive is due. Never returns if the work stalls or the sender does not support keepalives.
     pub(super) async fn wait_until_due(&self) {
-        let before = self.replicas.progress_count(self.vm);
+        let initial_count = self.replicas.progress_count(self.vm);
         loop {
             sleep(KEEPALIVE_INTERVAL).await;
-            if self.is_supported && self.replicas.progress_count(self.vm) != before {
+            if self.is_supported && self.replicas.progress_count(self.vm) != initial_count {
                 return;
             }
         }

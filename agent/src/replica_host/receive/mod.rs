@@ -149,9 +149,9 @@ impl Receiver {
         let hello = hello.await.unwrap_or(Err(frame::FrameError::Late(HELLO_DEADLINE)))?;
         let caller = link.caller();
         let verb = Verb::of_session(&hello);
-        let allowed = verb.is_allowed(&admission::caller_roles(&self.node.state(), &caller, None));
+        let is_allowed = verb.is_allowed(&admission::caller_roles(&self.node.state(), &caller, None));
         match (hello, caller.as_ref()) {
-            (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if allowed => {
+            (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if is_allowed => {
                 let request =
                     SessionRequest { cap, key: member.key, vm, epoch, sender: sender_epoch, level: link.level() };
                 self.serve_sender(link, (vm, cap), self.admit(request, disks, known), send, receive).await
@@ -162,28 +162,28 @@ impl Receiver {
                 let Some(site) = self.node.state().cap().cloned() else { return Ok(()) };
                 self.serve_sender(link, (vm, &site), admitting, send, receive).await
             }
-            (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if allowed => {
-                let asked = FetchRequest { hello: *hello, resume_position: None, used_for: FetchUse::Log };
-                Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
+            (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if is_allowed => {
+                let params = FetchRequest { hello: *hello, resume_position: None, used_for: FetchUse::Log };
+                Box::pin(self.serve_fetch((cap, member.key), params, send)).await
             }
-            (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if allowed => {
-                let asked = FetchRequest { hello: *hello, resume_position: Some(place), used_for };
-                Box::pin(self.serve_fetch((cap, member.key), asked, send)).await
+            (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if is_allowed => {
+                let params = FetchRequest { hello: *hello, resume_position: Some(place), used_for };
+                Box::pin(self.serve_fetch((cap, member.key), params, send)).await
             }
-            (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if allowed => {
+            (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if is_allowed => {
                 Box::pin(self.serve_rounds(rounds::HomeCaller { site: cap, key: member.key, vm }, send, receive)).await
             }
-            (Hello::Branch(_, vm), Caller::Member { member }) if allowed => {
+            (Hello::Branch(_, vm), Caller::Member { member }) if is_allowed => {
                 Box::pin(self.serve_branch(member.id, vm, send, receive)).await
             }
-            (Hello::Copy { vm, epoch }, Caller::Member { member }) if allowed => {
-                let asked = transfer::CopyParams { to: member.id, vm, epoch };
-                Box::pin(transfer::serve_copy(&self.node, &self.replicas, &self.pending, asked, send, receive)).await
+            (Hello::Copy { vm, epoch }, Caller::Member { member }) if is_allowed => {
+                let params = transfer::CopyParams { to: member.id, vm, epoch };
+                Box::pin(transfer::serve_copy(&self.node, &self.replicas, &self.pending, params, send, receive)).await
             }
-            (Hello::Leaves { vm }, Caller::Member { member }) if allowed => {
+            (Hello::Leaves { vm }, Caller::Member { member }) if is_allowed => {
                 Box::pin(repair::serve_leaves(&self.node, &self.replicas, (member.id, vm), send, receive)).await
             }
-            (Hello::Pass(hello), Caller::Member { member }) if allowed => {
+            (Hello::Pass(hello), Caller::Member { member }) if is_allowed => {
                 Box::pin(second_copy::receive_copy(&self.node, &self.replicas, member.id, *hello, send, receive)).await
             }
             (_, caller) => {
@@ -232,14 +232,14 @@ impl Receiver {
         &self,
         request: SessionRequest<'_>,
         disks: Vec<DiskSpec>,
-        known: Vec<Point>,
+        sender_points: Vec<Point>,
     ) -> Result<(AdmittedSession, Welcome), Welcome> {
         let SessionRequest { cap: primary, key, vm, epoch, sender, level } = request;
         if let Some(refusal) = peers::expired_list_error(&self.node, primary) {
             return Err(Welcome::Refused(refusal));
         }
-        let reached = self.node.proposer.wait_applied(epoch.0, Instant::now() + CATCH_UP_TIMEOUT).await;
-        let state = reached.unwrap_or_else(|_| self.node.state());
+        let wait_result = self.node.proposer.wait_applied(epoch.0, Instant::now() + CATCH_UP_TIMEOUT).await;
+        let state = wait_result.unwrap_or_else(|_| self.node.state());
         let Ok(replica) = assignment::replica_visible_to(&state, primary, vm) else { return Err(Welcome::NotHere) };
         if replica.receiver() != self.node.me {
             return Err(self.redirect_location(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
@@ -269,7 +269,7 @@ impl Receiver {
                 guard.take_up(&epochs)?;
                 guard.drop_parts()?;
             }
-            let state = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &known));
+            let state = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &sender_points));
             // Check disk space last, because lowering the number of recovery points may free some.
             let state = state.and_then(|state| this.replicas.check_shortage(vm).map(|()| state));
             Ok((guard, state))
@@ -304,11 +304,11 @@ impl Receiver {
         &self,
         (vm, epochs): (VmId, Epochs),
         store: &mut ReplicaStore,
-        (points, disks, known): (u8, &[DiskSpec], &[Point]),
+        (retention_count, disks, sender_points): (u8, &[DiskSpec], &[Point]),
     ) -> Result<ReplicaState, Refusal> {
         self.check_new_disks(store, disks)?;
-        store.set_recovery_points(points)?;
-        let state = store.admit(&epochs, disks, known)?;
+        store.set_recovery_points(retention_count)?;
+        let state = store.admit(&epochs, disks, sender_points)?;
         if !state.staged_whole {
             return Ok(state);
         }

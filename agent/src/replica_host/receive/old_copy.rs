@@ -81,12 +81,12 @@ impl BranchForwarder {
         if let RoundAnswer::Branch(branch) = answer {
             self.0 = None;
             let state = node.state();
-            let other =
+            let copy_host =
                 replica.in_sync.iter().find(|host| **host != node.me).and_then(|host| data_target(&state, *host));
-            match other {
+            match copy_host {
                 _ if branch.is_whole || branch.was_sent || state.level < feature::RECOVERY => {}
-                Some(other) => {
-                    let session = self.0.insert(node.calls.open(&other, Alpn::Data, COPY_DEADLINE).await?);
+                Some(copy_host) => {
+                    let session = self.0.insert(node.calls.open(&copy_host, Alpn::Data, COPY_DEADLINE).await?);
                     frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), frame_max)
                         .await
                         .map_err(stream_error)?;
@@ -191,11 +191,11 @@ impl Receiver {
         let state = self.node.state();
         let vm = replica.vm.id;
         let start = state.vm(vm).promotion.ok_or_else(out_of_order_error)?.point;
-        let near = if are_recent { state.outbound(vm).ok_or_else(out_of_order_error)?.point } else { Some(start) };
+        let base_hint = if are_recent { state.outbound(vm).ok_or_else(out_of_order_error)?.point } else { Some(start) };
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let this = self.clone();
         blocking(move || {
-            let upload = store.begin_upload(disks, start, near.map(|point| point.sequence), this.branch_expiry())?;
+            let upload = store.begin_upload(disks, start, base_hint.map(|point| point.sequence), this.branch_expiry())?;
             this.replicas.refresh_stats(vm, replica.epoch, &store);
             let mut session = session.lock();
             (session.offer, session.live) = (Some(Offer::new(store.pin(Some(upload.base()))?)), None);
@@ -273,7 +273,7 @@ impl Receiver {
     fn start_branch_verification(&self, replica: &Replica, upload: Upload) -> BranchVerification {
         let vm = replica.vm.id;
         let branch = upload.branch;
-        let (done, outcome) = watch::channel(None);
+        let (outcome_tx, outcome) = watch::channel(None);
         let verification = BranchVerification { branch: branch.id, outcome };
         self.rounds.verifications.lock().insert(vm, verification.clone());
         let message = format!(
@@ -288,7 +288,7 @@ impl Receiver {
             } else if outcome.is_ok() && !branch.was_sent {
                 node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&node.name));
             }
-            done.send_replace(Some(outcome));
+            outcome_tx.send_replace(Some(outcome));
         });
         verification
     }

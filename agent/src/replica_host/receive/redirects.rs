@@ -17,7 +17,7 @@ impl Receiver {
     /// Checks that this site and all in-sync hosts are ready for any of `disks` that exceed the largest disk in
     /// `store`.
     pub(super) fn check_new_disks(&self, store: &ReplicaStore, disks: &[DiskSpec]) -> Result<(), Refusal> {
-        let stored_disks = store.last_part().or(store.manifest().newest()).into_iter().flat_map(|top| &top.disks);
+        let stored_disks = store.last_part().or(store.manifest().newest()).into_iter().flat_map(|point| &point.disks);
         let largest = stored_disks.map(|disk| disk.bytes).max().unwrap_or(0);
         let larger: Vec<DiskSpec> = disks.iter().filter(|disk| disk.bytes > largest).cloned().collect();
         let state = self.node.state();
@@ -42,12 +42,12 @@ impl Receiver {
     /// Converts an error into the answer for the sender, which is a redirect if the replica has been reassigned.
     pub(super) fn error_answer(&self, admitted: &AdmittedSession, refusal: Refusal) -> DataAnswer {
         let state = self.node.state();
-        let moved = state
+        let new_location = state
             .replicas
             .get(&admitted.vm)
             .filter(|replica| replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment)
             .and_then(|replica| self.redirect_location(&state, replica));
-        match moved {
+        match new_location {
             Some(to) => DataAnswer::Moved(to),
             None => {
                 self.report_rejection(&admitted.primary, admitted.vm, &refusal);

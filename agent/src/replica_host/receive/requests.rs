@@ -24,7 +24,7 @@ impl Receiver {
         mut requests: mpsc::Receiver<DataRequest>,
         answers: &mpsc::Sender<DataAnswer>,
     ) {
-        let (mut receiving, mut unpacker) = (false, Unpacker::default());
+        let (mut has_received_data, mut unpacker) = (false, Unpacker::default());
         let (node, pending) = (self.node.clone(), self.pending.clone());
         let mut forwarder = Forwarder::new(node, pending, admitted.vm, admitted.epochs);
         let mut meter = SpaceMeter::new(self.replicas.clone(), admitted.vm);
@@ -35,8 +35,8 @@ impl Receiver {
                 .and_then(|request| self.process_request(admitted, (&mut forwarder, &mut meter), request))
             {
                 Ok(answer) => {
-                    if has_data && !receiving {
-                        receiving = true;
+                    if has_data && !has_received_data {
+                        has_received_data = true;
                         self.report_receiving(admitted);
                     }
                     if matches!(answer, Some(DataAnswer::Acknowledged { .. })) {

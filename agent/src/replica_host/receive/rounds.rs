@@ -53,10 +53,10 @@ impl SharedState {
     /// Registers the only session that may read `vm` for its home site. The returned channel closes when another
     /// starts.
     pub(super) fn begin_session(&self, vm: VmId) -> oneshot::Receiver<()> {
-        let (newest, replaced) = oneshot::channel();
+        let (cancel_tx, replaced) = oneshot::channel();
         let mut sessions = self.sessions.lock();
         sessions.retain(|_, session| !session.is_closed());
-        sessions.insert(vm, newest);
+        sessions.insert(vm, cancel_tx);
         replaced
     }
 }
@@ -254,11 +254,11 @@ impl Receiver {
                 RoundRequest::Hashes { disk, node_bytes, first } => {
                     RoundAnswer::Hashes(source.hashes(&disk, node_bytes, first)?)
                 }
-                RoundRequest::Measure(disk, known) => {
-                    RoundAnswer::Bytes(source.blocks(disk, &known)?.iter().map(logged_bytes).sum())
+                RoundRequest::Measure(disk, home_hashes) => {
+                    RoundAnswer::Bytes(source.blocks(disk, &home_hashes)?.iter().map(logged_bytes).sum())
                 }
-                RoundRequest::Blocks(disk, known) => RoundAnswer::Extents(
-                    source.blocks(disk, &known)?.into_iter().map(|extent| packer.pack(extent).into()).collect(),
+                RoundRequest::Blocks(disk, home_hashes) => RoundAnswer::Extents(
+                    source.blocks(disk, &home_hashes)?.into_iter().map(|extent| packer.pack(extent).into()).collect(),
                 ),
                 _ => return Err(out_of_order_error()),
             })
@@ -277,7 +277,7 @@ impl Receiver {
         replica: &Replica,
         outbound: Outbound,
         session: &Session,
-        wanted: Option<PointName>,
+        requested_point: Option<PointName>,
     ) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
         let choices = self.failback_choices(vm);
@@ -285,7 +285,7 @@ impl Receiver {
             self.senders.serve_disks_if_full(vm).await?;
         }
         if serves_disks(&self.node.state(), vm) {
-            let offered = self.senders.open_live(vm, outbound, wanted).await?;
+            let offered = self.senders.open_live(vm, outbound, requested_point).await?;
             let mut session = session.lock();
             (session.offer, session.live) = (None, Some(offered.round.point.root));
             return Ok(RoundAnswer::Point(Box::new(OfferedPoint {
@@ -295,7 +295,7 @@ impl Receiver {
         }
         let pinned = {
             let store = self.replicas.store(replica).await?.lock_owned().await;
-            let previous = outbound.point.filter(|previous| outbound.is_last || wanted == Some(*previous));
+            let previous = outbound.point.filter(|previous| outbound.is_last || requested_point == Some(*previous));
             previous.and_then(|previous| store.pin(Some(previous.sequence)).ok()).map_or_else(|| store.pin(None), Ok)?
         };
         let entry = pinned.entry();

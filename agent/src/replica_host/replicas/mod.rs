@@ -193,8 +193,8 @@ impl Replicas {
 
     /// Returns true if `replica` failed to open and still fails. Retries at most once per `REOPEN_INTERVAL`.
     async fn still_fails_to_open(&self, replica: &Replica) -> bool {
-        let Some(tried) = self.open_errors.lock().get(&replica.vm.id).map(|(at, _)| *at) else { return false };
-        if self.node.outside.clock.now().since(tried) < REOPEN_INTERVAL {
+        let Some(tried_at) = self.open_errors.lock().get(&replica.vm.id).map(|(at, _)| *at) else { return false };
+        if self.node.outside.clock.now().since(tried_at) < REOPEN_INTERVAL {
             return true;
         }
         match timeout(REGISTER_DEADLINE, self.store(replica)).await {
@@ -239,7 +239,7 @@ impl Replicas {
         let state = self.node.state();
         let mut copies = vec![self.node.name.clone()];
         if let Some(replica) =
-            state.replicas.get(&store.manifest().vm).filter(|one| one.in_sync.contains(&self.node.me))
+            state.replicas.get(&store.manifest().vm).filter(|record| record.in_sync.contains(&self.node.me))
         {
             let members = replica.in_sync.iter().filter_map(|member| state.members.get(member));
             copies = members.map(|member| member.node.clone()).collect();
@@ -274,8 +274,8 @@ impl Replicas {
         self.arrival_times.update(&self.node.state(), vm, &points, self.node.outside.clock.wall());
         let fault = store.fault().map(ToString::to_string);
         let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
-        let unlisted = store.staged_log().is_some_and(|log| !log.set.tip.is_part());
-        if unlisted {
+        let awaits_commit = store.staged_log().is_some_and(|log| !log.set.tip.is_part());
+        if awaits_commit {
             self.awaiting_commit.lock().insert(vm)
         } else {
             self.awaiting_commit.lock().remove(&vm)
@@ -331,7 +331,7 @@ impl Replicas {
         // Report a start obstacle only if there is a point to start from. For a failed-over VM, the failover reports
         // it.
         let could_run = !stats.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
-        let obstacle = || self.obstacles.get(vm).filter(|_| could_run).map(|found| found.to_string());
+        let obstacle = || self.obstacles.get(vm).filter(|_| could_run).map(|error| error.to_string());
         let space_error = || self.quotas.shortage_error(vm).filter(|_| !self.node.state().vm(vm).is_failed_over());
         let fault = stats.fault.clone().or_else(staging_error).or_else(|| space_error().map(|error| error.to_string()));
         Some(HolderFigures { epoch, fault: fault.or_else(obstacle), ..stats })
@@ -401,9 +401,9 @@ impl Replicas {
             return Ok(None);
         }
         if let Some(store) = open.remove(&vm)
-            && let Err(used) = Arc::try_unwrap(store)
+            && let Err(store_in_use) = Arc::try_unwrap(store)
         {
-            open.insert(vm, used);
+            open.insert(vm, store_in_use);
             return Ok(None);
         }
         let moved = blocking(move || leftover::set_aside(&folder, vm, &expected)).await;

@@ -33,8 +33,8 @@ impl Obstacles {
         }
     }
 
-    /// Keeps only the obstacles of the VMs for which `wanted` returns true.
-    pub(crate) fn retain(&self, wanted: impl Fn(VmId) -> bool) {
-        self.0.lock().retain(|vm, _| wanted(*vm));
+    /// Keeps only the obstacles of the VMs for which `should_keep` returns true.
+    pub(crate) fn retain(&self, should_keep: impl Fn(VmId) -> bool) {
+        self.0.lock().retain(|vm, _| should_keep(*vm));
     }
 }

@@ -68,24 +68,24 @@ impl Replicas {
         let replicas: BTreeSet<VmId> = replicas.filter(&filter).collect();
         let failed_over = listed.iter().filter(|report| report.role == VmRole::FailedOver).map(|report| report.vm.id);
         let failed_over: BTreeSet<VmId> = failed_over.collect();
-        let wanted = state.replicas.iter().filter(|(vm, _)| filter(vm)).map(|(_, replica)| replica);
-        for replica in wanted.filter(|replica| replica.receiver() == self.node.me) {
+        let selected_replicas = state.replicas.iter().filter(|(vm, _)| filter(vm)).map(|(_, replica)| replica);
+        for replica in selected_replicas.filter(|replica| replica.receiver() == self.node.me) {
             let vm = replica.vm.id;
             if state.vm(vm).is_pinned() || failed_over.contains(&vm) {
                 // The task that runs the VM, cancels its failover or imports its disks handles the registration.
                 continue;
             }
             let registered = self.node.registered.borrow().get(&vm) == Some(&replica.epoch);
-            let present = replicas.contains(&vm);
+            let is_listed = replicas.contains(&vm);
             // The service's list may predate the registration. A missing VM counts as lost only if it was listed
             // before.
-            let lost = !present && self.listed_by_service.lock().remove(&vm);
-            if present {
+            let is_lost = !is_listed && self.listed_by_service.lock().remove(&vm);
+            if is_listed {
                 self.listed_by_service.lock().insert(vm);
             }
             self.probe_if_due(replica).await;
             let is_renamed = names.get(&vm).is_some_and(|name| *name != replica.vm.name);
-            if self.still_fails_to_open(replica).await || (registered && !lost && !is_renamed) {
+            if self.still_fails_to_open(replica).await || (registered && !is_lost && !is_renamed) {
                 continue;
             }
             match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {

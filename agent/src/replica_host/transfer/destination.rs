@@ -124,8 +124,8 @@ impl IncomingTransfer<'_> {
             states.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| !purpose.is_assigned(replica, me)));
         drop(timeout(IO_TIMEOUT, settled).await);
         match self.node.state().replicas.get(&vm) {
-            Some(now) if purpose == Purpose::Hold && now.holder == me => Ok(CopyAnswer::Handed(now.epoch)),
-            Some(now) if purpose == Purpose::Join && now.in_sync.contains(&me) => Ok(CopyAnswer::Admitted),
+            Some(replica) if purpose == Purpose::Hold && replica.holder == me => Ok(CopyAnswer::Handed(replica.epoch)),
+            Some(replica) if purpose == Purpose::Join && replica.in_sync.contains(&me) => Ok(CopyAnswer::Admitted),
             _ => Err(broken),
         }
     }
@@ -152,13 +152,13 @@ impl IncomingTransfer<'_> {
                 import = client.compare_digests(import, similar).await?;
             }
         }
-        let (mut pass, mut before) = (1, 0);
+        let (mut pass, mut bytes_before_pass) = (1, 0);
         loop {
             import = client.fetch_missing(import).await?;
             let damaged;
             (import, damaged) =
                 client.run_with_keepalive(move || import.check().map(|damaged| (import, damaged))).await?;
-            let carried = import.received() - before;
+            let carried = import.received() - bytes_before_pass;
             tracing::info!(vm = %replica.vm.name, pass, carried, "finished one pass of copying a replica; replication continues meanwhile");
             for point in &damaged {
                 self.confirm_source_damage(client, *point).await?;
@@ -166,7 +166,7 @@ impl IncomingTransfer<'_> {
             if damaged.is_empty() && (carried <= FINAL_PASS_TARGET_BYTES || pass >= UNFROZEN_PASSES) {
                 return Ok(import);
             }
-            (pass, before) = (pass + 1, import.received());
+            (pass, bytes_before_pass) = (pass + 1, import.received());
             import = client.start_next_pass(import, false).await?;
         }
     }

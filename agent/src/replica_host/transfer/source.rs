@@ -171,8 +171,8 @@ impl SourceSession<'_> {
         let store = self.replicas.store(replica).await?;
         {
             let _guard = store.lock().await;
-            let frozen = self.source.take().is_some_and(|source| source.is_frozen());
-            if !frozen {
+            let is_still_frozen = self.source.take().is_some_and(|source| source.is_frozen());
+            if !is_still_frozen {
                 // The freeze was lifted for a change set, so the caller's copy may be incomplete.
                 return Err(stale_listing_error());
             }

@@ -132,8 +132,8 @@ async fn commit_action(
     if let Some(blocker) = prepared.blockers.first() {
         return Err(blocker.clone());
     }
-    let discards = request.action == FailoverAction::Cancel && context.node.state().vm(id).is_failed_over();
-    require_confirmation(request, &prepared.plan.name, discards)?;
+    let discards_writes = request.action == FailoverAction::Cancel && context.node.state().vm(id).is_failed_over();
+    require_confirmation(request, &prepared.plan.name, discards_writes)?;
     if request.action == FailoverAction::Discard {
         return super::branch_removal::discard(context, id, request.branch.as_deref()).await;
     }
@@ -185,18 +185,18 @@ fn event_text(action: FailoverAction) -> &'static str {
     }
 }
 
-/// Requires confirmation if the action stops a VM, risks split brain, or `discards` the VM's writes.
-fn require_confirmation(request: &FailoverRequest, vm: &str, discards: bool) -> Result<(), Refusal> {
+/// Requires confirmation if the action stops a VM, risks split brain, or discards the VM's writes.
+fn require_confirmation(request: &FailoverRequest, vm: &str, discards_writes: bool) -> Result<(), Refusal> {
     use FailoverAction::{Discard, Planned, Resolve, Unplanned};
-    let needs_confirmation = discards || matches!(request.action, Planned | Unplanned | Resolve | Discard);
+    let needs_confirmation = discards_writes || matches!(request.action, Planned | Unplanned | Resolve | Discard);
     confirm_name(vm, request.name.as_deref(), request.yes || !needs_confirmation)
 }
 
-/// Fails if `typed` differs from the name `vm`, or if no name was typed and `is_confirmed` is false.
-pub(crate) fn confirm_name(vm: &str, typed: Option<&str>, is_confirmed: bool) -> Result<(), Refusal> {
-    match typed {
-        Some(typed) if typed != vm => {
-            let message = format!("the VM is called {}, not {}", quoted(vm), quoted(typed));
+/// Fails if `typed_name` differs from the name `vm`, or if no name was typed and `is_confirmed` is false.
+pub(crate) fn confirm_name(vm: &str, typed_name: Option<&str>, is_confirmed: bool) -> Result<(), Refusal> {
+    match typed_name {
+        Some(typed_name) if typed_name != vm => {
+            let message = format!("the VM is called {}, not {}", quoted(vm), quoted(typed_name));
             Err(Refusal::new(Class::Refused, codes::OTHER_NAME, message)
                 .field("name")
                 .remedy("check the VM's name with `landfall vm list`"))
@@ -276,8 +276,8 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepared.blockers.extend(result.err());
         }
         FailoverAction::Discard => {
-            let gone = super::branch_removal::prepare(context, vm, request.branch.as_deref(), &mut prepared.plan);
-            prepared.blockers.extend(gone.await.err());
+            let planning = super::branch_removal::prepare(context, vm, request.branch.as_deref(), &mut prepared.plan);
+            prepared.blockers.extend(planning.await.err());
         }
         FailoverAction::StopTest => {
             prepared.plan.steps.push("stop the test VM, and delete it and its images".to_owned());
@@ -383,9 +383,9 @@ fn plan_verification(
 ) {
     prepared.plan.verified_at = point.verified_at.map(Into::into);
     let images = &replica.vm.launch.images;
-    let copied =
+    let copies_all_disks =
         replica.vm.disks.iter().all(|disk| images.iter().any(|image| image.raw && image.target == disk.target));
-    if point.verified_at.is_some() || copied {
+    if point.verified_at.is_some() || copies_all_disks {
         return;
     }
     if request.skip_verify {
@@ -414,8 +414,8 @@ pub(super) fn point_not_found_error(points: &[Point], requested: Option<u64>) ->
 }
 
 fn describe_start(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) {
-    let raw = replica.vm.launch.images.iter().any(|image| image.raw);
-    plan.steps.push(match raw {
+    let has_raw_image = replica.vm.launch.images.iter().any(|image| image.raw);
+    plan.steps.push(match has_raw_image {
         true => "copy the recovery point's disks to raw images and verify their checksums".to_owned(),
         false => "create an overlay on each disk of the recovery point".to_owned(),
     });

@@ -38,9 +38,9 @@ struct VmRestart {
 }
 
 fn find_member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refusal> {
-    let unknown =
+    let not_found_error =
         || Refusal::not_found("node", host.as_str()).field(field).remedy("run `landfall node list` to see the hosts");
-    state.member_named(host).map(|member| member.id).ok_or_else(unknown)
+    state.member_named(host).map(|member| member.id).ok_or_else(not_found_error)
 }
 
 /// Returns the replicas of the failed-over VMs that `request` selects.

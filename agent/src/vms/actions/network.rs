@@ -60,9 +60,9 @@ fn resolve_adapter(state: &State, vm: VmId, input: String) -> String {
     if spec.adapters.iter().any(|adapter| adapter.name == input) {
         return input;
     }
-    let wanted = normalize_mac(&input);
-    let found = spec.adapters.iter().find(|adapter| wanted.is_some() && normalize_mac(&adapter.mac) == wanted);
-    found.map_or(input, |adapter| adapter.name.clone())
+    let input_mac = normalize_mac(&input);
+    let adapter = spec.adapters.iter().find(|adapter| input_mac.is_some() && normalize_mac(&adapter.mac) == input_mac);
+    adapter.map_or(input, |adapter| adapter.name.clone())
 }
 
 /// Normalizes a MAC address written with colons, hyphens or dots to twelve lowercase hex digits.
@@ -97,15 +97,15 @@ fn network_status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
         }
     };
     let mut adapters = spec.adapters.clone();
-    let mut home = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
+    let mut home_adapters = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
     if role == VmRole::Primary {
         // The VM's addresses at the other site are unknown, so use only this site's settings and the home addresses.
         adapters.iter_mut().for_each(|adapter| adapter.network = Addresses::default());
-        home = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
+        home_adapters = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
     }
     let plans = match state.replicas.get(&vm) {
         Some(replica) => plan_for_replica(state, replica),
-        None => plan_adapters(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home),
+        None => plan_adapters(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home_adapters),
     };
     let reported = state.site.guest_networks.get(&vm);
     let rows = plans.iter().zip(&spec.adapters).map(|(plan, current)| {

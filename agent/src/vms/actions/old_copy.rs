@@ -42,9 +42,9 @@ pub(super) async fn convert_to_replica(
     to: &Fqdn,
 ) -> Result<Option<Location>, Refusal> {
     let state = context.node.state();
-    let Some(old) = state.old_copy_at(vm, to).filter(|_| state.is_detached(vm)) else { return Ok(None) };
+    let Some(old_copy) = state.old_copy_at(vm, to).filter(|_| state.is_detached(vm)) else { return Ok(None) };
     let ReplicaSiteCheck { has_old_copy, blockers } =
-        retry_until_yielded(|| request_conversion(&context.node, vm, &old)).await?;
+        retry_until_yielded(|| request_conversion(&context.node, vm, &old_copy)).await?;
     match blockers.into_iter().next() {
         _ if !has_old_copy => Ok(None),
         None => context.senders.locate_newest(to, vm).await.map(Some),

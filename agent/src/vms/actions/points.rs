@@ -31,14 +31,14 @@ pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointSt
     if !context.node.state().replicas.contains(&id) {
         return list_former(context, id).await;
     }
-    let (id, member, holder) = fetch_points(context, &id.into(), None).await?;
-    match &holder.fault {
+    let (id, member, report) = fetch_points(context, &id.into(), None).await?;
+    match &report.fault {
         // Report the error. An empty list would wrongly suggest that there never were any points.
-        Some(error) if holder.points.is_empty() => {
+        Some(error) if report.points.is_empty() => {
             Err(Refusal::new(Class::Failed, codes::REPLICA_UNUSABLE, error.clone())
                 .remedy("fix the problem on the replica host; run `landfall vm locate VM` to find that host"))
         }
-        _ => Ok(annotate_copies(context, member, id, holder.points).await),
+        _ => Ok(annotate_copies(context, member, id, report.points).await),
     }
 }
 
@@ -58,8 +58,8 @@ async fn annotate_copies(context: &AgentContext, receiver: MemberId, id: VmId, p
         let states: Vec<(MemberId, PointState)> =
             reported.iter().filter_map(|(member, points)| Some((*member, state_in(&points)?))).collect();
         let nodes = |damaged: bool| {
-            let found = states.iter().filter(move |(_, state)| (*state == PointState::Damaged) == damaged);
-            found.map(|(member, _)| member_name(&state, *member)).collect::<Vec<NodeName>>()
+            let matching_copies = states.iter().filter(move |(_, state)| (*state == PointState::Damaged) == damaged);
+            matching_copies.map(|(member, _)| member_name(&state, *member)).collect::<Vec<NodeName>>()
         };
         if !reported.is_empty() && point.state != PointState::Unreachable {
             point.copies = nodes(false);
@@ -91,9 +91,9 @@ async fn list_former(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus
             let kept_at = state.site.kept_as(vm, point_name(&point)).map(|kept| kept.at.into());
             let is_damaged = point.state == PointState::Damaged;
             let status = PointStatus { kept_at, copies: Vec::new(), ..point.into() };
-            let known = merged.iter().position(|known| (known.point, known.root) == (status.point, status.root));
-            let index = known.unwrap_or(merged.len());
-            merged.extend(known.is_none().then_some(status));
+            let existing = merged.iter().position(|other| (other.point, other.root) == (status.point, status.root));
+            let index = existing.unwrap_or(merged.len());
+            merged.extend(existing.is_none().then_some(status));
             let nodes = if is_damaged { &mut merged[index].damaged_at } else { &mut merged[index].copies };
             nodes.push(member_name(&state, replica.holder));
         }
@@ -140,17 +140,17 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
     requested: Option<u64>,
     work: impl Fn(VmId, MemberId, Point) -> F,
 ) -> Result<T, Refusal> {
-    let (mut id, mut member, mut holder) = fetch_points(context, vm, requested).await?;
+    let (mut id, mut member, mut report) = fetch_points(context, vm, requested).await?;
     loop {
-        let point = find_point(&holder.points, requested)?.clone();
+        let point = find_point(&report.points, requested)?.clone();
         let sequence = point.sequence;
         let is_gone = |refusal: &Refusal| refusal.class == Class::NotFound && refusal.field.as_deref() == Some("point");
         let refusal = match work(id, member, point).await {
             Err(refusal) if requested.is_none() && is_gone(&refusal) => refusal,
             done => return done,
         };
-        (id, member, holder) = fetch_points(context, vm, requested).await?;
-        if holder.points.iter().any(|point| point.sequence == sequence) {
+        (id, member, report) = fetch_points(context, vm, requested).await?;
+        if report.points.iter().any(|point| point.sequence == sequence) {
             return Err(refusal);
         }
     }
@@ -203,15 +203,15 @@ pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -
         Some(request.to),
     ))
     .await?;
-    let (id, member, holder) = fetch_points(context, vm, Some(request.from)).await?;
+    let (id, member, report) = fetch_points(context, vm, Some(request.from)).await?;
     let PointDiff { from, to, limit } = request;
     if limit > DIFFERENCE_RANGES_MAX {
         let remedy = format!("list at most {DIFFERENCE_RANGES_MAX} ranges; further ranges are only counted");
         return Err(Refusal::invalid("limit", &limit.to_string(), &remedy));
     }
     for (field, requested) in [("from", from), ("to", to)] {
-        if !holder.points.iter().any(|point| point.sequence == requested) {
-            return Err(point_not_found_error(&holder.points, Some(requested)).field(field));
+        if !report.points.iter().any(|point| point.sequence == requested) {
+            return Err(point_not_found_error(&report.points, Some(requested)).field(field));
         }
     }
     let disks = if member == node.me {

@@ -85,7 +85,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     }
     let (host, local) = inspected_vm(node, vm, id, &request).await?;
     if !state.peers.contains(&request.to) {
-        let known: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();
+        let peer_names: Vec<&str> = state.peers.keys().map(|cap| cap.as_str()).collect();
         return Err(Refusal::new(
             Class::NotFound,
             codes::UNKNOWN_PEER,
@@ -95,7 +95,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         .remedy(format!(
             "to pair with that site, run `landfall peer invite` there, then `landfall peer accept CODE` here; \
              currently paired: {}",
-            if known.is_empty() { "none".to_owned() } else { known.join(", ") }
+            if peer_names.is_empty() { "none".to_owned() } else { peer_names.join(", ") }
         )));
     }
     check_frequency(node, &request.to, request.frequency_seconds)?;
@@ -105,15 +105,15 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     if request.recovery_points.get() == 0 {
         request.recovery_points = initial_placement::existing_retention(context, id, &request.to).await?;
     }
-    let placed = start_replication(context, &host, &local, &request).await?;
+    let location = start_replication(context, &host, &local, &request).await?;
     // Wait briefly for the VM's host to claim it, so that the response can name the source host.
     drop(timeout(CLAIM_WAIT, wait_for_sender(context, id)).await);
     if let Some(wait) = request.wait_seconds {
         wait_for_first_point(context, id, started_at, wait).await?;
     }
     let mut detail = show(context, &VmSelector::from(id)).await?;
-    detail.status.replica_host.get_or_insert_with(|| placed.node.to_string());
-    detail.status.epoch.get_or_insert(placed.epoch);
+    detail.status.replica_host.get_or_insert_with(|| location.node.to_string());
+    detail.status.epoch.get_or_insert(location.epoch);
     detail.notes.extend(state.former_options(id).and_then(|former| omitted_options_note(former, &request)));
     Ok(detail)
 }
@@ -129,11 +129,11 @@ pub(crate) async fn start_replication(
     let id = local.vm.id;
     let replicated = exclude_disks(&local.vm, &request.exclude)?;
     let images = file_locations::images_on(context, host, id).await;
-    let placed = match initial_placement::place_replica(context, request, &replicated, &images).await {
+    let location = match initial_placement::place_replica(context, request, &replicated, &images).await {
         Err(refusal) if refusal.code == codes::IS_PRIMARY_HERE => {
             old_copy::convert_to_replica(context, id, &request.to).await?.ok_or(refusal)?
         }
-        placed => placed?,
+        location => location?,
     };
     let formats = Since(initial_placement::image_formats(state.level, &replicated, &images));
     let command = Command::Enable {
@@ -147,9 +147,9 @@ pub(crate) async fn start_replication(
         formats,
     };
     node.proposer.commit(command).await?;
-    let message = format!("{} now replicates to {} (replica host {})", local.vm.name, request.to, placed.node);
-    node.events.record(Happening::info("replication_enabled", message).vm(id).node(&placed.node));
-    Ok(placed)
+    let message = format!("{} now replicates to {} (replica host {})", local.vm.name, request.to, location.node);
+    node.events.record(Happening::info("replication_enabled", message).vm(id).node(&location.node));
+    Ok(location)
 }
 
 /// Returns a note about options that the VM's earlier replication had and `request` omits. Boot order, port and
@@ -184,8 +184,8 @@ pub(crate) async fn inspected_vm(
     let relevant_error = if request.untracked { fault_beside_untracked } else { fault_without };
     let deadline = Instant::now() + INSPECTION_WAIT;
     loop {
-        let mut census = collect_inventory(node).await;
-        let (host, report) = census.vms.remove(&id).ok_or_else(|| {
+        let mut inventory = collect_inventory(node).await;
+        let (host, report) = inventory.vms.remove(&id).ok_or_else(|| {
             Refusal::new(
                 Class::NotFound,
                 codes::NOT_FOUND,
@@ -330,10 +330,10 @@ pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMo
             })
     })?;
     let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {
-        let known: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();
+        let names: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", request.to.as_str())
             .field("to")
-            .remedy(format!("choose one of this site's hosts: {}", known.into_iter().collect::<Vec<_>>().join(", ")))
+            .remedy(format!("choose one of this site's hosts: {}", names.into_iter().collect::<Vec<_>>().join(", ")))
     })?;
     if replica.receiver() != target.id && state.makes_own_points(id) {
         let message = format!(

@@ -71,18 +71,18 @@ pub(crate) async fn handle_member_request(
             RewindAnswer::Done
         }
         RewindRequest::Create(text, seconds) => {
-            let (state, taken) = (context.node.state(), context.senders.create_point(vm, true).await?);
+            let (state, capture) = (context.node.state(), context.senders.create_point(vm, true).await?);
             let millis = seconds.saturating_mul(1000);
             if state.makes_own_points(vm) {
-                let label = Label { point: point_name(&taken.point), text, until: UnixMillis(millis), undoes: false };
+                let label = Label { point: point_name(&capture.point), text, until: UnixMillis(millis), undoes: false };
                 label_newest(context, vm, label).await?;
             } else {
                 context
                     .senders
-                    .label_point(require_primary(&state, vm, "point create")?, &taken, (text, false), millis)
+                    .label_point(require_primary(&state, vm, "point create")?, &capture, (text, false), millis)
                     .await?;
             }
-            RewindAnswer::Point(taken.point, Vec::new())
+            RewindAnswer::Point(capture.point, Vec::new())
         }
         _ => return Err(Refusal::invalid("request", "unknown", "upgrade Landfall on this host")),
     })

@@ -46,16 +46,16 @@ async fn select_start_point(
 ) -> Option<PointName> {
     let replica = state.replicas.get(&vm)?;
     plan.node = Some(member_name(state, replica.holder));
-    let holder = release::holder_report(context, state, replica).await.ok()?;
-    let point = newest_reachable(&holder.points)?;
+    let report = release::holder_report(context, state, replica).await.ok()?;
+    let point = newest_reachable(&report.points)?;
     plan.point = Some(point.sequence);
     plan.taken_at = Some(point.taken_at.into());
     Some(PointName { sequence: point.sequence, root: point.root })
 }
 
 fn plan_steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str> {
-    let (primary, runs) = (state.primaries.contains(&vm), state.vm(vm).is_failed_over());
-    match (keep, primary, runs) {
+    let (is_primary, is_failed_over) = (state.primaries.contains(&vm), state.vm(vm).is_failed_over());
+    match (keep, is_primary, is_failed_over) {
         (Side::Here, true, _) => vec![
             "the VM may be started here again",
             "the other site is notified; if it has already taken the VM over (split brain), you must choose \

@@ -17,18 +17,18 @@ use landfall_api::shapes::vm::VmSelector;
 pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {
     let node = &context.node;
     let id = resolve(node, vm).await?;
-    let import = request.action == SeedAction::Import;
-    let member = if import { replica_host(context, id, vm)? } else { source_host(context, id, vm).await? };
+    let is_import = request.action == SeedAction::Import;
+    let member = if is_import { replica_host(context, id, vm)? } else { source_host(context, id, vm).await? };
     let folder = request.dir.to_str().map(str::to_owned);
     let folder = folder.ok_or_else(|| {
         Refusal::invalid("dir", &request.dir.to_string_lossy(), "use a directory whose path is valid UTF-8")
     })?;
     let copy = |context: AgentContext| async move {
         if member == context.node.me {
-            let seed = seed::export_or_import(&context.node, &context.replicas, id, folder.into(), import).await?;
+            let seed = seed::export_or_import(&context.node, &context.replicas, id, folder.into(), is_import).await?;
             return Ok((seed.taken_at, seed.files()));
         }
-        rpc::seed(id, folder, import).ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await
+        rpc::seed(id, folder, is_import).ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await
     };
     let (taken_at, files) = exports::spawn_and_wait(context, id, request.wait_seconds, copy).await?;
     let file = |(target, bytes, root): (String, u64, Root)| {
@@ -67,11 +67,11 @@ async fn source_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Resul
         .field("vm")
         .remedy(format!("run `landfall point export {vm} DIR` to write the VM's disks to a directory")));
     }
-    let census = collect_inventory(&context.node).await;
-    let found = census.vms.get(&id).and_then(|(node, _)| state.member_named(node));
+    let inventory = collect_inventory(&context.node).await;
+    let host = inventory.vms.get(&id).and_then(|(node, _)| state.member_named(node));
     // If the VM has moved to another site, only an outdated copy remains here.
     let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
-    found.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {
+    host.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {
         Refusal::new(
             Class::NotFound,
             codes::NOT_FOUND,

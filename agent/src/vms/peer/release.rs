@@ -59,10 +59,10 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
     })?;
     // After `cluster recover`, do not even report the outcome, because its record may be lost.
     state.refuse_unknown(vm)?;
-    let taking = action == HandOffRequest::Take;
+    let is_taking = action == HandOffRequest::Take;
     let status = state.hand_off(vm, from, id, order);
     // If the VM cannot start here, decline, so that its primary site starts it again.
-    let obstacle = match taking && status == HandOff::Open {
+    let obstacle = match is_taking && status == HandOff::Open {
         true => start_obstacle(context, &state, replica).await,
         false => None,
     };
@@ -78,7 +78,7 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
     };
     match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await?.0 {
         Outcome::HandOff(answer) => {
-            let what = if taking { "take" } else { "decline" };
+            let what = if is_taking { "take" } else { "decline" };
             let why = obstacle.map_or_else(String::new, |obstacle| format!(" ({obstacle})"));
             let message = format!(
                 "{from} asked this site to {what} the right to run {} in a planned failover; result: {answer:?}{why}",
@@ -106,9 +106,9 @@ fn match_released_point(holder: &HolderFigures, point: PointName) -> Result<Poin
     {
         return Ok(PointName { sequence: newest.sequence, root: newest.root });
     }
-    let found = newest.map_or_else(|| "none".to_owned(), |newest| newest.sequence.to_string());
+    let number = newest.map_or_else(|| "none".to_owned(), |newest| newest.sequence.to_string());
     let message = format!(
-        "the replica's newest recovery point ({found}) does not match point {}, the VM's final state at the \
+        "the replica's newest recovery point ({number}) does not match point {}, the VM's final state at the \
          primary site",
         point.sequence
     );

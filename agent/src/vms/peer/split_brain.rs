@@ -82,9 +82,9 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
                 }
             }
             answer => {
-                let runs = matches!(answer, ControlAnswer::Runs(Some(true)));
+                let is_running = matches!(answer, ControlAnswer::Runs(Some(true)));
                 blockers.iter_mut().filter(|blocker| not_yielded(blocker)).for_each(|blocker| {
-                    *blocker = old_copy_may_run_error(&state, vm, runs, from);
+                    *blocker = old_copy_may_run_error(&state, vm, is_running, from);
                 });
             }
         }
@@ -104,18 +104,18 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
 /// Records that `from` now runs a branch that another site reported. Only the site that runs a VM asks for a reversal.
 async fn update_branch_site(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<(), Refusal> {
     let (vm, state) = (request.vm, context.node.state());
-    let known = state.vm(vm).rival.filter(|known| known.id == request.back.id && state.may_claim_branch(vm, from));
-    let Some(known) = known else { return Ok(()) };
-    commit_step(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..known.clone() }))).await
+    let rival = state.vm(vm).rival.filter(|rival| rival.id == request.back.id && state.may_claim_branch(vm, from));
+    let Some(rival) = rival else { return Ok(()) };
+    commit_step(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..rival.clone() }))).await
 }
 
 /// Reverses replication into an empty replica, because no node has the VM's old copy.
 async fn reverse_into_empty_replica(
     context: &AgentContext,
     from: &Fqdn,
-    asked: ReversalRequest,
+    reversal: ReversalRequest,
 ) -> Result<Vec<Refusal>, Refusal> {
-    let ReversalRequest { vm, back, parent, dry_run } = asked;
+    let ReversalRequest { vm, back, parent, dry_run } = reversal;
     let (node, state) = (&context.node, context.node.state());
     let blockers = state.empty_return_blockers(vm, back.id, parent, from);
     if dry_run || !blockers.is_empty() {
@@ -145,8 +145,8 @@ async fn reverse_into_empty_replica(
     Ok(Vec::new())
 }
 
-fn old_copy_may_run_error(state: &State, vm: VmId, runs: bool, from: &Fqdn) -> Refusal {
-    if runs {
+fn old_copy_may_run_error(state: &State, vm: VmId, is_running: bool, from: &Fqdn) -> Refusal {
+    if is_running {
         return Refusal::new(
             Class::Refused,
             codes::PRIMARY_RUNS,
@@ -196,7 +196,7 @@ pub async fn handle_branch_notice(
     point: PointName,
 ) -> ControlAnswer {
     let state = context.node.state();
-    if state.vm(vm).rival.is_some_and(|known| known.id == id) {
+    if state.vm(vm).rival.is_some_and(|rival| rival.id == id) {
         return ControlAnswer::Done;
     }
     let Some(primary) = state.primaries.get(&vm) else {

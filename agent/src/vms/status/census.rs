@@ -42,7 +42,7 @@ pub(crate) async fn list_member_vms(node: &Node, member: &Member) -> Option<Vec<
     if member.id == node.me {
         return node.vms.vms().map(|_| node.vms.local());
     }
-    if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
+    if node.view.borrow().get(&member.id).is_some_and(|status| !status.live) {
         return None;
     }
     vm_list::fetch_from_member(node, member.id, QUERY_TIMEOUT).await
@@ -57,16 +57,16 @@ pub(crate) async fn query_live_member<A>(
     deadline: Duration,
 ) -> Result<A, String> {
     let no_response = || "does not answer".to_owned();
-    if node.view.borrow().get(&member.id).is_some_and(|seen| !seen.live) {
+    if node.view.borrow().get(&member.id).is_some_and(|status| !status.live) {
         return Err(no_response());
     }
     let target = control_target(&node.state(), member.id).ok_or_else(no_response)?;
     match question.ask(&node.calls, &target, deadline).await {
         Ok(reply) => reply.map_err(|refusal| refusal.message),
         Err(CallError::TooOld { speaks, .. }) => {
-            let programs = member_versions(&node.state(), &node.view.borrow());
-            let version = programs.into_iter().find(|program| program.node == member.node);
-            let version = version.map_or_else(|| "an older version".to_owned(), |program| program.version);
+            let versions = member_versions(&node.state(), &node.view.borrow());
+            let version = versions.into_iter().find(|entry| entry.node == member.node);
+            let version = version.map_or_else(|| "an older version".to_owned(), |entry| entry.version);
             Err(format!("still runs {version} (level {speaks}), which does not support this request"))
         }
         Err(_) => Err(no_response()),
@@ -159,7 +159,7 @@ pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<
                     return Err(Refusal { message, ..refusal }.remedy(remedy));
                 }
             }
-            (found, _) => return found,
+            (result, _) => return result,
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -218,7 +218,7 @@ pub(crate) async fn fetch_replica_report(context: &AgentContext, member: MemberI
     let (question, mut view) = (rpc::figures(vm), node.view.clone());
     let member_down = async {
         sleep(QUERY_TIMEOUT).await;
-        _ = view.wait_for(|view| view.get(&member).is_none_or(|seen| !seen.live)).await;
+        _ = view.wait_for(|view| view.get(&member).is_none_or(|status| !status.live)).await;
     };
     tokio::select! {
         biased;
@@ -236,16 +236,16 @@ pub(crate) async fn copy_reports(context: &AgentContext, replica: &Replica) -> V
 /// Returns the full statistics of the responding in-sync nodes, other than the node that receives `replica`.
 pub(crate) async fn copy_stats(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, Figures)> {
     let view = context.node.view.borrow().clone();
-    let up = |member: MemberId| member == context.node.me || view.get(&member).is_some_and(|seen| seen.live);
-    let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && up(*member));
+    let is_up = |member: MemberId| member == context.node.me || view.get(&member).is_some_and(|status| status.live);
+    let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && is_up(*member));
     let queries =
         others.map(|member| async move { Some((member, fetch_vm_stats(context, member, replica.vm.id).await?)) });
     join_all(queries).await.into_iter().flatten().collect()
 }
 
 pub(crate) fn member_name(state: &State, member: MemberId) -> NodeName {
-    let found = state.members.get(&member).map(|member| member.node.clone());
-    found.unwrap_or_else(|| removed_member_name(member))
+    let name = state.members.get(&member).map(|member| member.node.clone());
+    name.unwrap_or_else(|| removed_member_name(member))
 }
 
 /// Returns a placeholder name, based on the ID, for a member that has been removed.

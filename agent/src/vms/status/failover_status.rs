@@ -80,7 +80,7 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
         phase: None,
         next: None,
     };
-    let responsible = fill_from_state(&state, &record, &mut status);
+    let responsible_host = fill_from_state(&state, &record, &mut status);
     let copy_at = async |member| census::fetch_vm_stats(context, member, vm).await.and_then(|report| report.holder);
     let receiver = record.replica.map(Replica::receiver);
     let mut copy = match receiver {
@@ -88,7 +88,7 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
         None => None,
     };
     status.branches = copy.iter().flat_map(|copy| &copy.branches).map(ToString::to_string).collect();
-    let Some(member) = responsible else { return status };
+    let Some(member) = responsible_host else { return status };
     status.node = Some(member_name(&state, member));
     match fetch_progress(context, &state, member, vm).await {
         Ok(Some(report)) => {

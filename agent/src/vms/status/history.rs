@@ -42,10 +42,10 @@ pub(crate) async fn former_replicas(context: &AgentContext, vm: VmId) -> Vec<(Re
         Some((placeholder_replica(&state, vm, member.id, storage, Epoch::default())?, points))
     };
     let queries: Vec<_> = state.members.values().filter(|member| !member.witness).map(query_member).collect();
-    let mut found: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+    let mut replicas: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
     let sender = state.primaries.get(&vm).and_then(|primary| primary.sender);
-    found.sort_by_key(|(replica, _)| Some(replica.holder) != sender);
-    found
+    replicas.sort_by_key(|(replica, _)| Some(replica.holder) != sender);
+    replicas
 }
 
 /// Returns the first former replica that has the `requested` point. There is no default point, because even the newest
@@ -55,14 +55,14 @@ pub(crate) async fn former_replica_with(
     vm: VmId,
     requested: Option<u64>,
 ) -> Result<(Replica, Vec<Point>), Refusal> {
-    let mut found = former_replicas(context, vm).await;
-    if found.is_empty() {
+    let mut replicas = former_replicas(context, vm).await;
+    if replicas.is_empty() {
         return Err(no_replica_error(vm));
     }
     let has_point = |(_, points): &(Replica, Vec<Point>)| points.iter().any(|point| Some(point.sequence) == requested);
     let remedy = format!("run `landfall point list {vm}` to see the recovery points that this site still has");
-    match (found.iter().position(has_point), requested) {
-        (Some(index), _) => Ok(found.swap_remove(index)),
+    match (replicas.iter().position(has_point), requested) {
+        (Some(index), _) => Ok(replicas.swap_remove(index)),
         (None, Some(requested)) => Err(Refusal::not_found("point", &requested.to_string()).remedy(remedy)),
         (None, None) => {
             Err(no_replica_error(vm).remedy(format!("run the command at the replica site, or add --point; {remedy}")))

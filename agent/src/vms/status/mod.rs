@@ -172,8 +172,8 @@ async fn replica_status(
         tokio::join!(query, copy_stats(context, replica), reports::collect(context, state, &vm));
     let all_stats = holder.iter().chain(copies.iter().map(|(_, stats)| stats));
     let read_back_at = all_stats.filter_map(|stats| stats.read_back_at.0).min();
-    let sent = holder.as_ref().and_then(|stats| stats.sender.as_ref()?.reading.0.copy);
-    reports.seen.sent_percent = sent.map(|copy| (copy.done_bytes / (copy.total_bytes / 100).max(1)).min(99) as u8);
+    let progress = holder.as_ref().and_then(|stats| stats.sender.as_ref()?.reading.0.copy);
+    reports.seen.sent_percent = progress.map(|copy| (copy.done_bytes / (copy.total_bytes / 100).max(1)).min(99) as u8);
     let holder = holder.and_then(|stats| stats.holder);
     let now = context.node.outside.clock.wall();
     let copies =
@@ -189,18 +189,18 @@ async fn replica_status(
     };
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
     let rpo = recoverable_rpo(points, now);
-    let if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
-    let if_died =
-        if_died.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since)).map(Into::into);
+    let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
+    let loss_if_died =
+        loss_if_died.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since)).map(Into::into);
     let is_damaged = |point: &Point, root| point.state == PointState::Damaged && point.root == root;
-    reports.runs_damaged = state.runs_from(vm.id).is_some_and(|run| points.iter().any(|one| is_damaged(one, run.root)));
+    reports.runs_damaged = state.runs_from(vm.id).is_some_and(|run| points.iter().any(|p| is_damaged(p, run.root)));
     let newest = newest_reachable(points);
     reports.seconds_without_point =
         newest.and_then(|point| failed_over::seconds_without_point(state, vm.id, point.taken_at, now));
     // Detect a point that a reversal created from the disks of the stopped old copy.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
-    (reports.seen.may_be_down, reports.failover_loss) = (is_down, rpo.map(|age| (age, if_died)));
+    (reports.seen.may_be_down, reports.failover_loss) = (is_down, rpo.map(|age| (age, loss_if_died)));
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
         connection_point: Some(replica.primary.clone()),
@@ -212,7 +212,7 @@ async fn replica_status(
         last_point_at: newest.as_ref().map(|point| point.taken_at.into()),
         lag_seconds: age,
         recoverable_rpo_seconds: rpo,
-        loss_if_died: if_died,
+        loss_if_died,
         read_back_at: read_back_at.map(Into::into),
         sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
         wire_bytes: holder.as_ref().map_or(0, |holder| holder.received.wire_bytes),

@@ -28,12 +28,12 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         let member = vm.promotion.map(|promotion| promotion.holder).or_else(departing)?;
         failover_progress(context, state, member, vm.id).await.ok()?
     };
-    let way_back = async {
+    let reversal = async {
         let promotion = vm.promotion?;
         if !ReversalStatus::is_relevant(vm) {
-            let runs_there =
+            let runs_at_home =
                 silent_since.is_none() && !promotion.state.is_over() && runs_at_peer(context, state, vm).await;
-            return Some((runs_there, ReversalStatus::default()));
+            return Some((runs_at_home, ReversalStatus::default()));
         }
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
         let deadline = if silent_since.is_some() { FAILBACK_CHECK_TIMEOUT / 3 } else { FAILBACK_CHECK_TIMEOUT };
@@ -50,11 +50,11 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         let Some(rival) = vm.rival.filter(|rival| !rival.yielded) else { return false };
         answer_is_running(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
-    let (run, way_back, verified_percent, runs_here) =
-        tokio::join!(run, way_back, background_percent(context, vm), old_copy_runs);
-    let (runs_there, way_back) = way_back.unwrap_or_default();
-    let observed = Observed { reversal: way_back, verified_percent, ..Observed::default() };
-    Reports { seen: observed, run, silent_since, runs_twice: runs_here || runs_there, ..Reports::default() }
+    let (run, reversal, verified_percent, runs_here) =
+        tokio::join!(run, reversal, background_percent(context, vm), old_copy_runs);
+    let (runs_at_home, reversal) = reversal.unwrap_or_default();
+    let observed = Observed { reversal, verified_percent, ..Observed::default() };
+    Reports { seen: observed, run, silent_since, runs_twice: runs_here || runs_at_home, ..Reports::default() }
 }
 
 /// Returns the next step for a VM that is assumed to be down, for use as an error's remedy.

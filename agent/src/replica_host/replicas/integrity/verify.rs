@@ -74,22 +74,22 @@ impl Replicas {
     ) -> Result<Arc<Verification>, Refusal> {
         let store = self.store(replica).await?;
         let mut store = store.lock_owned().await;
-        let (pinned, known, touched) = blocking(move || {
+        let (pinned, known_damage, was_modified) = blocking(move || {
             let pinned = store.pin(point)?;
-            let (known, touched) = (store.damage_of(pinned.entry()), store.is_touched(pinned.entry().sequence));
-            Ok((pinned, known, touched))
+            let (known_damage, was_modified) = (store.damage_of(pinned.entry()), store.is_touched(pinned.entry().sequence));
+            Ok((pinned, known_damage, was_modified))
         })
         .await?;
         let bytes = pinned.entry().disks.iter().map(|disk| disk.bytes).sum();
-        let (read, ended, is_slow) = (AtomicU64::new(0), Mutex::new(None), matches!(pace, Pace::Slow(_)));
+        let (read_bytes, outcome, is_throttled) = (AtomicU64::new(0), Mutex::new(None), matches!(pace, Pace::Slow(_)));
         let verification = Arc::new(Verification {
             point: pinned.entry().clone(),
-            known_damage: known,
-            was_modified: touched,
-            is_throttled: is_slow,
+            known_damage,
+            was_modified,
+            is_throttled,
             bytes,
-            read_bytes: read,
-            outcome: ended,
+            read_bytes,
+            outcome,
         });
         let (this, shared, replica) = (self.clone(), Arc::clone(&verification), replica.clone());
         self.verifications.0.lock().insert(replica.vm.id, Arc::clone(&verification));
@@ -97,20 +97,20 @@ impl Replicas {
         self.node().tasks.spawn(async move {
             let (replicas, progress) = (this.clone(), Arc::clone(&shared));
             let vm = replica.vm.id;
-            let examined = blocking(move || {
+            let scan_result = blocking(move || {
                 let mut throttle = Throttle::new(pace, RealClock(Instant::now()));
-                let mut read = 0;
-                let examined = pinned.examine(&mut |done, data| {
-                    progress.read_bytes.store(done, Ordering::Relaxed);
-                    read += data;
-                    throttle.wait(read, &|| replicas.when_to_proceed(vm, pace))
+                let mut read_bytes = 0;
+                let scan_result = pinned.examine(&mut |checked_bytes, data_bytes| {
+                    progress.read_bytes.store(checked_bytes, Ordering::Relaxed);
+                    read_bytes += data_bytes;
+                    throttle.wait(read_bytes, &|| replicas.when_to_proceed(vm, pace))
                 });
                 replicas.pins.renew(vm, progress.point.sequence, Instant::now());
-                examined
+                scan_result
             })
             .await;
             drop(read_guard);
-            let result = match examined {
+            let result = match scan_result {
                 Ok(damage) => this.record_verification(&replica, &shared, damage).await,
                 Err(refusal) => Err(refusal),
             };
@@ -127,9 +127,9 @@ impl Replicas {
         if !state.replicas.get(&vm).map_or_else(|| self.former_replicas.lock().contains_key(&vm), is_here) {
             return Proceed::Never;
         }
-        let slow = matches!(pace, Pace::Slow(_));
-        let yields = slow && (is_busy(&state, vm) || self.reader_count(vm) > 1);
-        if yields || self.node().config.testing.hold_read_back { Proceed::Later } else { Proceed::Now }
+        let is_throttled = matches!(pace, Pace::Slow(_));
+        let should_pause = is_throttled && (is_busy(&state, vm) || self.reader_count(vm) > 1);
+        if should_pause || self.node().config.testing.hold_read_back { Proceed::Later } else { Proceed::Now }
     }
 
     async fn record_verification(
@@ -142,10 +142,10 @@ impl Replicas {
         let (repaired, damage) = self.repair_point(replica, &verification.point, damage).await?;
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
         let store = self.store(replica).await?;
-        let (mut guard, entry, known) =
+        let (mut guard, entry, known_damage) =
             (store.lock_owned().await, verification.point.clone(), verification.known_damage.clone());
         let (guard, damaged) = blocking(move || {
-            let damaged = guard.take_examined(&entry, at, &damage, &known)?;
+            let damaged = guard.take_examined(&entry, at, &damage, &known_damage)?;
             Ok((guard, damaged))
         })
         .await?;
@@ -173,8 +173,8 @@ impl Replicas {
 
 /// Returns true if `vm` is in a failover or its replica is moving to another host.
 pub(in crate::replica_host::replicas) fn is_busy(state: &State, vm: VmId) -> bool {
-    let moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
-    moving || state.vm(vm).is_in_failover()
+    let is_moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
+    is_moving || state.vm(vm).is_in_failover()
 }
 
 /// Whether a verification continues now, pauses, or is aborted.

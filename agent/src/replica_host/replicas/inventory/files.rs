@@ -40,8 +40,8 @@ impl Replicas {
         let vms = self.node.vms.vms();
         let reported = vms.clone();
         let stored = blocking(move || {
-            let found = scan_locations(&locations);
-            Ok(found
+            let folders = scan_locations(&locations);
+            Ok(folders
                 .into_iter()
                 .map(|stored| (is_used_by_vm(&stored, reported.as_deref()), stored))
                 .collect::<Vec<_>>())
@@ -101,10 +101,10 @@ impl Replicas {
         let replica = replica.and_then(|replica| self.folder(&replica.storage, vm).ok());
         let path = node.config.vm_service.as_ref().map(|service| service.path.clone());
         let data_dir = node.config.data_dir.clone();
-        let found = blocking(move || {
+        let image_scan = blocking(move || {
             let Some(vms) = vms else { return Ok((Vec::new(), Vec::new())) };
             let used: BTreeSet<&Path> =
-                vms.iter().flat_map(|report| &report.images).map(|one| one.path.as_path()).collect();
+                vms.iter().flat_map(|report| &report.images).map(|image| image.path.as_path()).collect();
             let images = vms.iter().filter(|report| report.vm.id == vm).flat_map(|report| &report.images);
             let leftovers = path.map(|path| leftover_images(&path, vm, disks.as_deref())).unwrap_or_default();
             let unsent = super::unreplicated_images::read(&data_dir, vm);
@@ -113,7 +113,7 @@ impl Replicas {
             let stale = stale.map(|image| image.to_string_lossy().into_owned());
             Ok((images.filter_map(local_image).collect(), stale.collect()))
         });
-        let (images, stale) = found.await.unwrap_or_default();
+        let (images, stale) = image_scan.await.unwrap_or_default();
         VmFiles {
             images: truncate_to_fit(images),
             replica: replica.map(|folder| folder.to_string_lossy().into_owned()),
@@ -167,10 +167,10 @@ fn truncate_to_fit<T: Serialize>(mut all: Vec<T>) -> Vec<T> {
 fn paginate(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>, bool) {
     all.retain(|files| after.is_none_or(|after| files.vm > after));
     all.sort_by(|a, b| (a.vm, &a.storage).cmp(&(b.vm, &b.storage)));
-    let fits = count_fitting(&all);
-    let Some(next) = all.get(fits).map(|files| files.vm) else { return (all, false) };
+    let fitting_count = count_fitting(&all);
+    let Some(next) = all.get(fitting_count).map(|files| files.vm) else { return (all, false) };
     let page_len =
-        all.iter().position(|files| files.vm == next).filter(|page_len| *page_len > 0).unwrap_or(fits.max(1));
+        all.iter().position(|files| files.vm == next).filter(|page_len| *page_len > 0).unwrap_or(fitting_count.max(1));
     all.truncate(page_len);
     (all, true)
 }
@@ -218,8 +218,8 @@ fn leftover_images(path: &Path, vm: VmId, disks: Option<&[DiskSpec]>) -> Vec<Pat
 
 /// Returns the target and image path of each disk in the VM definition `file`, or nothing if it defines another VM.
 fn definition_images(folder: &Path, file: &Path, vm: VmId) -> Vec<(String, PathBuf)> {
-    let small = fs::metadata(file).is_ok_and(|metadata| metadata.len() <= DEFINITION_BYTES_MAX);
-    let text = small.then(|| fs::read_to_string(file).ok()).flatten().unwrap_or_default();
+    let is_within_limit = fs::metadata(file).is_ok_and(|metadata| metadata.len() <= DEFINITION_BYTES_MAX);
+    let text = is_within_limit.then(|| fs::read_to_string(file).ok()).flatten().unwrap_or_default();
     let Ok(table) = text.parse::<toml::Table>() else { return Vec::new() };
     let id = table.get("uuid").and_then(toml::Value::as_str).and_then(|id| id.parse::<VmId>().ok());
     if id != Some(vm) {

@@ -53,21 +53,21 @@ async fn remove_leftovers(replicas: &Replicas, superseded: &mut BTreeMap<VmId, T
 /// Deletes the replica files whose grace period is over. `superseded` tracks when each was first found outdated.
 async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) {
     let (state, now) = (node.state(), node.outside.clock.now());
-    let mut before = std::mem::take(superseded);
+    let mut previously_superseded = std::mem::take(superseded);
     for replica in state.replicas.values().filter(|replica| replica.receiver() != node.me) {
         let vm = replica.vm.id;
-        let Some((manifest, branches)) = inspect_folder(replicas, replica).await else { continue };
-        if leftover::keep_reason(Some(replica), node.me, file_usage(node, replicas, vm, (&manifest, branches)))
+        let Some((manifest, has_branches)) = inspect_folder(replicas, replica).await else { continue };
+        if leftover::keep_reason(Some(replica), node.me, file_usage(node, replicas, vm, (&manifest, has_branches)))
             .is_some()
         {
             continue;
         }
-        let since = before.remove(&vm).unwrap_or(now);
+        let since = previously_superseded.remove(&vm).unwrap_or(now);
         superseded.insert(vm, since);
         if !leftover::is_grace_over(since, now) {
             continue;
         }
-        match delete_if_unused(node, replicas, vm, (manifest, branches)).await {
+        match delete_if_unused(node, replicas, vm, (manifest, has_branches)).await {
             Ok(true) => drop(superseded.remove(&vm)),
             Ok(false) => {}
             Err(refusal) => tracing::warn!(%vm, %refusal, "failed to remove outdated replica files"),
@@ -87,14 +87,14 @@ async fn inspect_folder(replicas: &Replicas, replica: &Replica) -> Option<(Manif
     .flatten()
 }
 
-fn file_usage(node: &Node, replicas: &Replicas, vm: VmId, (manifest, branches): (&Manifest, bool)) -> ReplicaFiles {
+fn file_usage(node: &Node, replicas: &Replicas, vm: VmId, (manifest, has_branches): (&Manifest, bool)) -> ReplicaFiles {
     let listed = node.vms.vms();
     // If the VM service is unreachable, assume that the replica is still registered.
-    let unknown = listed.is_none();
+    let is_list_unavailable = listed.is_none();
     let is_listed =
         listed.is_some_and(|vms| vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Replica));
-    let registered = unknown || is_listed || node.registered.borrow().contains_key(&vm);
-    ReplicaFiles { epoch: manifest.epoch, registered, in_use: replicas.has_readers(vm), has_branches: branches }
+    let registered = is_list_unavailable || is_listed || node.registered.borrow().contains_key(&vm);
+    ReplicaFiles { epoch: manifest.epoch, registered, in_use: replicas.has_readers(vm), has_branches }
 }
 
 /// Deletes a replica's files if the quorum-confirmed state still allows it. Returns true if they were deleted.
@@ -102,14 +102,14 @@ async fn delete_if_unused(
     node: &Node,
     replicas: &Replicas,
     vm: VmId,
-    (manifest, branches): (Manifest, bool),
+    (manifest, has_branches): (Manifest, bool),
 ) -> Result<bool, Refusal> {
     if !confirm::is_current(node).await {
         return Ok(false);
     }
     let state = node.state();
     let replica = state.replicas.get(&vm);
-    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(node, replicas, vm, (&manifest, branches)));
+    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(node, replicas, vm, (&manifest, has_branches)));
     let Some(replica) = replica.filter(|_| keep_reason.is_none()) else { return Ok(false) };
     let (epoch, points) = (manifest.epoch, manifest.points.len());
     let folder = replicas.folder(&replica.storage, vm)?;

@@ -80,7 +80,7 @@ fn scan_folder(vm: VmId, folder: PathBuf, storage: StorageName) -> ReplicaFolder
     let changed = fs::metadata(folder.join(MANIFEST)).and_then(|metadata| metadata.modified()).ok();
     let changed = changed.and_then(|at| u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok());
     let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-    let written =
+    let has_failover_writes =
         entries.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| name.starts_with(RUN_PREFIX));
     ReplicaFolder {
         vm,
@@ -90,7 +90,7 @@ fn scan_folder(vm: VmId, folder: PathBuf, storage: StorageName) -> ReplicaFolder
         changed_at: changed.map(UnixMillis),
         manifest: manifest_of(&folder, vm),
         has_branches: !branches_in(&folder).is_empty(),
-        has_failover_writes: written,
+        has_failover_writes,
         folder,
     }
 }
@@ -110,8 +110,8 @@ pub(crate) fn size_of(folder: &Path) -> u64 {
 
 fn read_name(folder: &Path) -> Option<String> {
     let file = folder.join(NAME_FILE);
-    let small = fs::metadata(&file).is_ok_and(|metadata| metadata.len() <= NAME_BYTES_MAX);
-    small.then(|| fs::read_to_string(file).ok()).flatten()
+    let is_within_limit = fs::metadata(&file).is_ok_and(|metadata| metadata.len() <= NAME_BYTES_MAX);
+    is_within_limit.then(|| fs::read_to_string(file).ok()).flatten()
 }
 
 /// Starts the worker that writes each VM's name into its replica folder.
@@ -122,16 +122,16 @@ pub fn start(replicas: &Replicas) {
         .start_worker("replica-names", wake, replicas, |replicas, written| Box::pin(write_names(replicas, written)));
 }
 
-async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, Instant)>) {
+async fn write_names(replicas: &Replicas, written_names: &mut BTreeMap<VmId, (String, Instant)>) {
     let node = replicas.node();
     let state = node.state();
     // Recheck periodically: a fresh copy without a name file may have replaced the folder.
-    written.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
+    written_names.retain(|vm, (_, at)| state.replicas.contains(vm) && at.elapsed() < CHECK_INTERVAL);
     for replica in state.replicas.values().filter(|replica| replica.is_kept_at(node.me)) {
         let name = replica.vm.name.as_str();
-        let is_current = written.get(&replica.vm.id).is_some_and(|(before, _)| before == name);
+        let is_current = written_names.get(&replica.vm.id).is_some_and(|(old_name, _)| old_name == name);
         if !is_current && write_name(replicas, replica).await {
-            written.insert(replica.vm.id, (name.to_owned(), Instant::now()));
+            written_names.insert(replica.vm.id, (name.to_owned(), Instant::now()));
         }
     }
 }
@@ -140,7 +140,7 @@ async fn write_names(replicas: &Replicas, written: &mut BTreeMap<VmId, (String, 
 async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
     let Ok(folder) = replicas.folder(&replica.storage, replica.vm.id) else { return false };
     let name = replica.vm.name.to_string();
-    let done = blocking(move || {
+    let write_task = blocking(move || {
         if read_name(&folder).as_deref() == Some(&name) {
             return Ok(true);
         }
@@ -150,7 +150,7 @@ async fn write_name(replicas: &Replicas, replica: &Replica) -> bool {
         }
         durable::replace(&folder.join(NAME_FILE), name.as_bytes()).map(|()| true)
     });
-    done.await.unwrap_or_else(|refusal| {
+    write_task.await.unwrap_or_else(|refusal| {
         tracing::debug!(vm = %replica.vm.id, %refusal, "the VM's name was not written beside its replica");
         false
     })

@@ -62,9 +62,9 @@ impl Replicas {
     pub(crate) async fn same_disks(&self, vm: VmId, root: Root) -> Result<RewindAnswer, Refusal> {
         let _reading = self.read_guard(vm);
         let store = self.store(&self.find_replica(vm).await?).await?.lock_owned().await;
-        let then = store.manifest().points.iter().rfind(|point| point.root == root);
-        let then = then.ok_or_else(|| Refusal::not_found("point", "with the requested content"))?.sequence;
-        let points = PointPair::new(&store, store.pin(Some(then))?, store.pin(None)?);
+        let old_point = store.manifest().points.iter().rfind(|point| point.root == root);
+        let old_point = old_point.ok_or_else(|| Refusal::not_found("point", "with the requested content"))?.sequence;
+        let points = PointPair::new(&store, store.pin(Some(old_point))?, store.pin(None)?);
         drop(store);
         let state = self.node.state();
         blocking(move || Ok(RewindAnswer::SameDisks(Form, points.current.entry().root, points.same_disks(&state, vm))))

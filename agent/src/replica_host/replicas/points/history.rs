@@ -51,13 +51,13 @@ impl Replicas {
             return Ok(replica);
         }
         let folders = self.candidate_folders(vm);
-        let found = blocking(move || {
+        let newest_copy = blocking(move || {
             let listed = folders.into_iter().filter_map(|(storage, folder)| Some((storage, manifest_of(&folder, vm)?)));
             let with_points = listed.filter(|(_, manifest)| !manifest.points.is_empty());
             Ok(with_points.map(|(storage, manifest)| (storage, manifest.epoch)).max_by_key(|(_, epoch)| *epoch))
         });
-        let found = found.await?;
-        self.former_replicas.lock().extend(found.map(|found| (vm, found)));
+        let newest_copy = newest_copy.await?;
+        self.former_replicas.lock().extend(newest_copy.map(|newest_copy| (vm, newest_copy)));
         self.cached_replica(&state, vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     }
 

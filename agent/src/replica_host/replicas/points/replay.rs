@@ -64,7 +64,7 @@ impl Replicas {
             this.pins.pin_requested(vm, sequence, Instant::now());
             let entry = store.pin(Some(sequence))?.entry().clone();
             let mut point =
-                this.points(&store).into_iter().find(|one| one.sequence == sequence).unwrap_or(entry.point());
+                this.points(&store).into_iter().find(|point| point.sequence == sequence).unwrap_or(entry.point());
             point.taken_at = arrival_times::capture_time(&this.node.state(), vm, &point);
             Ok(RewindAnswer::Point(point, entry.specs()))
         })
@@ -72,7 +72,7 @@ impl Replicas {
     }
 
     fn spawn_replay(&self, replica: &Replica, store: SharedStore, (which, sequence): (Which, u64), replay: Replay) {
-        let (vm, this, (done, outcome)) = (replica.vm.id, self.clone(), watch::channel(None));
+        let (vm, this, (outcome_tx, outcome)) = (replica.vm.id, self.clone(), watch::channel(None));
         self.replays.lock().insert(vm, (which, outcome));
         let (read_guard, epoch) = (self.read_guard(vm), replica.epoch);
         let task = blocking(move || {
@@ -85,7 +85,7 @@ impl Replicas {
             }
             Ok(())
         });
-        self.node.tasks.spawn(async move { _ = done.send_replace(Some(task.await)) });
+        self.node.tasks.spawn(async move { _ = outcome_tx.send_replace(Some(task.await)) });
     }
 
     /// Returns the number of the newest recovery or rewind point that had arrived by `time`. Performs blocking I/O.

@@ -97,8 +97,8 @@ impl Replicas {
             );
             return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
         }
-        let abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
-        Ok(trail.before(time, intact, |sequence| !abandoned(sequence)))
+        let is_abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
+        Ok(trail.before(time, intact, |sequence| !is_abandoned(sequence)))
     }
 
     /// Returns the newest usable rewind point of `vm` that had arrived by `time`, without waiting for the store.
@@ -132,7 +132,7 @@ impl Replicas {
     ) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let may_prune = |vm: VmId| {
-            let is_of_primary = state.replicas.get(&vm).is_some_and(|one| one.primary == replica.primary);
+            let is_of_primary = state.replicas.get(&vm).is_some_and(|other| other.primary == replica.primary);
             // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
             let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
                 || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.borrow().is_none());

@@ -40,10 +40,10 @@ impl ArrivalTimes {
         let is_dated =
             |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == point_name(point));
         let arrival_of = |point: &Point| {
-            let known = before.listed.iter().find(|known| known.point == point_name(point)).copied();
+            let recorded_arrival = before.listed.iter().find(|arrival| arrival.point == point_name(point)).copied();
             // Track a point with a committed date even while the clock is behind, or that date would be dropped.
-            let new = || SeenPoint::new(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
-            known.or_else(|| (!is_behind || is_dated(point)).then(new))
+            let new_arrival = || SeenPoint::new(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
+            recorded_arrival.or_else(|| (!is_behind || is_dated(point)).then(new_arrival))
         };
         let listed: Vec<SeenPoint> =
             points.iter().filter(|point| point.state != PointState::Unreachable).filter_map(arrival_of).collect();

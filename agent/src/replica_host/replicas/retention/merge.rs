@@ -58,7 +58,7 @@ impl Replicas {
     /// Merges the queued replicas in turns, one at a time. Never returns.
     pub(in crate::replica_host::replicas) async fn run_merge_loop(&self) {
         let mut due: BTreeMap<VmId, Instant> = BTreeMap::new();
-        let mut reported = BTreeSet::new();
+        let mut warned_vms = BTreeSet::new();
         loop {
             let added = std::mem::take(&mut *self.merge_queue.vms.lock());
             for vm in added {
@@ -74,7 +74,7 @@ impl Replicas {
             }
             let status = self.try_merge(vm).await;
             if let Ok(Merges::NoRoom(refusal)) | Err(refusal) = &status
-                && reported.insert(vm)
+                && warned_vms.insert(vm)
             {
                 let message = format!(
                     "old recovery points of {vm} cannot be merged yet (Landfall will retry): {}",
@@ -84,7 +84,7 @@ impl Replicas {
             }
             match status {
                 Ok(Merges::Done) => {
-                    reported.remove(&vm);
+                    warned_vms.remove(&vm);
                     due.remove(&vm)
                 }
                 Ok(Merges::Unfinished) => due.insert(vm, Instant::now()),
@@ -95,9 +95,9 @@ impl Replicas {
     }
 
     async fn try_merge(&self, vm: VmId) -> Result<Merges, Refusal> {
-        let open = self.open_stores.lock().await.get(&vm).cloned();
+        let open_store = self.open_stores.lock().await.get(&vm).cloned();
         let mut status = Ok(Merges::Done);
-        if let Some(store) = open {
+        if let Some(store) = open_store {
             let Ok(store) = timeout(LOCK_TIMEOUT, store.lock_owned()).await else { return Ok(Merges::Waiting) };
             status = async { merge_turn(self.expire_released(vm, store).await?).await }.await;
         }

@@ -86,8 +86,8 @@ impl Replicas {
         let prunable = self.prunable_points(&self.node.state(), vm).filter(|prunable| store.has_fork(prunable.fork))?;
         let this = self.clone();
         let replica = replica.clone();
-        let done = blocking(move || work(&this, &replica, &mut store, prunable)).await;
-        done.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "failed to prune recovery points to free disk space for a failed-over VM")).ok()
+        let result = blocking(move || work(&this, &replica, &mut store, prunable)).await;
+        result.inspect_err(|refusal| tracing::warn!(%vm, %refusal, "failed to prune recovery points to free disk space for a failed-over VM")).ok()
     }
 
     /// Frees disk space for a failed-over VM. Returns true if recovery points were deleted. Performs blocking I/O.

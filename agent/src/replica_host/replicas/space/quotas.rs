@@ -155,7 +155,7 @@ impl Replicas {
         &self,
         replica: &Replica,
         if_too_small: IfTooSmall,
-        wanted: impl Fn(&Limit) -> u64,
+        bytes_needed: impl Fn(&Limit) -> u64,
     ) {
         let state = self.node.state();
         if state.rewind_span().is_none() {
@@ -163,15 +163,15 @@ impl Replicas {
         }
         let _guard = self.quotas.prune_lock.lock();
         let prune_for = |limit: Limit, space: u64, overdrawn: u64| {
-            if let shortage @ 1.. = wanted(&limit).saturating_sub(space) {
+            if let shortage @ 1.. = bytes_needed(&limit).saturating_sub(space) {
                 self.prune_trail_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
             }
         };
         let quota_subject = Some(replica).filter(|_| !state.makes_own_points(replica.vm.id));
-        if let Some(SpaceAllowance { bytes, used_bytes: taken, limit: Limit::Quota(quota), .. }) =
+        if let Some(SpaceAllowance { bytes, used_bytes, limit: Limit::Quota(quota), .. }) =
             quota_subject.and_then(|replica| self.remaining_quota(&state, replica))
         {
-            prune_for(Limit::Quota(quota), bytes, taken.saturating_sub(quota));
+            prune_for(Limit::Quota(quota), bytes, used_bytes.saturating_sub(quota));
         }
         if let Some(space) = quota_subject.and_then(|replica| self.remaining_fair_share(&state, replica, None)) {
             prune_for(space.limit, space.bytes, 0);
@@ -252,8 +252,8 @@ impl Replicas {
         // After a failover, neither batches nor a partly staged change set can become a recovery point.
         store.drop_parts()?;
         store.partly_staged_bytes().map_or(Ok(()), |_| store.drop_staged())?;
-        let is_near = |room: SpaceAllowance| matches!(room.limit, Limit::Reserve(keep_free) if room.bytes < keep_free);
-        if self.space_above_reserve(&self.node.state(), replica).is_some_and(is_near)
+        let is_near_reserve = |room: SpaceAllowance| matches!(room.limit, Limit::Reserve(keep_free) if room.bytes < keep_free);
+        if self.space_above_reserve(&self.node.state(), replica).is_some_and(is_near_reserve)
             && let Err(refusal) = store.fold_superseded()
         {
             tracing::warn!(vm = %replica.vm.id, %refusal, "superseded data could not be freed");
@@ -279,16 +279,16 @@ impl Replicas {
     /// behalf of the second copies.
     fn remaining_quota(&self, state: &State, replica: &Replica) -> Option<SpaceAllowance> {
         let quota = state.allowance(&replica.primary).quota.0?;
-        let mut taken: BTreeMap<MemberId, u64> = storing_nodes(replica).map(|member| (member, 0)).collect();
+        let mut usage: BTreeMap<MemberId, u64> = storing_nodes(replica).map(|member| (member, 0)).collect();
         for other in state.replicas.values().filter(|other| other.primary == replica.primary) {
             let bytes = self.used_bytes(other);
-            for (_, sum) in taken.iter_mut().filter(|(member, _)| storing_nodes(other).any(|host| host == **member)) {
+            for (_, sum) in usage.iter_mut().filter(|(member, _)| storing_nodes(other).any(|host| host == **member)) {
                 *sum = sum.saturating_add(bytes);
             }
         }
-        let (member, taken) = taken.into_iter().max_by_key(|(_, taken)| *taken)?;
+        let (member, usage) = usage.into_iter().max_by_key(|(_, usage)| *usage)?;
         let node = state.members.get(&member).map_or(&self.node.name, |member| &member.node).clone();
-        Some(SpaceAllowance { bytes: quota.saturating_sub(taken), node, used_bytes: taken, limit: Limit::Quota(quota) })
+        Some(SpaceAllowance { bytes: quota.saturating_sub(usage), node, used_bytes: usage, limit: Limit::Quota(quota) })
     }
 
     /// Returns the space available after leaving enough for the next change sets of other primaries at the same storage
@@ -297,25 +297,25 @@ impl Replicas {
         let colocated = || {
             state.replicas.values().filter(|other| other.storage == replica.storage && other.is_kept_at(self.node.me))
         };
-        let others = colocated().filter(|other| other.primary != replica.primary).count();
-        if others == 0 {
+        let other_replica_count = colocated().filter(|other| other.primary != replica.primary).count();
+        if other_replica_count == 0 {
             return None;
         }
         let balance = self.space_balance(replica)?;
-        let keep_free = quota::reserved_for_others(balance.total, others);
+        let keep_free = quota::reserved_for_others(balance.total, other_replica_count);
         let bytes = balance.available().saturating_sub(keep_free);
         // With plenty of free space, skip measuring the folders.
         if bytes >= needed.unwrap_or(STEP_BYTES_MAX * STEP_DIVISOR) {
             return None;
         }
-        let mut taken: BTreeMap<&Fqdn, u64> = BTreeMap::new();
+        let mut usage_by_primary: BTreeMap<&Fqdn, u64> = BTreeMap::new();
         for other in colocated() {
-            *taken.entry(&other.primary).or_default() += self.used_bytes(other);
+            *usage_by_primary.entry(&other.primary).or_default() += self.used_bytes(other);
         }
-        let own_usage = taken.remove(&replica.primary).unwrap_or_default();
+        let own_usage = usage_by_primary.remove(&replica.primary).unwrap_or_default();
         let limit_applies = quota::must_leave_reserve(
             own_usage.saturating_add(needed.unwrap_or_default()),
-            &Vec::from_iter(taken.into_values()),
+            &Vec::from_iter(usage_by_primary.into_values()),
         );
         limit_applies.then(|| SpaceAllowance {
             bytes,

@@ -52,19 +52,19 @@ pub(super) async fn wait_for_step(
         let state = context.node.state();
         let status = basic_status(context, vm).await;
         let (record, current_step) = (state.vm(vm), Step::of(&status.step));
-        let runnable = record.spec().is_some_and(|spec| !spec.launch.command.is_empty());
-        let done = match step {
+        let is_runnable = record.spec().is_some_and(|spec| !spec.launch.command.is_empty());
+        let is_done = match step {
             // In these phases the status describes the real VM, so look for the test VM directly.
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
                 collect_inventory(&context.node)
                     .await
                     .vms
                     .get(&test_vm_id(*id))
-                    .is_some_and(|(_, test)| test.running == runnable)
+                    .is_some_and(|(_, test)| test.running == is_runnable)
             }
             FailoverStep::Promote { .. } if state.rewinds_to(vm).is_some() => false,
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
-                current_step == Some(if runnable { Step::Running } else { Step::Stopped })
+                current_step == Some(if is_runnable { Step::Running } else { Step::Stopped })
             }
             FailoverStep::EndTest { id } => {
                 waiting_for = test_leftovers(context, test_host.unwrap_or(context.node.me), vm, *id).await;
@@ -91,11 +91,11 @@ pub(super) async fn wait_for_step(
             }
             _ => true,
         };
-        if done {
+        if is_done {
             return Ok(());
         }
-        let recalled = matches!(step, FailoverStep::Recall { .. }) && current_step == Some(Step::Departed);
-        if recalled {
+        let is_recall_too_late = matches!(step, FailoverStep::Recall { .. }) && current_step == Some(Step::Departed);
+        if is_recall_too_late {
             let message = "the other site has already taken the VM over";
             return Err(Refusal::new(Class::Refused, codes::DEPARTED, message).field("vm").remedy(
                 "run `landfall failover cancel VM` at the other site, which saves the VM's changes for a week",
