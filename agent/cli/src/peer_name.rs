@@ -11,7 +11,8 @@ use crate::codes;
 use crate::session::Session;
 use crate::table::joined;
 
-/// A site as given on the command line. `T` is the type that the request uses for a CAP.
+/// A site as given on the command line: its client access point (CAP, the DNS name that other sites connect to), or its
+/// name. `T` is the type that the request uses for a CAP.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerName<T = Fqdn> {
     Cap(T),
@@ -76,7 +77,7 @@ fn unknown_peer_error(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal 
         false => format!("use the name of one of these paired sites: {}", joined(&choices)),
     };
     let message = format!("{} is neither the name of a paired site nor a fully qualified name", quoted(name));
-    // Scripts expect this code for an invalid CAP.
+    // Use the code `usage`, which scripts expect for an invalid CAP.
     Refusal::new(Class::Usage, codes::USAGE, message).field(field).remedy(remedy)
 }
 

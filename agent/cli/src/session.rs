@@ -151,7 +151,7 @@ impl<'a> Session<'a> {
         self.send(method, path, body, patience, label).await
     }
 
-    /// Requests an export or a seed, which has no time limit unless `wait` gives one.
+    /// Requests a point export, branch export or `vm seed` transfer. There is no time limit unless `wait` sets one.
     pub(super) async fn request_export<B: Serialize>(
         &mut self,
         path: &str,
@@ -229,7 +229,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Prints the response to a change: a summary on a terminal, and the full response otherwise.
+    /// Prints the response to a request that changes something: `summary` on a terminal, otherwise the full response.
     pub(super) fn report<T: DeserializeOwned + ToText>(
         &mut self,
         answer: &Answer,

@@ -62,7 +62,8 @@ impl Style {
         self.zone.is_some()
     }
 
-    /// Returns the heading to display for `name`. Piped output keeps the older headings, which scripts may depend on.
+    /// Returns the heading to display for `name`. Piped output keeps the headings of earlier releases, which scripts
+    /// may depend on.
     pub(super) fn heading<'a>(&self, name: &'a str) -> &'a str {
         let replacement = TERMINAL_HEADINGS.iter().find(|(older, _)| *older == name);
         replacement.filter(|_| self.is_terminal()).map_or(name, |(_, replacement)| replacement)
@@ -79,7 +80,7 @@ impl Style {
     }
 
     /// Wraps `text` after `label` with a hanging indent. Words and backquoted commands are never split, so that they
-    /// can be copied. If one is too long, its indent is reduced.
+    /// can be copied. A word or command that does not fit after the indent is indented less.
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
         let (text, indent) = (self.localize_times(&self.vm_names.substitute(text)), label.chars().count());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };

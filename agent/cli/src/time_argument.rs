@@ -35,7 +35,7 @@ fn normalize(text: &str, now: &Zoned, direction: i16) -> String {
     parse_time(text, now, direction.into()).is_none().then(normalize_pasted).flatten().unwrap_or_else(|| text.to_owned())
 }
 
-/// Fails for a past local time that a daylight saving change repeated or skipped. A guess could be an hour off.
+/// Fails for a past local time that daylight saving repeated or skipped, because a guess could be an hour off.
 fn check_unambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
     let Some(local) = parse_local(text.trim(), now, -1) else { return Ok(()) };
     let ambiguous = now.time_zone().to_ambiguous_zoned(local);

@@ -1,4 +1,5 @@
-//! The VM service's side of admission: the preflight check that a VM would start on this host (R19).
+//! The VM service's side of admission: the preflight check that a VM would start on this host, which must pass before
+//! the VM is stopped elsewhere (invariant R19 in ARCHITECTURE.md).
 
 use std::path::PathBuf;
 
@@ -11,7 +12,8 @@ use crate::instant::Note;
 use crate::service::Terms;
 use crate::{VmService, codes};
 
-/// A VM that this host may have to start. The VM need not be registered here; second copies never are.
+/// A VM that this host may have to start. The VM need not be registered here: a host that stores only the second copy
+/// of a replica never registers it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Candidate {
@@ -21,7 +23,7 @@ pub struct Candidate {
     pub terms: Terms,
     /// The directory of the VM's replica on this host.
     pub folder: PathBuf,
-    /// How recent the verdict must be.
+    /// How recent the result of the preflight check must be.
     pub freshness: Freshness,
     /// The definition to check instead of the newest recovery point's, for a VM that fails back without a replica.
     #[serde(default)]

@@ -14,7 +14,8 @@ pub fn fault_without(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<
     fault_beside_encrypted(fault, excluded, None)
 }
 
-/// Like [`fault_without`], but also accepts unencrypted replicas of the disks of `decrypted`.
+/// Like [`fault_without`], but also ignores the error that a disk's replica would be unencrypted, if that disk belongs
+/// to `decrypted`.
 pub fn fault_beside_encrypted(
     fault: Option<Refusal>,
     excluded: &[DiskTarget],
@@ -37,13 +38,15 @@ pub fn concerns(fault: &Refusal, disk: &DiskTarget) -> bool {
     disks.any(|name| name.strip_suffix(ENCRYPTION_SUFFIX).unwrap_or(name) == disk.as_str())
 }
 
-/// Like [`fault_without`], but also accepts large untracked disks, which are read in full for each recovery point.
+/// Like [`fault_without`], but also ignores the error about a large disk without change tracking, which is read in full
+/// for each recovery point.
 pub fn fault_beside_untracked(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
     fault_without(fault, excluded).filter(|fault| Code::of(fault) != Some(Code::UntrackedDisk))
 }
 
-/// Filters the error of a VM whose disks in `sent` are already replicated. Accepts untracked disks, because slow
-/// recovery points are better than none. Only newly added encrypted disks still need the operator's consent.
+/// Filters the error of a VM that is already being replicated with the disks in `sent`. Ignores the error about disks
+/// without change tracking, because slow recovery points are better than none. Only newly added encrypted disks still
+/// need the operator's consent.
 pub fn fault_of_sent(fault: Option<Refusal>, excluded: &[DiskTarget], sent: &VmSpec) -> Option<Refusal> {
     fault_beside_untracked(fault_beside_encrypted(fault, excluded, Some(sent)), excluded)
 }

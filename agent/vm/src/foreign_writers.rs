@@ -124,7 +124,7 @@ fn loop_devices() -> Vec<(FileId, String)> {
     devices
 }
 
-/// Returns the first user of `file` outside `vm_session`.
+/// Returns the first user of `file` outside `vm_session`, the Unix session of the VM's own processes.
 pub(crate) fn first_external(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> Option<&FileUser> {
     external_users(users, file, vm_session).next()
 }
@@ -134,7 +134,7 @@ fn external_users(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> i
     file_users.filter(move |user| vm_session.is_none() || (user.session != vm_session && user.pid != vm_session))
 }
 
-/// Returns true if a user of `file` outside `vm_session` is still alive. The table may be stale, and list the VM's own
+/// Returns true if a user of `file` outside `vm_session` is still alive. `users` may be stale, and list the VM's own
 /// exited processes.
 pub(crate) fn has_live_external(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> bool {
     let is_alive = |pid| Process::read(pid).is_some_and(|process| process.alive);
@@ -164,7 +164,8 @@ pub(crate) fn find_lockers(processes: &Processes) -> FileUsers {
     lockers
 }
 
-/// Parses a line of `/proc/locks`, such as `1: FLOCK ADVISORY WRITE 1234 fe:00:5678 0 EOF`. Skips waiters (`->`).
+/// Parses a line of `/proc/locks`, such as `1: FLOCK ADVISORY WRITE 1234 fe:00:5678 0 EOF`. Returns the file, the PID,
+/// and whether the lock is shared. Skips waiters (`->`).
 fn parse_lock(line: &str) -> Option<(FileId, i32, bool)> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     if fields.get(1) != Some(&"FLOCK") {

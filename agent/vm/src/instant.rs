@@ -50,7 +50,7 @@ pub struct Mark(pub Root);
 #[serde(default)]
 #[non_exhaustive]
 pub struct Asked {
-    /// Report the blocks that have changed since this mark.
+    /// Report the blocks that have changed since this mark, which names the dirty bitmap of an earlier view.
     pub since: Option<Mark>,
     /// Quiesce the guest's file systems. If quiescing fails, the view is only crash-consistent, as reported in
     /// [`Frozen::consistency`].
@@ -86,7 +86,7 @@ pub struct Instant {
     #[serde(default)]
     pub has_migrated: bool,
     /// Whether another host that defines the VM may have newer disks: the disks are not known to be on shared storage,
-    /// and the VM was not stopped for its lock.
+    /// and the VM was not shut down while it was blocked from starting.
     #[serde(default)]
     pub may_be_outdated: bool,
     /// Whether a disk stores its dirty bitmaps in a local qcow2 file, but its data in an external file or volume.
@@ -136,11 +136,12 @@ pub struct View {
     pub socket: PathBuf,
     /// The name of the export.
     pub export: String,
-    /// The NBD meta context whose set bits cover at least all writes since the mark. `None` if the changes are unknown.
+    /// The NBD meta context of a dirty bitmap that covers at least all writes since the mark in `Asked::since`. `None`
+    /// if the changes are unknown.
     #[serde(default)]
     pub changed: Option<String>,
-    /// Nothing was written since the mark, regardless of the server's bitmap. With [`Asked::skips_unchanged`], the
-    /// server may not exist.
+    /// Whether nothing was written since that mark, regardless of the server's bitmap. With [`Asked::skips_unchanged`],
+    /// the server may not exist.
     #[serde(default)]
     pub unchanged: bool,
     /// The disk's image, if it can be read directly while the VM runs and all later writes are tracked. Needed only for
@@ -173,7 +174,7 @@ impl View {
         Self { target, socket, export, changed: None, unchanged: false, direct: None }
     }
 
-    /// Returns true if the changes since the mark are known.
+    /// Returns true if the changes since the requested mark (the dirty bitmap of an earlier view) are known.
     pub fn is_tracked(&self) -> bool {
         self.unchanged || self.changed.is_some()
     }

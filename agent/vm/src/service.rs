@@ -58,7 +58,8 @@ pub trait VmService: Send + Sync + 'static {
     /// Registers or updates the replica of a VM. The replica is listed with its adapters, but cannot be started.
     async fn register(&self, registration: &Registration) -> Result<(), Refusal>;
 
-    /// Like [`VmService::register`], for a VM that a failover starts under this site's `terms`.
+    /// Like [`VmService::register`], for a VM that a failover starts. `terms` says which parts of the VM's definition
+    /// this site honors.
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let _ = terms;
         self.register(registration).await
@@ -103,7 +104,7 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Like [`VmService::can_run`], under this site's `terms`.
+    /// Like [`VmService::can_run`], but `terms` says which parts of the VM's definition this site honors.
     async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
         let _ = terms;
         self.can_run(vm, command).await
@@ -125,7 +126,8 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Stops a VM. If the service `defines_vms`, the VM stays off when unlocked, because it may be an old copy.
+    /// Stops a VM. In a service with `Abilities::defines_vms`, the VM stays off when it is unlocked, because it may be
+    /// the outdated copy of a VM that now runs elsewhere.
     async fn stop(&self, vm: VmId) -> Result<(), Refusal>;
 
     /// Stops a VM gracefully to preserve its data: asks the guest to shut down, and gives it time to do so.
@@ -148,7 +150,8 @@ pub trait VmService: Send + Sync + 'static {
     }
 
     /// Like [`VmService::freeze`], but may export the disks over NBD while the VM runs, and report the changes since an
-    /// earlier mark. End the view with [`VmService::thaw`] or [`VmService::thaw_as`].
+    /// earlier mark (the dirty bitmap of an earlier view). End the view with [`VmService::thaw`] or
+    /// [`VmService::thaw_as`].
     ///
     /// An unknown mark is not an error: [`View::changed`](crate::instant::View::changed) is then `None`.
     async fn instant(&self, vm: VmId, hold: Duration, options: &Asked) -> Result<Instant, Refusal> {
@@ -156,9 +159,9 @@ pub trait VmService: Send + Sync + 'static {
         self.freeze(vm, hold).await.map(Instant::from)
     }
 
-    /// Ends a point-in-time view, and tracks later writes as `mark`, across restarts and migrations. Deletes all
-    /// earlier marks except `keep`, the newest mark that the replica is known to have. Records no mark if the view
-    /// became invalid.
+    /// Ends a point-in-time view, and tracks later writes in dirty bitmaps named `mark`, across restarts and
+    /// migrations. Deletes all earlier marks except `keep`, the newest mark that the replica is known to have. Records
+    /// no mark if the view became invalid.
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         let _ = (mark, keep);
         self.thaw(freeze).await
@@ -171,8 +174,8 @@ pub trait VmService: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Fails while a point-in-time view prevents other programs from operating on the VM. Needed only if this condition
-    /// can outlast the thaw.
+    /// Fails while a point-in-time view prevents other programs from operating on the VM. Needed only if a view can
+    /// still do so after its thaw.
     async fn check_released(&self, _vm: VmId) -> Result<(), Refusal> {
         Ok(())
     }
@@ -236,8 +239,8 @@ pub trait VmService: Send + Sync + 'static {
         Err(unsupported_error("fail a VM back to its original images", "VmService::reserve_images"))
     }
 
-    /// Exports an [indirect](landfall_replica::image::describe_indirect) disk of a VM that is off or retired. Repeated calls
-    /// return the same view, unless the export was interrupted.
+    /// Exports a network or encrypted disk over NBD, because the agent cannot open such a disk itself. The VM must be
+    /// off or retired. Repeated calls return the same view, unless the export was interrupted.
     async fn open_image(&self, vm: VmId, opening: &Opening) -> Result<View, Refusal> {
         let _ = (vm, opening);
         Err(unsupported_error("open a disk for the agent", "VmService::open_image"))
@@ -317,7 +320,7 @@ pub struct Registration {
     pub vm: VmSpec,
     /// The site that sends the VM.
     pub primary: Fqdn,
-    /// The epoch in which this host was assigned the replica.
+    /// The epoch, which numbers the assignments of the replica to a host, in which this host received the replica.
     pub epoch: Epoch,
     /// The directory of the replica's disks on this host.
     pub folder: PathBuf,

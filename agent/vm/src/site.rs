@@ -108,14 +108,14 @@ pub struct Reservation {
     pub terms: Terms,
 }
 
-/// A request to export an indirect disk, which the agent cannot open itself.
+/// A request to export a network or encrypted disk, which the agent cannot open itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Opening {
     /// The disk.
     pub image: Image,
-    /// The VM's retired definition, if the disk is opened for writing. Otherwise the VM is defined on this host, and
-    /// the disk is read-only unless `in_place` is set.
+    /// The libvirt XML that was saved when the VM left this host, if the disk is opened for writing. Otherwise the VM
+    /// is defined on this host, and the disk is read-only unless `in_place` is set.
     pub retired: Option<String>,
     /// Whether to open the disk for writing although its VM is defined on this host, for a restore.
     #[serde(default)]
@@ -137,14 +137,14 @@ pub const HALF_WRITTEN_CODE: &str = codes::IMAGE_HALF_WRITTEN;
 /// The code of the finding about a VM that is locked although it is not replicated.
 pub const STRAY_LOCK_CODE: &str = codes::VM_STILL_LOCKED;
 
-/// The durable start blocks on a host.
+/// The VMs that a host durably blocks from starting, by reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Bars {
-    /// The VMs that are locked.
+    /// The VMs that are locked, because they may be running at another site.
     pub locked: Vec<VmId>,
-    /// The VMs whose old images are reserved.
+    /// The VMs whose old images are reserved, because they are being overwritten.
     pub reserved: Vec<VmId>,
     /// The VMs with a disk that is open for the agent.
     pub opened: Vec<VmId>,

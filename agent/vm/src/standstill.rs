@@ -102,7 +102,8 @@ impl Standstill {
         self.thaw_and_verify(None).await
     }
 
-    /// Like [`Standstill::end`], but tracks later writes as `mark`, and keeps the earlier mark `keep`.
+    /// Like [`Standstill::end`], but tracks later writes in dirty bitmaps named `mark`. Of the earlier marks, only
+    /// `keep` remains.
     pub async fn end_as(self, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         self.thaw_and_verify(Some((mark, keep))).await
     }

@@ -1,5 +1,5 @@
-//! Hook scripts (steps) for site runs. The agent lists the scripts, and the VM service runs them because it is not
-//! sandboxed.
+//! Hook scripts (steps) for site-wide operations (runs), such as failovers and drills. The agent lists the scripts, and
+//! the VM service runs them because it is not sandboxed.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -20,9 +20,9 @@ pub struct Terms {
     pub networks: landfall_proto::model::Networks,
     /// The VM's definition from before its failover, if this is the VM's original site.
     pub retired: Option<String>,
-    /// Whether the VM failed over from this host, so that the devices in the retired definition exist here.
+    /// Whether the VM failed over from this host, so that the devices in `retired` exist here.
     pub left_from_here: bool,
-    /// The ID of the failover that moved the VM away from this, its original site, as 32 hex digits.
+    /// If this is the VM's original site, the ID of the failover that moved the VM away, as 32 hex digits.
     pub left_by: Option<String>,
     /// The disks whose original images on this host already contain the recovery point. The VM uses these images, so
     /// the failover supplies none for these disks.
@@ -34,9 +34,9 @@ pub struct Terms {
     /// The loopback port on which the service listens for each adapter's cable.
     #[serde(skip)]
     pub(crate) cable_ports: BTreeMap<String, u16>,
-    /// Whether another host writes the reserved images, and this host only blocks their use.
+    /// In a reservation of images: whether another host overwrites them, and this host only blocks their use.
     pub for_other_node: bool,
-    /// Whether the reserved images are the VM's current images on this host, for a restore.
+    /// In a reservation of images: whether they are the VM's current images on this host, which a restore overwrites.
     pub in_place: bool,
     /// Whether Pacemaker managed the VM here. Set by the service, not by the agent.
     #[serde(skip)]

@@ -1,4 +1,4 @@
-//! `landfall demo`: demonstrates replication and failover step by step, with two clusters of real local processes.
+//! `landfall demo`: demonstrates replication and failover step by step, with two sites of real local processes.
 //!
 //! ```text
 //! run -> Nodes (directories, processes) + Output -> steps, in order -> processes stopped, files removed

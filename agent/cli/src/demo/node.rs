@@ -240,7 +240,7 @@ impl Node {
         ))
     }
 
-    /// Sends a GET request to the local API without printing it. Used for polling.
+    /// Sends a GET request to the host's local API. Prints nothing, so it can be used for polling.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Refusal> {
         self.client.send(Method::GET, path, None::<&()>, Patience::Quick).await?.shape()
     }

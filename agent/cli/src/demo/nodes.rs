@@ -1,4 +1,4 @@
-//! The hosts of both demo clusters, and the temporary directory that holds their files.
+//! The hosts of both demo sites, and the temporary directory that holds their files.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -9,7 +9,7 @@ use crate::hooks::Demo;
 
 const MIB: u64 = 1 << 20;
 
-/// Sizes and intervals.
+/// The disk sizes, guest write rate and replication interval that the demo uses.
 #[derive(Clone, Debug)]
 pub struct Scale {
     /// The user's own image for the first disk.

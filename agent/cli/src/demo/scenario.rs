@@ -28,11 +28,11 @@ pub const R_CAP: &str = "r-broker-cap.contoso.com";
 /// The state that the steps share.
 #[derive(Debug)]
 pub struct Scenario {
-    /// The output.
+    /// The printer for the steps' headings, commands and results.
     pub output: Rc<Output>,
     /// The hosts.
     pub nodes: Nodes,
-    /// Sizes and intervals.
+    /// The disk sizes, guest write rate and replication interval.
     pub scale: Scale,
     /// The main VM.
     pub workload: Workload,

@@ -29,7 +29,7 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         tokio::spawn(page.serve());
     }
     let (press_sender, mut presses) = tokio::sync::mpsc::channel(1);
-    // Give the thread a clone, so that the channel stays open at the end of input.
+    // Give the thread a clone of the sender, so that the channel stays open when standard input ends.
     let thread_sender = press_sender.clone();
     std::thread::spawn(move || {
         std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| thread_sender.blocking_send(()))

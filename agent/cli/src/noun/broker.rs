@@ -55,7 +55,7 @@ impl ToText for BrokerMoved {
     }
 }
 
-/// Describes which host has the CAP's IP address, followed by any errors and address conflicts.
+/// Describes which host has the site's floating IP address, followed by any errors and address conflicts.
 pub(crate) fn address_lines(status: &CapAddressStatus) -> Vec<String> {
     let addresses = status.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let location = match &status.holder {

@@ -198,7 +198,8 @@ fn rotation_summary(ClusterRotation { cluster, ca, missed, given_up, .. }: Clust
         .each("Warning: ", given_up)
 }
 
-/// Reconnects a member to its site by joining at `address`. The member's key stands in for a token secret.
+/// Reconnects this host to its site by sending a join request to the member at `address`. No token secret is needed,
+/// because the site already knows this host's key.
 async fn connect(address: SocketAddr, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
     let label = "connecting";
     let status = session.request(Method::GET, "/v1/cluster", None::<&()>, None, label).await?;

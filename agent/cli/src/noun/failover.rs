@@ -293,7 +293,7 @@ async fn verify_point(
         (PointVerify { point: request.point, wait_seconds }, route(&["vms", &vm.to_string(), "points", "verify"]));
     match session.request(Method::POST, &path, Some(&verify), wait_seconds, "verifying").await {
         Ok(answer) => Ok(FailoverRequest { point: Some(answer.shape::<PointProof>()?.point), ..request }),
-        // The damage is now recorded, so the failover will look for an intact copy.
+        // The agent has recorded that the point is damaged, so the failover will look for an intact copy.
         Err(EarlyExit::Failed(errors)) if errors.iter().all(|error| Code::of(error) == Some(Code::Damaged)) => {
             Ok(request)
         }
@@ -346,7 +346,7 @@ async fn print_status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), 
     print_stale_disks(vm, session).await
 }
 
-/// Prints the next step as a hint on a terminal with `--wide`, whose output does not include it.
+/// Prints the next step as a hint, but only on a terminal with `--wide`. The short form already includes that step.
 fn hint_next(next: Option<NextStep>, session: &mut Session<'_>) {
     let is_wide = session.prints_tables() && !session.is_brief() && session.console().style.zone.is_some();
     if let Some(next) = next.filter(|next| is_wide && next.need != Need::Optional) {

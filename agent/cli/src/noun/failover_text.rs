@@ -115,7 +115,7 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
     Summary::new(describe_state(status)).text(style) + &with_next(facts, status.next.as_ref()).text(style)
 }
 
-/// Lists where each retained branch is stored and when it expires.
+/// Lists where each branch (a saved, diverged version of the VM's disks) is stored and when it expires.
 pub(super) fn format_branches(branches: &[BranchStatus]) -> String {
     let format_branch = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
         let base = point.map(|point| format!(", based on point {point}")).unwrap_or_default();

@@ -53,7 +53,7 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
                 if last_failure.replace(refusal.code.clone()) != Some(refusal.code) {
                     session.console().write_data(format!("waiting: {}\n", refusal.message).as_bytes())?;
                 }
-                // The lost response may have carried a new alert, so do not acknowledge. A duplicate is better than a
+                // The lost response may have carried a new alert, so do not report a delivery. A duplicate beats a
                 // lost alert.
                 delivered = false;
                 sleep(RECONNECT_DELAY).await;

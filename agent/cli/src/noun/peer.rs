@@ -144,7 +144,8 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
 }
 
 fn pairing_summary(PeerStatus { cluster, cap, .. }: PeerStatus) -> Summary {
-    // Suggest the CAP if the name would be misparsed: with a dot as a CAP, or with a leading hyphen as a flag.
+    // Suggest the peer's client access point (CAP) instead of its name if the name would be misparsed. A name with a
+    // dot is read as a CAP, and one with a leading hyphen as a flag.
     let is_plain = !cluster.as_str().contains('.') && !cluster.as_str().starts_with('-');
     let peer = if is_plain { cluster.as_str() } else { cap.as_str() };
     Summary::new(format!("This site is paired with {cluster} ({cap}).")).next(format!(

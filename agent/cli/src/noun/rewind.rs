@@ -130,7 +130,8 @@ fn format_points(points: &[PointStatus], site: Option<&Fqdn>, point_holds: &[Poi
     table.text(style)
 }
 
-/// Returns true if the point is kept for a special reason, or the VM no longer descends from it.
+/// Returns true if the point is kept for a reason other than normal retention, or if a failover has abandoned it, so
+/// that the VM's disks no longer derive from it.
 fn is_unusual(point: &PointHolds) -> bool {
     let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
     point.is_abandoned || !point.holds.iter().all(is_usual)
@@ -145,7 +146,7 @@ async fn fetch_holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHol
     response.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Formats a table of the points that are kept for a special reason, or that the VM no longer descends from.
+/// Formats a table of the points that are kept beyond normal retention, or that a failover has abandoned.
 fn format_holds(point_holds: &[PointHolds], style: &Style) -> String {
     let unusual_points: Vec<_> = point_holds.iter().filter(|point| is_unusual(point)).collect();
     if unusual_points.is_empty() {

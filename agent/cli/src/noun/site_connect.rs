@@ -119,7 +119,8 @@ async fn run_command(command: &[OsString], port: u16) -> Result<(), EarlyExit> {
     Err(EarlyExit::Exit(status.code().and_then(|code| code.try_into().ok()).unwrap_or(1)))
 }
 
-/// Returns true if `user` ran this command, possibly through `sudo`, or is root, who can read the disks anyway.
+/// Returns true if the UID `user` ran this command, possibly through `sudo`. Root is also accepted, because root can
+/// read the disks anyway.
 fn is_caller(user: u32) -> bool {
     let euid = rustix::process::geteuid();
     [0, euid.as_raw()].contains(&user) || (euid.is_root() && std::env::var("SUDO_UID") == Ok(user.to_string()))

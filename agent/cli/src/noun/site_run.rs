@@ -158,7 +158,7 @@ pub(super) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(
             )]
         }
         (_, Some(fault)) => {
-            // Add the VMs' errors only after a hook script failure. Any other error of the run is what caused them.
+            // List the VMs' errors only if a hook script failed. Otherwise they just follow from the run's error.
             let independent_errors = vm_errors.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
             [Refusal { class: Class::Failed, ..site_text::to_refusal(fault) }].into_iter().chain(independent_errors).collect()
         }

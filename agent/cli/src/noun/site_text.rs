@@ -190,7 +190,8 @@ fn peer_facts(peer: &SitePeer) -> Facts {
         .each("next", describe_next(peer))
 }
 
-/// Returns the next step for `peer`. During a run, the agent advises `site status`, which is the command printing this.
+/// Returns the next step for `peer`. During a run, the agent's advice is to run `site status`. That is the current
+/// command, so the text points to the progress below instead.
 fn describe_next(peer: &SitePeer) -> Option<String> {
     let next = peer.next.as_ref()?;
     let is_waiting = next.need == Need::Waiting && next.action == SiteAction::Status;

@@ -122,7 +122,7 @@ impl ToText for Overview {
                 .fact("to do", next.map(|next| &next.sentence).or(remedy).map_or("nothing", String::as_str))
                 .text(style);
         };
-        // In a split brain, the choice of a version is the only decision to make.
+        // In a split brain (each site has its own version of the VM), advise choosing a version, not a failback.
         let must_choose = |vm: &VmStatus| {
             vm.name == top_finding.about && vm.next.as_ref().is_some_and(|step| step.action == Some(Action::KeepThere))
         };
@@ -140,8 +140,8 @@ impl ToText for Overview {
     }
 }
 
-/// Describes a failed-over VM's move to another host. This needs its own row, because only the first finding is shown,
-/// and that is the unreachable primary site.
+/// Describes a failed-over VM's move to another host. The move needs its own row, because `status` shows only the first
+/// `doctor` finding, which is then about the unreachable primary site.
 fn describe_restart(vm: &VmStatus) -> Option<String> {
     let restart = vm.health_details.iter().find(|detail| detail.code == codes::RESTARTING)?;
     Some(format!("{}: {}", vm.name, restart.remedy.as_ref()?))

@@ -298,7 +298,7 @@ async fn enable(
     session.watch(vm_route(vm, &[]), |answer| vm_brief::progress_line(&answer.shape().ok()?));
     let (path, label) = (vm_route(vm, &["replication"]), "waiting for the first recovery point");
     let mut answer = session.request(Method::PUT, &path, Some(request), request.wait_seconds, label).await?;
-    // The request treats 0 as unspecified, which keeps the replica's setting. Apply an explicit 0 separately.
+    // The agent reads 0 recovery points as "keep the replica's setting", so an explicit 0 needs a second request.
     if points.is_some_and(|points| points.get() == 0) && answer.shape::<VmDetail>()?.recovery_points > Some(0) {
         let zero_points = VmSet { recovery_points: points, ..VmSet::default() };
         answer = session.request(Method::PATCH, &path, Some(&zero_points), None, "changing replication").await?;

@@ -52,7 +52,7 @@ pub(super) fn has_health(vm: &VmStatus) -> bool {
     vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
 }
 
-/// Formats the progress of the VM's current transfer, if any. Piped output keeps the older labels.
+/// Formats the progress of the VM's current transfer, if any. Piped output keeps the labels of earlier releases.
 pub(super) fn copy_progress(vm: &VmStatus, is_terminal: bool) -> Option<String> {
     let is_initial = vm.last_point_at.is_none() && vm.state != ReplicationState::Resynchronizing;
     let label = match (is_initial, vm.state) {

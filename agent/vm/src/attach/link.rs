@@ -172,7 +172,8 @@ fn is_same_status(left: &Status, right: &Status) -> bool {
     left.state == right.state && left.reason == right.reason && left.vms == right.vms && faults(left) == faults(right)
 }
 
-/// Applies one change to `draft`. Fails if the change does not follow from the draft's state.
+/// Applies one change to `draft`, the settings received so far. Fails if the change's revision or old value does not
+/// match the draft.
 fn apply_change(draft: Option<&mut SettingsView>, change: &Change) -> Result<(), Refusal> {
     let mismatch_error = |why: String| {
         Refusal::new(

@@ -29,8 +29,8 @@ pub async fn run(
     run_configured_service(config, None, clock, stop).await
 }
 
-/// Like [`run`], for a `config` that was read from `file`. Also returns once a restarted agent may have read a
-/// different configuration.
+/// Like [`run`], for a `config` that was read from `file`. Also returns if, on reconnecting to the agent, the service
+/// finds that its settings in `file` have changed.
 pub async fn run_from(
     file: &Path,
     config: &NodeConfig,
@@ -105,8 +105,8 @@ pub(super) async fn run_directory_service(
     serve_attached(config, file, &path, directory, async move { service_handle.wait_until_replaced().await }, stop).await
 }
 
-/// Detaches from the parent's session. This fails for a shell job, which leads its process group and should stay on its
-/// terminal.
+/// Detaches from the parent's Unix session. `setsid` fails for a process group leader, such as a shell job. The error
+/// is ignored, because such a job should stay on its terminal.
 fn leave_session() {
     _ = rustix::process::setsid();
 }

@@ -199,7 +199,7 @@ impl VmService for Remote {
 
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
         match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NO_BODY, QUERY_TIMEOUT).await {
-            // A backup job outlasts its thaw while libvirt is down, which an older service's probe detects.
+            // While libvirt is down, a thaw cannot end the backup job. An older service's probe fails in that case.
             Err(refusal) if is_missing_route(&refusal) && self.runs_libvirt => self.probe().await,
             Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,

@@ -51,7 +51,8 @@ pub const ADOPT: &str = "/v1/vms/{vm}/adopt";
 pub const RETIRE: &str = "/v1/vms/{vm}/retire";
 /// Service route: POST takes a [`FreezeBody`] and returns [`Frozen`](crate::service::Frozen).
 pub const FREEZE: &str = "/v1/vms/{vm}/freeze";
-/// Service route: GET returns [`Abilities`](crate::instant::Abilities). Older services lack this and later routes.
+/// Service route: GET returns [`Abilities`](crate::instant::Abilities). Older services lack this route and those that
+/// were added after it.
 pub const ABILITIES: &str = "/v1/abilities";
 /// Service route: POST takes an [`InstantBody`] and returns an [`Instant`](crate::instant::Instant).
 pub const INSTANT: &str = "/v1/vms/{vm}/instant";
@@ -63,9 +64,10 @@ pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
 pub const DISK_WAITS: &str = "/v1/vms/{vm}/disk-waits";
 /// Service route: GET returns [`DiskWrites`](crate::instant::DiskWrites) or null. Older services lack this route.
 pub const DISK_WRITES: &str = "/v1/vms/{vm}/disk-writes";
-/// Service route: GET fails while a point-in-time view occupies the VM. Older services lack this route.
+/// Service route: GET fails while a point-in-time view keeps other programs from operating on the VM. Older services
+/// lack this route.
 pub const RELEASED: &str = "/v1/vms/{vm}/released";
-/// Service route: GET returns [`Resources`](crate::site::Resources). Older services lack this and the next three.
+/// Service route: GET returns [`Resources`](crate::site::Resources). Older services lack this route and the next three.
 pub const RESOURCES: &str = "/v1/resources";
 /// Service route: POST takes a [`GuestQuestion`](crate::site::GuestQuestion) and returns a
 /// [`Guest`](crate::site::Guest).
@@ -115,7 +117,8 @@ pub const STATUS_AT_LEAST: Duration = Duration::from_millis(900);
 pub const EVENT_SETTINGS: &str = "settings";
 /// The event that carries a [`Change`] to one setting.
 pub const EVENT_CHANGE: &str = "change";
-/// The event that carries a [`Resync`]: changes were lost, or belong to another incarnation of the site.
+/// The event that carries a [`Resync`]: changes were lost, or the client's revision is from another incarnation of the
+/// site, such as before `cluster recover`.
 pub const EVENT_RESYNC: &str = "resync";
 
 /// A change to one setting.
@@ -226,12 +229,12 @@ pub struct InstantBody {
     pub asked: Asked,
 }
 
-/// The body of a thaw request that records the point-in-time view as a mark (dirty bitmap).
+/// The body of a thaw request that also tracks all writes after the view in a new mark (a named dirty bitmap).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThawBody {
     /// The name of the new mark.
     pub mark: Mark,
-    /// The earlier mark to keep.
+    /// The one earlier mark to keep. All other earlier marks are deleted.
     #[serde(default)]
     pub keep: Option<Mark>,
 }

@@ -41,7 +41,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Like [`Reader::scan_remainder`], but returns the partial result together with the errors.
+    /// Like [`Reader::read`], but returns the partial result together with the errors.
     pub(crate) fn read_all<T>(
         text: &'t str,
         read: impl for<'r> FnOnce(&Section<'r, 't>) -> Option<T>,

@@ -29,7 +29,7 @@ pub struct NodeConfig {
     pub node: NodeName,
     /// The name in the host's certificate. Defaults to the host's name in the domain of the client access point (CAP).
     pub fqdn: Option<Fqdn>,
-    /// Where the agent keeps its log, keys and state.
+    /// Where the agent keeps its Raft log, keys and state.
     pub data_dir: PathBuf,
     /// Where the control endpoint listens.
     pub listen: SocketAddr,
@@ -44,7 +44,7 @@ pub struct NodeConfig {
     pub cap_interface: Option<InterfaceName>,
     /// The local API's socket.
     pub socket: PathBuf,
-    /// Whether the node only votes and stores the log.
+    /// Whether the host is a witness, which only votes and stores the site's Raft log.
     pub witness: bool,
     /// The VM service. `None` only for a witness.
     pub vm_service: Option<VmServiceConfig>,
@@ -77,7 +77,7 @@ pub struct NodeFile {
     pub tcp_listen: Option<SocketAddr>,
     /// Whether a `libvirt` service may use QEMU's monitor directly, to track writes to raw disks and to inspect guests.
     pub qemu_monitor: bool,
-    /// The directory of hook scripts for site runs.
+    /// The directory of hook scripts for site-wide operations, such as failovers and drills.
     pub steps: Option<PathBuf>,
     /// The directory for indexes, spools and restore logs. Defaults to `data_dir`.
     pub work_dir: Option<PathBuf>,

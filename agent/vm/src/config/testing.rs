@@ -27,7 +27,8 @@ pub struct Testing {
     pub point_interval: Option<Duration>,
     /// Never tell senders that a replica has moved, so that they must ask the client access point (CAP).
     pub drop_moved_notices: bool,
-    /// The permanent leader lease of a site created on this host. The other consensus timeouts scale with the lease.
+    /// The length of the leader's lease, which is fixed for good when a site is created on this host. The other
+    /// consensus timeouts scale with the lease.
     pub lease: Option<Duration>,
     /// This host's gossip timing.
     pub gossip: Pace,

@@ -1,8 +1,8 @@
 //! Failback for the `directory` service: the VM runs again in its original directory, with its original images and
 //! `vm.toml`.
 //!
-//! Until replication is reversed, `vm.toml` also has the keys of a failover, and `.coming-home` names the original
-//! file.
+//! The original `vm.toml` was retired (renamed) when the VM left. Until replication is reversed, the VM runs from a
+//! copy with the keys `role`, `primary` and `epoch` added, and `.coming-home` holds the retired file's name.
 
 use std::fs;
 use std::path::{Path, PathBuf};

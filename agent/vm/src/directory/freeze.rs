@@ -56,7 +56,7 @@ struct FreezeState {
 pub(super) struct HeldView {
     /// How the view is preserved.
     pub method: FreezeMethod,
-    /// The VM's run number at the time of the freeze.
+    /// The VM's run number at the time of the freeze. The number changes whenever the disks may have been written.
     pub run: u64,
     /// The images' fingerprints at the time of the freeze.
     pub fingerprints: Vec<(PathBuf, Fingerprint)>,
@@ -123,7 +123,7 @@ impl Freeze {
         state.paused_at = Some(now);
         drop(state);
         let pause_result = session.pause(clock, self.deadline.since(clock.now()));
-        // The freeze ended concurrently, and may have resumed the VM before the last SIGSTOP arrived.
+        // If the freeze ended meanwhile, its SIGCONT may have preceded the last SIGSTOP, so resume the VM again.
         if self.state.lock().paused_at.is_none() {
             session.resume();
         }

@@ -51,7 +51,8 @@ pub(super) fn render_primary(id: VmId, file: &VmFile) -> Result<String, Refusal>
     Ok(text)
 }
 
-/// Appends the command, the disks and the seed image of `run` to `head`.
+/// Appends the command, the disks and the cloud-init seed image of `run` to `head`, the start of a `vm.toml`. `format`
+/// returns the format to declare for an image, if any.
 fn append_startup(
     run: &Startup,
     head: String,

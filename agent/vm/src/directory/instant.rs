@@ -47,7 +47,7 @@ pub(super) fn create_view(inner: &Inner, freeze: &Freeze) -> Result<Frozen, Refu
         return Err(fault);
     }
     let (images, fingerprints) = inspect_images(inner, &core)?;
-    // Pin the formats of replicated images, even if the VM is not started by this service.
+    // From now on, never detect these images' formats from their headers, even if this service never starts the VM.
     inner.ledger.disks.pin_formats(core.id)?;
     check_no_external_users(&core, &fingerprints, &processes)?;
     let view = match core.processes.as_ref().map(|group| group.session) {

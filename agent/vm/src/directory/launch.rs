@@ -66,7 +66,8 @@ pub(super) struct Job {
 }
 
 impl Launcher {
-    /// Starts `job` with `token` in its environment. On error, no process is left running.
+    /// Starts `job` with `token` in its environment, which identifies the VM's processes after a restart of the
+    /// service. On error, no process is left running.
     pub(super) fn start(&self, job: &Job, token: &str) -> Result<VmProcesses, Refusal> {
         let start_error = |why: String| {
             Refusal::new(

@@ -83,7 +83,8 @@ pub(super) fn read_sessions(path: &Path, boot: &str) -> Vec<Session> {
 }
 
 impl Ledger {
-    /// Opens the ledger under `path`. An invalid ledger is renamed, and all VMs are then treated as newly found.
+    /// Opens the ledger under `path`. `boot` is the host's current boot ID, and `wall` the current time. An invalid
+    /// ledger is renamed, and all VMs are then treated as newly found.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE_FOLDER).join("vms.json");
         let bytes = durable::read(&file, LEDGER_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
@@ -141,7 +142,8 @@ impl Ledger {
         self.content.lock().0.vms.clone()
     }
 
-    /// Saves or removes the entry of `vm`. A token means that the VM is about to run, so its image formats are pinned.
+    /// Saves or removes the entry of `vm`. An entry with a token means that the VM is about to run, so this also pins
+    /// its image formats: they are no longer detected from headers that the guest could write.
     pub(super) fn set(&self, vm: VmId, entry: Option<Entry>) -> Result<(), Refusal> {
         if entry.as_ref().is_some_and(|entry| entry.token.is_some()) {
             self.disks.pin_formats(vm)?;

@@ -146,7 +146,8 @@ impl Directory {
         let mut matching = self.inner.vms().into_iter().filter(|candidate| candidate.id == vm);
         let first = matching.next().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         match matching.next() {
-            // Prefer the running duplicate, so that it can be stopped. Other operations report both directories.
+            // Two directories define this VM. Prefer the running one, so that it can be stopped. Other operations fail
+            // with an error that names both.
             Some(second) => Ok([first.clone(), second]
                 .into_iter()
                 .find(|vm| vm.report().state == VmState::Running)

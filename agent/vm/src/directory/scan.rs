@@ -35,7 +35,8 @@ impl Inner {
         self.scan_coalesced(u64::MAX).await
     }
 
-    /// Scans unless the scan count has meanwhile exceeded `count`, so that the VMs of a large failover share scans.
+    /// Scans, unless another scan has run since the caller read `count` from `scan_count`. The many registrations of a
+    /// large failover thus share scans.
     pub(super) async fn scan_coalesced(self: &Arc<Self>, count: u64) -> Result<(), Refusal> {
         let mut scans = self.scan_count.lock().await;
         if *scans > count {
@@ -82,7 +83,7 @@ impl Inner {
         self.root.check_unchanged()?;
         let known_folders = self.catalog.lock().keys().cloned().collect();
         let vm_folders = folders::read_all(&self.options.path, &known_folders)?;
-        // Something may have been mounted meanwhile.
+        // A mount may have hidden `vm_service.path` while the directories were being read.
         self.root.check_unchanged()?;
         let removed_vms = self.reconcile(vm_folders);
         self.root.check_unchanged()?;

@@ -74,7 +74,7 @@ impl Vm {
             None if desired == DesiredState::Running => desired = DesiredState::Ended,
             None => {}
         }
-        // Replicas are never frozen, and searching would list the directory of all replicas.
+        // Replicas are never frozen, so they have no clones. Searching would list the directory of all replicas.
         if file.role != VmRole::Replica {
             instant::remove_stale_clones(id, file.disks.iter().map(|disk| disk.path.clone()));
         }
@@ -241,7 +241,7 @@ impl Vm {
         if core.file.role != VmRole::Replica {
             core.desired = match (inner.ledger.is_locked(core.id), was_active, core.desired) {
                 (false, ..) => DesiredState::Stopped,
-                // The VM is stopped only for its lock, so restart it once it is unlocked.
+                // The VM is stopped only because it is locked (blocked from starting), so restart it once unlocked.
                 (true, true, _) => DesiredState::Start,
                 (true, false, desired) => desired,
             };
@@ -295,7 +295,7 @@ impl Vm {
             Ok(group) => {
                 tracing::info!(vm = %core.id, session = group.session.pid, "VM started");
                 core.processes = Some(group);
-                // Not fatal: the saved token is enough to find the processes, and the session is only faster.
+                // Not fatal: the token saved above is enough to find the processes. The session only speeds that up.
                 if let Err(refusal) = core.save_to_ledger(inner, Some(token)) {
                     tracing::warn!(vm = %core.id, err = %refusal, "cannot write .landfall/vms.json under vm_service.path");
                 }
@@ -313,7 +313,8 @@ impl Vm {
         *self.report.lock() = Arc::new(report);
     }
 
-    /// Marks the VM as unchecked until the next scan, if a reported format differs from the committed `images`.
+    /// Reports the VM as unchecked until the next scan, if an image's reported format differs from that in `images`,
+    /// the formats that the site has recorded.
     pub(super) fn invalidate_formats(&self, images: &[KnownImage]) {
         // Wait for a running check, which could publish a report based on the old formats.
         let _core = self.core.lock();

@@ -52,7 +52,7 @@ pub(super) struct VmCore {
     pub duplicate: Option<PathBuf>,
     /// The VM's processes, if it is running.
     pub processes: Option<VmProcesses>,
-    /// The run number; see [`VmReport::run`].
+    /// The run number, which changes whenever the disks may have been written. See [`VmReport::run`].
     pub run: u64,
     /// Whether the VM should run.
     pub desired: DesiredState,
@@ -64,7 +64,7 @@ pub(super) struct VmCore {
     pub fingerprints: Vec<Option<Fingerprint>>,
     /// The command that is sent to the other site for a failover.
     pub portable: PortableCommand,
-    /// Whether the images were unchanged between the last two checks, so the directory is not still being copied.
+    /// Whether the images were unchanged between the last two checks. If not, they may still be being copied here.
     pub is_stable: bool,
 }
 
@@ -254,8 +254,8 @@ impl VmCore {
         if launch.fits() { launch } else { Launch::default() }
     }
 
-    /// Recomputes the portable command if its inputs changed. Each run counts as a change, because paths may resolve to
-    /// other files.
+    /// Recomputes the portable command if its inputs changed. A new run number counts as a change, because the same
+    /// paths may then resolve to other files.
     fn update_portable_command(&mut self) {
         let disks = self.file.disks.iter().zip(self.fingerprints.iter().flatten());
         let images = disks.map(|(disk, fingerprint)| ImagePath {

@@ -88,8 +88,8 @@ pub(crate) fn classify_missing(folder: &Path, old_id: Option<FileId>) -> Missing
     }
 }
 
-/// Returns true if the directory `new_id` at `folder` hides the directory `old_id`, through a mount or symlink. An
-/// ordinary directory on the same file system hides nothing: its predecessor was removed or renamed.
+/// Returns true if the directory now at `folder` (`new_id`) hides the earlier one (`old_id`) through a mount or
+/// symlink. An ordinary directory on the same file system hides nothing: its predecessor was removed or renamed.
 pub(crate) fn is_hidden_by(folder: &Path, old_id: FileId, new_id: FileId) -> bool {
     let is_symlink = || fs::symlink_metadata(folder).is_ok_and(|metadata| metadata.is_symlink());
     old_id != new_id && (old_id.device != new_id.device || is_symlink() || is_mount(folder))

@@ -26,7 +26,7 @@ const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
 /// The timeout for any step that involves an emulated guest, which is slow on a busy machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The hosts and the guest of this demo.
+/// The simulated libvirt hosts of this demo, and the files of its guests.
 #[derive(Debug)]
 pub struct Lab {
     hosts: Hosts,

@@ -1,4 +1,4 @@
-//! Demo step: replication is refused until the primary site is authorized, and the entry reaches every host.
+//! Demo step: replication is refused until the primary site is authorized, and the authorization reaches every host.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::demo::until::{check, until};
 use landfall_api::shapes::authorization::Authorization;
 use landfall_api::shapes::settings::Settings;
 
-/// The timeout for a committed change to reach another host.
+/// The timeout for a new authorization to reach another host of the site.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Shows that a primary is refused, and then authorizes it.

@@ -1,4 +1,4 @@
-//! Demo step: creates both clusters, joins their hosts and pairs them.
+//! Demo step: creates both sites, joins their hosts and pairs them.
 
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Creates a site on host `first` and joins `others`, given as (name, is witness).
+/// Creates a site on host `first`, with `cap` as its client access point (the name that other sites connect to). Then
+/// joins `others`, given as (name, is witness).
 pub async fn create_site(
     scenario: &Scenario,
     name: &str,
@@ -66,7 +67,7 @@ pub async fn create_site(
     Ok(())
 }
 
-/// Joins `node` to the cluster with a token created on `first`.
+/// Joins `node` to the site of host `first`, with a token created on that host.
 pub async fn join(scenario: &Scenario, first: &str, node: &str, witness: bool) -> Result<(), Refusal> {
     let create_args: &[&str] = if witness { &["token", "create", "--witness"] } else { &["token", "create"] };
     let new_token: TokenCreated = scenario.run(first, create_args).await?;
@@ -74,7 +75,7 @@ pub async fn join(scenario: &Scenario, first: &str, node: &str, witness: bool) -
     Ok(())
 }
 
-/// Waits until `from` sees `count` hosts up, `running` of them with a VM service.
+/// Waits until host `from` sees `count` hosts up, of which `running` have a running VM service.
 pub async fn wait_for_hosts(scenario: &Scenario, from: &str, count: usize, running: usize) -> Result<(), Refusal> {
     until(&format!("{from} to see {count} hosts up"), HOSTS_UP_TIMEOUT, async || {
         let nodes = scenario.node_list(from).await?;

@@ -18,15 +18,15 @@ use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::settings::Settings;
 use landfall_api::shapes::vm::{VmLocation, VmStatus};
 
-/// The timeout for a new replica host to be committed. Covers failure detection, the grace period for the failed host,
-/// and an election if that host was the leader.
+/// The timeout for the site to assign a new replica host. Covers failure detection, the grace period for the failed
+/// host, and an election if that host was the leader.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a replica host to receive new recovery points.
 const POINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for the restarted host to learn that the replica has moved.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The committed state that must survive the loss of a host.
+/// The site-wide state that must survive the loss of a host.
 #[derive(Debug, PartialEq, Eq)]
 struct SiteState {
     settings: Settings,
@@ -95,7 +95,7 @@ async fn wait_for_fresh_points(scenario: &Scenario, node: &str) -> Result<Vec<Po
     .await
 }
 
-/// Waits until the new replica host has received a point, and returns the list of points.
+/// Waits until `survivor` is the replica host and has received a point newer than `newest`. Returns all points.
 async fn wait_for_new_holder(
     scenario: &Scenario,
     failed_host: &str,

@@ -23,7 +23,7 @@ pub async fn migrate_within_site(scenario: &Scenario) -> Result<(), Refusal> {
     migrate(scenario, "p1", "p2").await
 }
 
-/// Joins p4 to the cluster and migrates the VM from p2 to p4.
+/// Joins p4 to the primary site and migrates the VM from p2 to p4.
 pub async fn migrate_to_new_node(scenario: &Scenario) -> Result<(), Refusal> {
     let before = format_authorizations(&list_authorizations(scenario, "r1").await?);
     scenario.output.result(&format!("authorization table of Cluster-R before: {before}"));
@@ -55,7 +55,7 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
     .await?;
     let elapsed_ms = started.elapsed().as_millis();
     check(vm.compared.is_some(), || format!("{to} did not compare the disks; its source is {:?}", vm.source))?;
-    // The counter includes what earlier nodes have sent.
+    // `sent_bytes` of the status also counts what the VM's previous hosts have sent.
     let sent_bytes = vm.status.sent_bytes.saturating_sub(sent_before);
     let total: u64 = vm.disks.iter().map(|disk| disk.bytes).sum();
     scenario.output.result(&format!(

@@ -1,4 +1,4 @@
-//! The demo's steps, in order. Each step verifies what it prints and leaves the clusters ready for the next.
+//! The demo's steps, in order. Each step verifies what it prints and leaves the sites ready for the next.
 
 mod authorization;
 pub mod clusters;

@@ -94,7 +94,7 @@ async fn measure_point_gap(scenario: &Scenario, node: &str, to: &str) -> Result<
 
 /// Returns the formatted byte count of the latest event of the given `kind` on `node`.
 pub(super) async fn copied_size(scenario: &Scenario, node: &str, kind: &str) -> Result<String, Refusal> {
-    // Poll, because the event is emitted shortly after the commit.
+    // Poll, because the event is emitted shortly after the site has recorded the new copy.
     until("the event of the copy", MOVE_TIMEOUT, async || {
         let events = scenario.nodes.node_named(node)?.events().await?;
         let event = events.iter().rfind(|event| event.kind == kind);
@@ -108,7 +108,8 @@ async fn last_event_id(scenario: &Scenario, node: &str) -> Result<u64, Refusal> 
     Ok(scenario.nodes.node_named(node)?.events().await?.last().map_or(0, |event| event.id))
 }
 
-/// Checks in the primary's events that it learned of the move as expected: by notification, or by asking the CAP.
+/// Checks in the primary's events that it learned of the move as expected: by notification, or by asking the replica
+/// site's leader at its client access point (CAP). Ignores events up to the ID `last_seen`.
 async fn check_move_events(scenario: &Scenario, from: &str, to: &str, last_seen: u64) -> Result<String, Refusal> {
     let events: Vec<Event> = scenario.nodes.node_named("p1")?.events().await?;
     let new_events = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));

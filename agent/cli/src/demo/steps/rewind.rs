@@ -63,7 +63,7 @@ async fn change_table(scenario: &Scenario, folder: &Path, action: &str, expected
     .await?;
     scenario.output.result(&format!("the table has {expected} orders"));
     let mut first = None;
-    // Wait for two, because the next change set may have been captured before the write.
+    // Wait for two more points, because the next one may have been captured before the guest's write.
     until("two more rewind points", STEP_TIMEOUT, async || {
         let mut trail: TrailStatus = scenario.run_quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
         Ok(trail.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)

@@ -79,6 +79,7 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Waits until Cluster-P lists `count` unprotected VMs, protects them, and waits for their initial replication.
+/// `orders` pairs VM names with the boot order to set.
 pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)]) -> Result<(), Refusal> {
     until("the new VMs to be listed", STEP_TIMEOUT, async || {
         let site: SiteStatus = scenario.run_quietly("p1", &["site", "status"]).await?;

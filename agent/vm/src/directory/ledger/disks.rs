@@ -5,7 +5,8 @@
 //! the VM has run or been replicated; then the format is pinned. An administrator can still replace the image. If the
 //! replacement cannot be distinguished from a guest's write, `vm.toml` must declare the format.
 //!
-//! For a replicated VM, the formats in the site's committed state take precedence over each host's own records.
+//! For a replicated VM, the formats in the site's committed (Raft-replicated) state take precedence over each host's
+//! own records.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -69,7 +70,7 @@ impl FormatRecord {
             == ImageIdentity { length: if self.stand.length == 0 { 0 } else { identity.length }, ..identity };
         match (self.format, is_same_file, self.used) {
             (saved_format, ..) if saved_format == detected => Some(detected),
-            // Other hypervisors' formats are never detected, so the declaration was removed from `vm.toml`.
+            // Another hypervisor's format is only ever declared, so its `format` key has been removed from `vm.toml`.
             (saved_format, ..) if saved_format.is_foreign() && detected == ImageFormat::Raw => None,
             (ImageFormat::Raw, true, true) => Some(ImageFormat::Raw),
             // No guest has used the image, so an administrator replaced it.
@@ -147,7 +148,7 @@ impl DiskFormats {
         let used = record.is_some_and(|record| record.used && record.format == format);
         let current = FormatRecord { format, stand: ImageIdentity { length, ..identity }, used };
         observed.entry(vm).or_default().insert(disk.target.clone(), current);
-        // A replaced file with the same format is saved later, when the VM uses it.
+        // If the file was replaced but has the same format, `pin_formats` saves its record when the VM uses it.
         if record.is_none_or(|record| record.format != format) {
             self.update_records(saved, vm, |disks| _ = disks.insert(disk.target.clone(), current))?;
         }
