@@ -35,10 +35,10 @@ impl Failover {
             let is_idle = !self.tasks.is_busy(vm);
             let record = state.vm(vm);
             let facts = self.collect_facts(&state, &record, reports.get(&vm).copied());
-            let due = due_tasks(&state, self.node.me, &record, &facts);
-            self.tasks.release_stale_error(vm, &due);
+            let pending_tasks = due_tasks(&state, self.node.me, &record, &facts);
+            self.tasks.release_stale_error(vm, &pending_tasks);
             self.failed_over.report_runs(&state, &record, &facts);
-            if let Some(&task) = due.first().filter(|_| is_idle) {
+            if let Some(&task) = pending_tasks.first().filter(|_| is_idle) {
                 let state = Arc::clone(&state);
                 self.tasks.spawn_task(self, vm, task, |this| async move {
                     this.run_task(&state, vm, task).await.unwrap_or(Ok(()))

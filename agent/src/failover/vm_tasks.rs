@@ -70,10 +70,10 @@ impl VmTasks {
     }
 
     pub(in crate::failover) fn set_step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {
-        let mut figures = self.node.failover_progress.lock();
-        let figures = figures.entry(vm).or_default();
-        step.word().clone_into(&mut figures.step);
-        figures.run_vm = run_vm;
+        let mut status = self.node.failover_progress.lock();
+        let status = status.entry(vm).or_default();
+        step.word().clone_into(&mut status.step);
+        status.run_vm = run_vm;
     }
 
     pub(in crate::failover) async fn commit_step(&self, vm: VmId, step: FailoverStep) -> Result<Outcome, Refusal> {
@@ -146,9 +146,9 @@ impl VmTasks {
             return;
         }
         sources.remove(&vm);
-        if let Some(figures) = self.node.failover_progress.lock().get_mut(&vm) {
+        if let Some(status) = self.node.failover_progress.lock().get_mut(&vm) {
             sources.extend(fault.is_some().then_some((vm, task)));
-            figures.fault = fault;
+            status.fault = fault;
         }
     }
 

@@ -52,17 +52,17 @@ impl Admissions {
         if self.is_running_here(vm) {
             verdict.demand = Demand::default();
         }
-        for other in state
+        for other_vm in state
             .replicas
             .keys()
             .chain(state.site.inbound.keys())
-            .filter(|other| **other != vm && self.is_about_to_start(&state, **other))
+            .filter(|other_vm| **other_vm != vm && self.is_about_to_start(&state, **other_vm))
         {
             let known_demand =
-                self.verdicts.lock().get(other).map(|known| known.demand).filter(|demand| demand.bytes > 0);
+                self.verdicts.lock().get(other_vm).map(|cached_verdict| cached_verdict.demand).filter(|demand| demand.bytes > 0);
             reserve_memory(
                 &mut verdict.supply,
-                known_demand.unwrap_or(Demand { bytes: capacity::vm_memory(&state, *other), page_kib: None }),
+                known_demand.unwrap_or(Demand { bytes: capacity::vm_memory(&state, *other_vm), page_kib: None }),
             );
         }
         verdict
@@ -71,8 +71,8 @@ impl Admissions {
     /// Checks the VM definition that a failback has fetched. Until there is one, only reports what the VM's old copy on
     /// this host is missing.
     async fn check_without_replica(&self, vm: VmId) -> Verdict {
-        let fetched = self.disks.write_states.lock().get(&vm).and_then(|home| home.candidate.clone());
-        if let Some(candidate) = fetched {
+        let fetched_definition = self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.candidate.clone());
+        if let Some(candidate) = fetched_definition {
             return self.check_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
         }
         let mut verdict = Verdict::default();
@@ -88,7 +88,7 @@ impl Admissions {
     /// Returns true if a failback or a planned restart is about to start `vm` on this host.
     fn is_about_to_start(&self, state: &State, vm: VmId) -> bool {
         let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
-        (is_restarted || self.disks.write_states.lock().get(&vm).is_some_and(|home| home.will_start))
+        (is_restarted || self.disks.write_states.lock().get(&vm).is_some_and(|write_state| write_state.will_start))
             && !self.is_running_here(vm)
     }
 

@@ -119,8 +119,8 @@ impl Admissions {
         let verdicts: Vec<Verdict> = stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
         let state = self.node.state();
         let name = |host| state.members.get(&host).map_or("a removed host", |member| member.node.as_str());
-        let mut tally = GroupAdmission::new(overcommit);
-        starts.iter().zip(verdicts).map(|(start, verdict)| tally.admit(name(start.host), verdict)).collect()
+        let mut group_admission = GroupAdmission::new(overcommit);
+        starts.iter().zip(verdicts).map(|(start, verdict)| group_admission.admit(name(start.host), verdict)).collect()
     }
 
     async fn collect_verdict(&self, start: Start, freshness: Freshness, until: Instant) -> Verdict {
@@ -137,9 +137,9 @@ impl Admissions {
         }
         match record.promotion {
             _ if freshness == Freshness::Recent => {}
-            Some(active) => adjust_for_host_move(
+            Some(promotion) => adjust_for_host_move(
                 &mut verdict,
-                &notes::fetch_from_member(&self.node, active.holder, Some(start.vm), PREFLIGHT_TIMEOUT).await,
+                &notes::fetch_from_member(&self.node, promotion.holder, Some(start.vm), PREFLIGHT_TIMEOUT).await,
             ),
             // A paused replica would not accept the VM's final changes.
             None => verdict.obstacle = verdict.obstacle.take().or_else(|| rejections::paused_error(record.replica?)),

@@ -117,7 +117,7 @@ impl Failover {
 
     /// Stops the VM, waits until its final changes are acknowledged, and releases the right to run it.
     async fn stop_and_release(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
-        let last_step = self.node.failover_progress.lock().get(&vm).and_then(|figures| Step::of(&figures.step));
+        let last_step = self.node.failover_progress.lock().get(&vm).and_then(|status| Step::of(&status.step));
         self.tasks.set_step(vm, Step::Stopping, None);
         // The plan checked this too, but possibly on another host, and the VM may have changed since.
         if let Some(obstacle) = self.local.obstacle_to_stop(&primary.vm).await? {
@@ -141,18 +141,18 @@ impl Failover {
             }
         }
         self.local.stop_primary(vm).await?;
-        let stopped = self.local.wait_until_stopped(vm).await?;
-        if let Some(saved) = self.local.obstacle_to_stop(&primary.vm).await? {
+        let stopped_report = self.local.wait_until_stopped(vm).await?;
+        if let Some(obstacle) = self.local.obstacle_to_stop(&primary.vm).await? {
             // The VM was saved, as `libvirt-guests` does at host shutdown. Moving it would lose its memory state.
-            return self.cancel_departure(vm, departure, saved).await;
+            return self.cancel_departure(vm, departure, obstacle).await;
         }
-        let disks = self.replicated_disks(&stopped)?;
+        let disks = self.replicated_disks(&stopped_report)?;
         if last_step == Some(Step::Stopping) {
             // Clear the previous attempt's error, or the site run would give up during the final transfer.
             self.tasks.set_error(vm, Task::Depart, None);
         }
         self.tasks.set_step(vm, Step::Sending, None);
-        let point = match timeout(FINAL_SYNC_TIMEOUT, self.wait_for_final_point(&stopped, departure, &disks)).await {
+        let point = match timeout(FINAL_SYNC_TIMEOUT, self.wait_for_final_point(&stopped_report, departure, &disks)).await {
             Ok(Ok(point)) => point,
             Ok(Err(why)) => return self.cancel_departure(vm, departure, why).await,
             Err(_) => return Err(not_acknowledged_error(primary)),
@@ -171,7 +171,7 @@ impl Failover {
         if self.node.state().vm(vm).departure != Some(departure) {
             return Ok(());
         }
-        if self.local.wait_until_stopped(vm).await?.run != stopped.run {
+        if self.local.wait_until_stopped(vm).await?.run != stopped_report.run {
             let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
             return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message).field("vm"));
         }
@@ -189,8 +189,8 @@ impl Failover {
         let state = self.node.state();
         // Skip the memory check for a site run, which sums its VMs at the other site, and if an older host cannot
         // record `--overcommit`.
-        let is_counted = state.site.run_of(vm).is_some() || state.level < feature::ADMISSION;
-        let overcommit = is_counted || state.site.overcommitted.get(&vm) == Some(&departure.id);
+        let skips_memory_check = state.site.run_of(vm).is_some() || state.level < feature::ADMISSION;
+        let overcommit = skips_memory_check || state.site.overcommitted.get(&vm) == Some(&departure.id);
         let admission = Box::pin(peer::request_admission(&self.node, &state, primary, overcommit)).await;
         if self.node.state().vm(vm).departure != Some(departure) {
             return Ok(false);
@@ -223,28 +223,28 @@ impl Failover {
         Ok(())
     }
 
-    /// Waits for a recovery point with the final content of all `disks` of the `stopped` VM.
+    /// Waits for a recovery point with the final content of all `disks` of the `stopped_report` VM.
     ///
     /// Returns `None` if the failover has changed or this host is no longer the sender. Fails if replication is paused
     /// or keeps failing.
     async fn wait_for_final_point(
         &self,
-        stopped: &VmReport,
+        stopped_report: &VmReport,
         departure: &Departure,
         disks: &[DiskTarget],
     ) -> Result<Option<PointName>, Refusal> {
-        let vm = stopped.vm.id;
+        let vm = stopped_report.vm.id;
         let error_timeout = Duration::from_millis(MAX_DELAY_MINUTES * self.node.config.testing.minute_ms());
-        let acknowledged = || self.senders.peer_sender_status(vm).and_then(|figures| figures.acknowledged);
-        let before = acknowledged().map_or(0, |point| point.sequence);
+        let acknowledged = || self.senders.peer_sender_status(vm).and_then(|status| status.acknowledged);
+        let previous_sequence = acknowledged().map_or(0, |point| point.sequence);
         let mut last_healthy = Instant::now();
         loop {
             if let Some(point) = acknowledged().filter(|_| planted::is(Bug::ReleasedBeforeLastWrites)) {
                 return Ok(Some(PointName { sequence: point.sequence, root: point.root }));
             }
             self.senders.trigger_cycle(vm);
-            let off_since = self.senders.sender_folder(vm).off_since(stopped.run);
-            if let Some(point) = final_point(before, off_since, acknowledged().as_ref())
+            let off_since = self.senders.sender_folder(vm).off_since(stopped_report.run);
+            if let Some(point) = final_point(previous_sequence, off_since, acknowledged().as_ref())
                 && self.point_has_disks(vm, point, disks).await
             {
                 return Ok(Some(point));
@@ -273,17 +273,17 @@ impl Failover {
     fn replicated_disks(&self, report: &VmReport) -> Result<Vec<DiskTarget>, Refusal> {
         let (state, vm) = (self.node.state(), report.vm.id);
         let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let is_due =
+        let must_be_replicated =
             |disk: &&DiskSpec| is_disk_of_guest(disk.target.as_str()) && !primary.excluded.contains(&disk.target);
         let is_sent = |disk: &DiskSpec| {
             primary.vm.disks.iter().any(|sent| sent.target == disk.target && sent.bytes >= disk.bytes)
         };
-        if let Some(reason) = self.senders.peer_sender_status(vm).and_then(|figures| figures.reading.0.left_out) {
+        if let Some(reason) = self.senders.peer_sender_status(vm).and_then(|status| status.reading.0.left_out) {
             return Err(unsupported_disks::move_blocked_error(primary, &reason));
         }
-        let due = || report.vm.disks.iter().filter(is_due);
-        let Some(disk) = due().find(|disk| !is_sent(disk)) else {
-            return Ok(due().map(|disk| disk.target.clone()).collect());
+        let required_disks = || report.vm.disks.iter().filter(must_be_replicated);
+        let Some(disk) = required_disks().find(|disk| !is_sent(disk)) else {
+            return Ok(required_disks().map(|disk| disk.target.clone()).collect());
         };
         let message =
             format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
@@ -296,21 +296,21 @@ impl Failover {
     /// Returns true if `point` includes all `disks`. Points omit an added disk until its initial replication is done.
     async fn point_has_disks(&self, vm: VmId, point: PointName, disks: &[DiskTarget]) -> bool {
         let folder = self.senders.folder_path(vm);
-        let sent = blocking(move || Ok(SenderRecord::read(&folder).and_then(|record| record.acknowledged))).await;
-        sent.ok().flatten().is_none_or(|sent| {
-            let is_in_point = sent.tip.sequence <= point.sequence || sent.tip.root == point.root;
-            is_in_point && disks.iter().all(|disk| sent.disks.iter().any(|(target, _)| target == disk))
+        let content = blocking(move || Ok(SenderRecord::read(&folder).and_then(|record| record.acknowledged))).await;
+        content.ok().flatten().is_none_or(|content| {
+            let is_in_point = content.tip.sequence <= point.sequence || content.tip.root == point.root;
+            is_in_point && disks.iter().all(|disk| content.disks.iter().any(|(target, _)| target == disk))
         })
     }
 
     /// Asks the other site to take over or decline the VM, and commits the answer.
     async fn request_handover(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         let state = self.node.state();
-        let wish = handover_request(&VmRecord { departure: Some(departure), ..state.vm(vm) });
-        let (Some(wish), Some(point)) = (wish, departure.state.released()) else { return Ok(()) };
+        let request = handover_request(&VmRecord { departure: Some(departure), ..state.vm(vm) });
+        let (Some(request), Some(point)) = (request, departure.state.released()) else { return Ok(()) };
         let peer = state.peers.get(&primary.to).ok_or_else(|| Refusal::not_found("peer", primary.to.as_str()))?;
         let (id, order) = (departure.id, departure.order);
-        let answer = peers::ask_peer(&self.node, peer, &rpc::release(vm, id, order, point, wish)).await??;
+        let answer = peers::ask_peer(&self.node, peer, &rpc::release(vm, id, order, point, request)).await??;
         let Some(step) = step_after_response(id, departure.state, answer) else { return Ok(()) };
         let message = match &step {
             FailoverStep::Departed { .. } => format!("{} has taken over {}", primary.to, primary.vm.name),

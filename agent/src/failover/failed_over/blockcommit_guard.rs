@@ -74,15 +74,15 @@ impl FailedOverVms {
         .await
     }
 
-    /// Refreshes the locks of the VMs in `with_runs` and of those already guarded. For the replicas in `marks`,
+    /// Refreshes the locks of the VMs in `with_runs` and of those already guarded. For the replicas in `with_overwrites`,
     /// reclaims overwritten files that no VM uses any more.
-    pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, marks: &BTreeSet<VmId>) {
+    pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, with_overwrites: &BTreeSet<VmId>) {
         let guarded: BTreeSet<VmId> = self.guards.locked.lock().keys().copied().collect();
         for vm in guarded.union(with_runs) {
             _ = self.lock_backing_files(*vm).await;
         }
-        self.guards.overwritten.lock().retain(|vm, _| marks.contains(vm));
-        for vm in marks {
+        self.guards.overwritten.lock().retain(|vm, _| with_overwrites.contains(vm));
+        for vm in with_overwrites {
             if let Err(refusal) = self.reclaim_overwritten_files(*vm).await {
                 tracing::debug!(%vm, %refusal, "a file of a replica still belongs to QEMU's user");
             }
@@ -135,10 +135,10 @@ impl FailedOverVms {
         if suspects.is_empty() {
             return Ok(());
         }
-        let found = blocking(move || {
-            let taken = suspects.into_iter().filter_map(|(replica_vm, used_by, image, folders)| {
+        let overwritten_files = blocking(move || {
+            let overwritten = suspects.into_iter().filter_map(|(replica_vm, used_by, image, folders)| {
                 let folder = links::identity(durable::folder_of(&image.path))?;
-                let folder = folders.iter().find(|own| links::identity(own) == Some(folder))?;
+                let folder = folders.iter().find(|candidate| links::identity(candidate) == Some(folder))?;
                 let name = image.path.file_name()?.to_str()?.to_owned();
                 (!marked_in(folder).contains(&name)).then_some(OverwrittenFile {
                     replica_vm,
@@ -147,10 +147,10 @@ impl FailedOverVms {
                     name,
                 })
             });
-            Ok(Vec::from_iter(taken))
+            Ok(Vec::from_iter(overwritten))
         });
-        for taken in found.await? {
-            self.mark_overwritten_file(taken).await?;
+        for overwritten in overwritten_files.await? {
+            self.mark_overwritten_file(overwritten).await?;
         }
         Ok(())
     }

@@ -17,8 +17,8 @@ use crate::node::vm_locations;
 
 impl FailedOverVms {
     /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits the result.
-    /// The branch expires unless `keep` is set.
-    pub(in crate::failover) async fn cancel_failover(&self, run: &DesiredRun, keep: bool) -> Result<(), Refusal> {
+    /// The branch expires unless `keep_branch` is set.
+    pub(in crate::failover) async fn cancel_failover(&self, run: &DesiredRun, keep_branch: bool) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
         self.tasks.set_step(vm, Step::Stopping, Some(vm));
 
@@ -28,7 +28,7 @@ impl FailedOverVms {
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
-        let end = if keep { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
+        let end = if keep_branch { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
         if has_files {
             self.close_run(&run.replica, id, end).await?;

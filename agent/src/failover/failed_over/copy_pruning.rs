@@ -32,7 +32,7 @@ impl FailedOverVms {
         let vm = replica.vm.id;
         self.replicas.materialize_if_tick(vm, point).await;
         let mut guard = self.replicas.lock_with_fork(replica).await?;
-        let first_own = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
+        let first_own_point = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
         let Some(sequence) = find_sequence(guard.manifest(), point) else {
             // Without the VM's start point this copy is useless, so leave the in-sync set.
             drop(guard);
@@ -45,7 +45,7 @@ impl FailedOverVms {
             self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&self.node.name));
             return Ok(());
         };
-        let guard = blocking(move || guard.retain_only_and_from(sequence, first_own).map(|()| guard)).await?;
+        let guard = blocking(move || guard.retain_only_and_from(sequence, first_own_point).map(|()| guard)).await?;
         self.replicas.refresh_stats(vm, replica.epoch, &guard);
         self.pruned_copies.lock().insert(replica.vm.id, id);
         Ok(())

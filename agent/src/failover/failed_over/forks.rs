@@ -51,39 +51,39 @@ struct ForkWorkerState {
 impl FailedOverVms {
     /// Starts the fork worker. It runs outside the VM's task slot, because a cancel must not wait for a slow fork.
     pub(in crate::failover) fn start_fork_worker(&self) {
-        self.node.start_worker("forks", Wake::on_change(CHECK_INTERVAL), self, |this, memory| {
-            Box::pin(this.reconcile_forks(memory))
+        self.node.start_worker("forks", Wake::on_change(CHECK_INTERVAL), self, |this, worker_state| {
+            Box::pin(this.reconcile_forks(worker_state))
         });
     }
 
-    async fn reconcile_forks(&self, memory: &mut ForkWorkerState) {
-        let ForkWorkerState { tasks, busy, met } = memory;
-        while let Some(Ok((vm, done))) = tasks.try_join_next() {
+    async fn reconcile_forks(&self, worker_state: &mut ForkWorkerState) {
+        let ForkWorkerState { tasks, busy, met } = worker_state;
+        while let Some(Ok((vm, result))) = tasks.try_join_next() {
             busy.remove(&vm);
-            met.extend(done.map(|needs| (vm, needs)));
+            met.extend(result.map(|required| (vm, required)));
         }
         let state = self.node.state();
         let copies = state.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
         met.retain(|vm, _| state.replicas.contains(vm));
         for replica in copies.filter(|_| state.knows_own_points()) {
-            let (vm, needs) = (replica.vm.id, required_points(&state, replica.vm.id));
-            let is_met = needs == met.get(&vm).copied().unwrap_or(RequiredPoints { start: None, fork: None });
+            let (vm, required) = (replica.vm.id, required_points(&state, replica.vm.id));
+            let is_met = required == met.get(&vm).copied().unwrap_or(RequiredPoints { start: None, fork: None });
             if (is_met && !self.must_fork(&state, replica)) || !busy.insert(vm) {
                 continue;
             }
             let (this, replica) = (self.clone(), replica.clone());
             tasks.spawn(async move {
-                let done = this
+                let result = this
                     .node
                     .supervisor
-                    .isolate_panic("forks", Box::pin(this.fork_replica(&replica, needs)))
+                    .isolate_panic("forks", Box::pin(this.fork_replica(&replica, required)))
                     .await
                     .flatten();
-                if let Err(refusal) = &done {
+                if let Err(refusal) = &result {
                     tracing::info!(%vm, %refusal, "cannot create recovery points for a failed-over VM yet; retrying");
                     sleep(RETRY_PAUSE).await;
                 }
-                (vm, done.ok().map(|()| needs))
+                (vm, result.ok().map(|()| required))
             });
         }
     }
@@ -96,9 +96,9 @@ impl FailedOverVms {
         replica.holder == self.node.me && (state.must_fork_back(vm) || (is_fork_due(state, vm) && is_up()))
     }
 
-    async fn fork_replica(&self, replica: &Replica, needs: RequiredPoints) -> Result<(), Refusal> {
+    async fn fork_replica(&self, replica: &Replica, required: RequiredPoints) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        if let Some(start) = needs.start.filter(|_| replica.holder != self.node.me) {
+        if let Some(start) = required.start.filter(|_| replica.holder != self.node.me) {
             self.replicas.materialize_if_tick(vm, start).await;
         }
         // Hold the store's lock across the commit, or an incoming change set could take the same number.

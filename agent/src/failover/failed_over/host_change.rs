@@ -80,9 +80,9 @@ impl FailedOverVms {
             return Ok(Err(why));
         }
         if !self.node.state().has_forked(vm) {
-            let has_started =
+            let started_error =
                 Refusal::new(Class::Refused, codes::STILL_RUNNING, "the VM has already started on this host");
-            return Ok(if self.lock_if_unstarted(run).await? { Ok(()) } else { Err(has_started) });
+            return Ok(if self.lock_if_unstarted(run).await? { Ok(()) } else { Err(started_error) });
         }
         if let Some(obstacle) = self.stop_for_restart(run).await? {
             return Ok(Err(obstacle));
@@ -112,22 +112,22 @@ impl FailedOverVms {
             self.tasks.set_step(vm, Step::Sending, Some(vm));
             self.tasks.set_error(vm, Task::OfferHome, None);
         }
-        let stored = async {
+        let create_point = async {
             if is_last { self.send_last_writes(run).await } else { self.senders.create_point(vm, false).await }
         };
-        let taking = async {
+        let capture = async {
             tokio::select! {
                 biased;
                 full = self.until_disks_are_served(vm) => full?,
-                taken = stored => return taken.map(|taken| (point_name(&taken.point), Some(taken))),
+                captured = create_point => return captured.map(|captured| (point_name(&captured.point), Some(captured))),
             }
             self.read_live_disks(run, is_last).await.map(|point| (point, None))
         };
         let mut states = self.node.consensus.watch_state();
         let ended =
             async { _ = states.wait_for(|state| state.outbound(vm).is_none_or(|now| now.token != token)).await };
-        let (point, _held) = tokio::select! {
-            taken = taking => taken?,
+        let (point, _point_hold) = tokio::select! {
+            captured = capture => captured?,
             () = ended => return Ok(()),
         };
         let offer = FailbackStep::Offer { token, point, is_last };
@@ -152,11 +152,11 @@ impl FailedOverVms {
         if !is_last {
             return self.senders.capture_live_disks(vm).await;
         }
-        let before = self.stopped_report(run).await?.run;
+        let run_before = self.stopped_report(run).await?.run;
         let point = self.senders.capture_live_disks(vm).await?;
-        let changed =
+        let changed_error =
             || Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks have changed since it was stopped");
-        (self.stopped_report(run).await?.run == before).then_some(point).ok_or_else(changed)
+        (self.stopped_report(run).await?.run == run_before).then_some(point).ok_or_else(changed_error)
     }
 
     /// Shuts the VM down. Returns the obstacle if something prevents restarting it elsewhere.
@@ -164,12 +164,12 @@ impl FailedOverVms {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
         self.tasks.set_step(vm, Step::Stopping, Some(vm));
         let is_running = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
-        let unsent = self.senders.sender_status(vm).and_then(|sender| {
+        let send_blocker = self.senders.sender_status(vm).and_then(|sender| {
             // With a sender error or backlog, the VM would be off until that clears.
             sender.reading.0.left_out.or(sender.fault.or_else(|| self.senders.backlog_error(vm)).filter(|_| is_running))
         });
         let overdue = pending_start::overdue_error(&self.node.state(), vm, pending_starts::now(&self.node));
-        if let Some(obstacle) = overdue.or(unsent).or(self.local.obstacle_to_stop(&run.replica.vm).await?) {
+        if let Some(obstacle) = overdue.or(send_blocker).or(self.local.obstacle_to_stop(&run.replica.vm).await?) {
             return Ok(Some(obstacle));
         }
         // Skip the shutdown if the move was cancelled in the meantime, because nothing would restart the VM.
@@ -183,9 +183,9 @@ impl FailedOverVms {
     }
 
     async fn stopped_report(&self, run: &DesiredRun) -> Result<VmReport, Refusal> {
-        let listed = self.node.vms.service()?.list().await?;
+        let reports = self.node.vms.service()?.list().await?;
         let report =
-            listed.into_iter().find(|entry| entry.vm.id == run.replica.vm.id && entry.state == VmState::Stopped);
+            reports.into_iter().find(|entry| entry.vm.id == run.replica.vm.id && entry.state == VmState::Stopped);
         report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 
@@ -195,11 +195,11 @@ impl FailedOverVms {
         let excluded = self.node.state().site.excluded(vm).to_vec();
         for _ in 0..FINAL_POINT_ATTEMPTS {
             let stopped = self.stopped_report(run).await?;
-            let last = self.senders.create_point(vm, false).await?;
-            let is_sent = |disk: &_| excluded.contains(disk) || last.content.disks.iter().any(|(sent, _)| sent == disk);
-            let has_all = stopped.vm.disks.iter().all(|disk| is_sent(&disk.target));
-            if has_all && self.stopped_report(run).await?.run == stopped.run {
-                return Ok(last);
+            let final_point = self.senders.create_point(vm, false).await?;
+            let is_sent = |disk: &_| excluded.contains(disk) || final_point.content.disks.iter().any(|(sent, _)| sent == disk);
+            let has_all_disks = stopped.vm.disks.iter().all(|disk| is_sent(&disk.target));
+            if has_all_disks && self.stopped_report(run).await?.run == stopped.run {
+                return Ok(final_point);
             }
         }
         Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks have changed since it was stopped"))

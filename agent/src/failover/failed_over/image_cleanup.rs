@@ -63,9 +63,9 @@ impl FailedOverVms {
     ) -> Result<Option<Refusal>, Refusal> {
         let host = host_facts(&self.node, file_uses(&self.node, replica.vm.id).await).await?;
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        let (store, kept) = blocking(move || store.close_run(id, &end, &host).map(|kept| (store, kept))).await?;
+        let (store, keep_reason) = blocking(move || store.close_run(id, &end, &host).map(|keep_reason| (store, keep_reason))).await?;
         self.replicas.refresh_stats(replica.vm.id, replica.epoch, &store);
-        self.lock_backing_files(replica.vm.id).await.map(|()| kept)
+        self.lock_backing_files(replica.vm.id).await.map(|()| keep_reason)
     }
 
     /// Closes all failover runs of `replica` after the VM has left this host.
@@ -78,7 +78,7 @@ impl FailedOverVms {
         let (vm, host) = (replica.vm.id, host_facts(&self.node, uses).await?);
         let should_warn = matches!(end, End::Left(_));
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        let (store, kept) = blocking(move || store.close_failovers(&end, &host).map(|kept| (store, kept))).await?;
+        let (store, kept_branches) = blocking(move || store.close_failovers(&end, &host).map(|kept_branches| (store, kept_branches))).await?;
         self.replicas.refresh_stats(vm, replica.epoch, &store);
         drop(store);
         self.lock_backing_files(vm).await?;
@@ -87,7 +87,7 @@ impl FailedOverVms {
             // folder.
             self.replicas.close(vm).await;
         }
-        kept.iter().filter(|_| should_warn).for_each(|(id, why)| self.report_kept_branch(replica, *id, why));
+        kept_branches.iter().filter(|_| should_warn).for_each(|(id, why)| self.report_kept_branch(replica, *id, why));
         Ok(())
     }
 
@@ -138,7 +138,7 @@ impl FailedOverVms {
             Err(why) if why.code != USE_UNKNOWN && !why.is_retryable() => {
                 set_expiry(&branch.folder, None).and(Err(why))
             }
-            decided => decided,
+            result => result,
         });
         if self.replicas.remove_branch(vm, id, evidence.await?).await? {
             let message = format!("branch {id} (a saved version of the disks) of VM {vm} expired and was removed");
@@ -184,15 +184,15 @@ struct StorageScan {
 
 /// Scans `locations` for branches, failover images and overwritten recovery points. Performs blocking I/O.
 fn scan_storage(locations: &[PathBuf]) -> StorageScan {
-    let mut found = StorageScan::default();
+    let mut scan = StorageScan::default();
     for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {
         let name = folder.file_name().to_string_lossy().into_owned();
         let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
-        found.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
+        scan.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
         if name == vm.to_string() {
-            found.with_runs.extend(has_failovers(&folder.path()).then_some(vm));
-            found.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
+            scan.with_runs.extend(has_failovers(&folder.path()).then_some(vm));
+            scan.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
         }
     }
-    found
+    scan
 }

@@ -31,13 +31,13 @@ impl FailedOverVms {
     /// Creates the images of `run` unless they exist, repairing the recovery point if needed.
     pub(super) async fn prepare_images(&self, run: &DesiredRun, store: &SharedStore) -> Result<RunFolder, Refusal> {
         loop {
-            let (folder, known) = self.open_run_folder(run, store).await?;
+            let (folder, known_damage) = self.open_run_folder(run, store).await?;
             let folder = self.resume_last_images(run, folder).await?;
             let needs_copy = run.replica.vm.disks.iter().any(|disk| run.is_raw(&disk.target));
-            if folder.is_made() || !needs_copy || known.is_empty() {
+            if folder.is_made() || !needs_copy || known_damage.is_empty() {
                 match self.make_images(run, folder).await {
                     Err(refusal) if Code::of(&refusal) == Some(Code::Damaged) => {}
-                    made => return made,
+                    result => return result,
                 }
             } else {
                 drop(folder);
@@ -46,7 +46,7 @@ impl FailedOverVms {
             // No VM was registered yet, so the run's files are unused.
             let host = host_facts(&self.node, Ok(Vec::new())).await?;
             blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
-            if let Err(refusal) = self.repair_start_point(run, store, known).await {
+            if let Err(refusal) = self.repair_start_point(run, store, known_damage).await {
                 let mut states = self.node.consensus.watch_state();
                 drop(timeout(REPAIR_RETRY_DELAY, states.wait_for(|state| !run.is_current(state))).await);
                 return Err(refusal);
@@ -61,11 +61,11 @@ impl FailedOverVms {
         store: &SharedStore,
         folder: RunFolder,
     ) -> Result<RunFolder, Refusal> {
-        let (this, wanted) = (self.clone(), run.clone());
-        let (is_due, folder) =
-            blocking(move || Ok((folder.may_have_long_chains() && !this.may_be_running(&wanted, &folder), folder)))
+        let (this, desired_run) = (self.clone(), run.clone());
+        let (should_shorten, folder) =
+            blocking(move || Ok((folder.may_have_long_chains() && !this.may_be_running(&desired_run, &folder), folder)))
                 .await?;
-        if !is_due {
+        if !should_shorten {
             return Ok(folder);
         }
         let (this, run, mut guard) = (self.clone(), run.clone(), Arc::clone(store).lock_owned().await);
@@ -104,21 +104,21 @@ impl FailedOverVms {
         blocking(move || {
             let folder = guard.begin_run(id, point, test)?;
             let entry = guard.manifest().point(point.sequence);
-            let known = entry.map_or_else(Vec::new, |entry| guard.damage_of(entry));
-            Ok((folder, known))
+            let known_damage = entry.map_or_else(Vec::new, |entry| guard.damage_of(entry));
+            Ok((folder, known_damage))
         })
         .await
     }
 
-    /// Repairs the run's recovery point, and fails if damage remains. If `known` is empty, verifies the whole point.
+    /// Repairs the run's recovery point, and fails if damage remains. If `known_damage` is empty, verifies the whole point.
     async fn repair_start_point(
         &self,
         run: &DesiredRun,
         store: &SharedStore,
-        known: Vec<Damage>,
+        known_damage: Vec<Damage>,
     ) -> Result<(), Refusal> {
         let (vm, sequence) = (run.replica.vm.id, run.point.sequence);
-        let remaining = if known.is_empty() {
+        let remaining = if known_damage.is_empty() {
             let mut verification = self.replicas.verify_point(vm, Some(sequence), true).await?;
             while verification.verified_at.is_none() && verification.damage.is_none() {
                 sleep(CHECK_INTERVAL).await;
@@ -128,7 +128,7 @@ impl FailedOverVms {
         } else {
             let entry = store.lock().await.manifest().point(sequence).cloned();
             let entry = entry.ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
-            let (_, remaining) = self.replicas.repair_point(&run.replica, &entry, known).await?;
+            let (_, remaining) = self.replicas.repair_point(&run.replica, &entry, known_damage).await?;
             self.replicas.refresh_stats(vm, run.replica.epoch, &*store.lock().await);
             remaining.first().map(ToString::to_string)
         };
@@ -146,8 +146,8 @@ impl FailedOverVms {
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
             let mut progress = |bytes| {
-                if let Some(figures) = this.node.failover_progress.lock().get_mut(&run.replica.vm.id) {
-                    figures.prepared_bytes = bytes;
+                if let Some(status) = this.node.failover_progress.lock().get_mut(&run.replica.vm.id) {
+                    status.prepared_bytes = bytes;
                 }
                 this.ensure_run_active(&run)
             };

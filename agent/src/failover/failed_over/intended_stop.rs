@@ -15,16 +15,16 @@ use crate::node::Node;
 /// Commits whether `vm` should stay off. Does nothing unless it is failed over and all hosts support the record.
 pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
     let state = node.state();
-    let is_due = state.level >= feature::FAILED_OVER_RECORDS && state.stays_off(vm) != stays_off;
-    let Some(run) = state.running(vm).filter(|_| is_due) else { return Ok(()) };
+    let should_commit = state.level >= feature::FAILED_OVER_RECORDS && state.stays_off(vm) != stays_off;
+    let Some(run) = state.running(vm).filter(|_| should_commit) else { return Ok(()) };
     node.proposer.commit(change_command(vm, run.id, StayChange::StayOff(stays_off))).await.map(drop)
 }
 
 impl LocalVms {
     /// Asks the VM service whether `vm` is running, because the cached report may predate a stop.
     pub(in crate::failover) async fn is_running_now(&self, vm: VmId) -> Result<bool, Refusal> {
-        let listed = self.node.vms.service()?.list().await?;
-        Ok(listed.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
+        let reports = self.node.vms.service()?.list().await?;
+        Ok(reports.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
     }
 
     /// Returns true if the VM should not be started in this `boot`, because it arrived off or was stopped on purpose.

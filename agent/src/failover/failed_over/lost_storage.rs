@@ -42,15 +42,15 @@ impl FailedOverVms {
         let replica = state.replicas.get(&vm).ok_or_else(|| no_failover_error(vm))?;
         let Ok(folder) = self.replicas.folder(&replica.storage, vm) else { return Ok(true) };
         let images = images_of(&folder, state.running(vm).ok_or_else(|| no_failover_error(vm))?.id);
-        let were_made = state.has_forked(vm);
+        let were_created = state.has_forked(vm);
         // Check single images only if the VM reports an error: an operator may have detached and deleted one on
         // purpose.
         let sending = state.sending(vm).filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.fault.is_some()));
-        let recorded =
+        let image_paths =
             sending.into_iter().flat_map(|sending| sending.vm.launch.images).map(|image| PathBuf::from(image.path));
         blocking(move || {
-            let has_each = recorded.filter(|image| image.starts_with(&images)).all(|image| is_chain_complete(&image));
-            Ok(check_acknowledged(&folder).is_err() || (were_made && !images.exists()) || !has_each)
+            let has_all_chains = image_paths.filter(|image| image.starts_with(&images)).all(|image| is_chain_complete(&image));
+            Ok(check_acknowledged(&folder).is_err() || (were_created && !images.exists()) || !has_all_chains)
         })
         .await
     }
@@ -69,7 +69,7 @@ impl FailedOverVms {
     pub(crate) async fn abandon_lost_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica =
-            state.replicas.get(&vm).filter(|one| one.holder == self.node.me).ok_or_else(|| no_failover_error(vm))?;
+            state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me).ok_or_else(|| no_failover_error(vm))?;
         if !self.lacks_images(vm).await? {
             let host = &self.node.name;
             let message = format!("{host} is still reachable and still has the disk images of {}", replica.vm.name);
@@ -80,14 +80,14 @@ impl FailedOverVms {
         }
         let is_running = self.local.is_running_now(vm).await?;
         let Some(to) = to else { return Ok(()) };
-        let busy = |_| {
+        let busy_error = |_| {
             Refusal::new(
                 Class::Failed,
                 codes::VM_BUSY,
                 "an earlier operation on the VM is stuck; check the host's storage and try again",
             )
         };
-        let _guard = timeout(TASK_WAIT_TIMEOUT, self.tasks.acquire(vm)).await.map_err(busy)?;
+        let _guard = timeout(TASK_WAIT_TIMEOUT, self.tasks.acquire(vm)).await.map_err(busy_error)?;
         self.local.lock(vm, true).await?;
         if is_running {
             // Stopping fails when it saves the definition next to the lost images. Rely on the check below instead.

@@ -51,8 +51,8 @@ impl FailedOverVms {
         if !self.node.state().may_give_back(vm) {
             return Box::pin(self.start_run(run.clone())).await;
         }
-        let unknown = StartAttempts { may_have_started: self.has_made_images(run).await?, ..StartAttempts::default() };
-        let mut attempts = self.start_attempts.lock().entry(run.id).or_insert(unknown).clone();
+        let initial = StartAttempts { may_have_started: self.has_made_images(run).await?, ..StartAttempts::default() };
+        let mut attempts = self.start_attempts.lock().entry(run.id).or_insert(initial).clone();
         let why = match &attempts.rollback_reason {
             Some(why) => why.clone(),
             None => {
@@ -64,11 +64,11 @@ impl FailedOverVms {
                 if !should_roll_back || !is_unstarted {
                     return Err(why);
                 }
-                let verdict = rollback_error(&self.node.name, why);
+                let reason = rollback_error(&self.node.name, why);
                 self.start_attempts
                     .lock()
-                    .insert(run.id, StartAttempts { rollback_reason: Some(verdict.clone()), ..attempts });
-                verdict
+                    .insert(run.id, StartAttempts { rollback_reason: Some(reason.clone()), ..attempts });
+                reason
             }
         };
         let message = format!("{}: {why}", run.replica.vm.name);
@@ -80,9 +80,9 @@ impl FailedOverVms {
     /// Records a failed start, and returns true if it is time to roll back. Timeouts do not count as failures.
     fn count_failure(&self, attempts: &mut StartAttempts, why: &Refusal) -> bool {
         // Without its files, nothing shows whether the VM has run.
-        let is_unknown = why.class == Class::Unreachable || why.code == codes::RUN_LOST;
-        attempts.may_have_started |= is_unknown;
-        if is_unknown || TRANSIENT_CODES.contains(&why.code.as_str()) {
+        let may_have_run = why.class == Class::Unreachable || why.code == codes::RUN_LOST;
+        attempts.may_have_started |= may_have_run;
+        if may_have_run || TRANSIENT_CODES.contains(&why.code.as_str()) {
             return false;
         }
         attempts.failures += 1;
@@ -102,8 +102,8 @@ impl FailedOverVms {
         if self.local.is_running_now(vm).await? {
             return Ok(false);
         }
-        let is_certain = self.start_attempts.lock().get(&run.id).is_some_and(|attempts| !attempts.may_have_started);
-        if is_certain && !self.was_started(vm, run.id).await? {
+        let all_starts_failed = self.start_attempts.lock().get(&run.id).is_some_and(|attempts| !attempts.may_have_started);
+        if all_starts_failed && !self.was_started(vm, run.id).await? {
             return Ok(true);
         }
         // Otherwise, only untouched overlays can prove that the VM never ran.

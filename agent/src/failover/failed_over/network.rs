@@ -40,9 +40,9 @@ pub(in crate::failover) fn load_or_create(
     id: PromotionId,
     paths: &NetworkPlaces,
 ) -> Result<NetworkConfig, Refusal> {
-    let unreadable = |error| fault("read", &paths.network, &error);
+    let read_error = |error| fault("read", &paths.network, &error);
     let stored = match fs::read(&paths.network) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unreadable(error.into()))?,
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| read_error(error.into()))?,
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let plans = plan_for_replica(state, replica);
             let seeded = plans.iter().any(AdapterPlan::has_changes);
@@ -50,11 +50,11 @@ pub(in crate::failover) fn load_or_create(
                 seed_image::write(&paths.seed, &build_seed(id, &plans))?;
             }
             let stored = StoredConfig { adapters: plans.iter().map(AdapterPlan::planned_adapter).collect(), seeded };
-            let bytes = serde_json::to_vec(&stored).map_err(|error| unreadable(error.into()))?;
+            let bytes = serde_json::to_vec(&stored).map_err(|error| read_error(error.into()))?;
             durable::replace(&paths.network, &bytes)?;
             stored
         }
-        Err(error) => return Err(unreadable(error)),
+        Err(error) => return Err(read_error(error)),
     };
     let StoredConfig { adapters, seeded } = stored;
     Ok(NetworkConfig { adapters, seed: seeded.then(|| paths.seed.clone()) })

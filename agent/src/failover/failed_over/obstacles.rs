@@ -71,8 +71,8 @@ impl Admissions {
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
         // A VM that is failed over to another node may be about to move here.
         let runs_elsewhere = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder != self.node.me);
-        let at_rest = !state.vm(vm).is_pinned() || runs_elsewhere;
-        let Some(replica) = replica.filter(|_| at_rest) else { return self.run_status(vm) };
+        let is_standby = !state.vm(vm).is_pinned() || runs_elsewhere;
+        let Some(replica) = replica.filter(|_| is_standby) else { return self.run_status(vm) };
         if let Some(test_status) = self.failing_test(&state, vm) {
             return Some(test_status);
         }

@@ -95,11 +95,11 @@ pub(in crate::failover) fn service_timeout_error(action: &str) -> Refusal {
 impl FailedOverVms {
     /// Forgets the runs that should no longer be up, so that they are restarted if they are required again.
     pub(in crate::failover) fn prune_runs(&self, state: &State) {
-        let present: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
-        self.start_attempts.lock().retain(|id, _| present.contains(id));
-        let mut wanted = BTreeSet::new();
+        let active_runs: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
+        self.start_attempts.lock().retain(|id, _| active_runs.contains(id));
+        let mut local_runs = BTreeSet::new();
         for vm in state.failovers() {
-            wanted.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
+            local_runs.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
             let is_open =
                 vm.promotion.is_some_and(|failover| failover.holder == self.node.me && !failover.state.is_over());
             if is_open
@@ -107,10 +107,10 @@ impl FailedOverVms {
                 && state.planned_restart(vm.id).is_none()
                 && state.stops_for_failback(vm.id).is_none()
             {
-                wanted.extend(state.running(vm.id).map(|running| running.id));
+                local_runs.extend(state.running(vm.id).map(|running| running.id));
             }
         }
-        self.settled_runs.lock().retain(|(id, _)| wanted.contains(id));
+        self.settled_runs.lock().retain(|(id, _)| local_runs.contains(id));
     }
 
     pub(in crate::failover) fn run_progress(&self, run: &DesiredRun) -> RunProgress {
@@ -213,8 +213,8 @@ impl FailedOverVms {
             self.record_incarnation(vm).await?;
             self.close_previous_run(&run, &store).await?;
         }
-        let own = folder.own_disks()?.unwrap_or_default();
-        let completed = self.verify_and_prune_points(&run, &store, &folder, &own).await?;
+        let own_disks = folder.own_disks()?.unwrap_or_default();
+        let completed = self.verify_and_prune_points(&run, &store, &folder, &own_disks).await?;
         if !test {
             // The VM may still be locked from when this site was its primary.
             self.restores.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
@@ -226,8 +226,8 @@ impl FailedOverVms {
         if !run.is_current(&self.node.state()) {
             return Ok(());
         }
-        self.register_and_start(&run, &folder, own.clone()).await?;
-        self.failbacks.forget_old_images(vm, &own).await?;
+        self.register_and_start(&run, &folder, own_disks.clone()).await?;
+        self.failbacks.forget_old_images(vm, &own_disks).await?;
         self.settled_runs.lock().insert((id, completed));
         Ok(())
     }
@@ -239,13 +239,13 @@ impl FailedOverVms {
         run: &DesiredRun,
         store: &SharedStore,
         folder: &RunFolder,
-        own: &OwnDisks,
+        own_disks: &OwnDisks,
     ) -> Result<bool, Refusal> {
         let DesiredRun { id, point, .. } = *run;
         let vm = run.replica.vm.id;
-        let all_raw = own.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
-        let is_unread = run.needs_verification && !all_raw && store.lock().await.is_unread(point.sequence);
-        if is_unread && let Err(refusal) = self.replicas.verify_point(vm, Some(point.sequence), true).await {
+        let all_raw = own_disks.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
+        let is_unverified = run.needs_verification && !all_raw && store.lock().await.is_unread(point.sequence);
+        if is_unverified && let Err(refusal) = self.replicas.verify_point(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "could not start verifying the recovery point; starting the VM anyway");
         }
         let is_compared = !folder.is_of_branch();
@@ -254,21 +254,21 @@ impl FailedOverVms {
             self.mark_overwritten_points(&self.node.vms.service()?.list().await?).await?;
         }
         let (mut guard, now) = (Arc::clone(store).lock_owned().await, self.node.outside.clock.wall());
-        let first_own = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
+        let first_own_point = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
         blocking(move || {
             if all_raw {
                 // Every byte was compared with its hash while it was copied.
                 if let Some(entry) = guard.manifest().point(point.sequence).filter(|_| is_compared).cloned() {
-                    let known = guard.damage_of(&entry);
-                    guard.take_examined(&entry, now, &[], &known)?;
+                    let known_damage = guard.damage_of(&entry);
+                    guard.take_examined(&entry, now, &[], &known_damage)?;
                 }
                 guard.release_run(id)?;
             }
             // If this point is damaged, an older point may be the only intact one.
-            let is_whole = guard.manifest().point(point.sequence).is_none_or(|own| guard.damage_of(own).is_empty());
+            let is_intact = guard.manifest().point(point.sequence).is_none_or(|entry| guard.damage_of(entry).is_empty());
             // A modified file may mean that a `blockcommit` into a recovery point is in progress.
-            if completed && is_whole && !guard.is_touched(point.sequence) {
-                guard.retain_only_and_from(point.sequence, first_own)
+            if completed && is_intact && !guard.is_touched(point.sequence) {
+                guard.retain_only_and_from(point.sequence, first_own_point)
             } else {
                 Ok(())
             }
@@ -295,24 +295,24 @@ impl FailedOverVms {
         if !was_started && run.id == run.failover && self.node.state().lineage(vm).is_none() {
             return Ok(false);
         }
-        let elsewhere = vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
+        let location_check = vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
         if was_started {
-            return Ok(elsewhere.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
+            return Ok(location_check.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
         }
-        elsewhere?;
+        location_check?;
         self.archive_old_copy(vm).await.map(|()| false)
     }
 
-    async fn register_and_start(&self, run: &DesiredRun, folder: &RunFolder, own: OwnDisks) -> Result<(), Refusal> {
+    async fn register_and_start(&self, run: &DesiredRun, folder: &RunFolder, own_disks: OwnDisks) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let vm = spec_at_point(run, folder);
         let launch = &vm.launch;
         let images: BTreeMap<DiskTarget, std::path::PathBuf> = vm
             .disks
             .iter()
-            .filter(|disk| !own.disks.contains(&disk.target))
+            .filter(|disk| !own_disks.disks.contains(&disk.target))
             .map(|disk| (disk.target.clone(), folder.image(&disk.target, run.is_raw(&disk.target))))
-            .chain(own.new.clone())
+            .chain(own_disks.new.clone())
             .collect();
         let command = launch_command(launch, &images);
         let startable = !command.is_empty();
@@ -326,7 +326,7 @@ impl FailedOverVms {
         let spec = VmSpec { id: run.vm(), name, adapters: network.adapters, ..vm.clone() };
         let startup = Some(Startup { test: run.test, command, images, seed: network.seed });
         let mut terms = self.local.start_terms(&run.replica).await?;
-        terms.own_disks = own.disks.into_iter().filter(|disk| !own.new.contains_key(disk)).collect();
+        terms.own_disks = own_disks.disks.into_iter().filter(|disk| !own_disks.new.contains_key(disk)).collect();
         if self.node.vms.abilities().await?.connects_tests {
             terms.in_drill = self.test_networks.connect_vm(&self.node, vm.id, run.id).await?;
         }
@@ -343,13 +343,13 @@ impl FailedOverVms {
         let is_barred = !run.test && self.local.cached_lock_state(vm.id) == Some(true);
         if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
             // The failover may be cancelled while this call is queued.
-            let mut stands = false;
+            let mut is_still_required = false;
             let start = async {
-                stands = run.is_current(&self.node.state());
-                if stands { service.start(run.vm()).await } else { Ok(()) }
+                is_still_required = run.is_current(&self.node.state());
+                if is_still_required { service.start(run.vm()).await } else { Ok(()) }
             };
             self.tasks.call_service("start a VM", start).await?;
-            if !stands {
+            if !is_still_required {
                 return Ok(());
             }
             folder.record_start(&boot)?;
@@ -403,8 +403,8 @@ fn spec_at_point(run: &DesiredRun, folder: &RunFolder) -> VmSpec {
 
 /// Returns the name of a test VM, truncating the original name so that the suffix fits.
 fn test_name(vm: &VmName) -> Result<VmName, Refusal> {
-    let kept: String = vm.as_str().chars().take(VM_NAME_MAX - TEST_NAME_SUFFIX.len()).collect();
-    format!("{}{TEST_NAME_SUFFIX}", kept.trim_end()).parse()
+    let prefix: String = vm.as_str().chars().take(VM_NAME_MAX - TEST_NAME_SUFFIX.len()).collect();
+    format!("{}{TEST_NAME_SUFFIX}", prefix.trim_end()).parse()
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ impl FailedOverVms {
         blocking(move || {
             let started_in = std::fs::read_to_string(file)
                 .ok()
-                .and_then(|current_incarnation| current_incarnation.parse().ok())
+                .and_then(|text| text.parse().ok())
                 .unwrap_or(0);
             let was_started_here = folders.iter().any(|folder| has_failovers(folder));
             Ok(Arrival { was_started_here, may_be_forgotten: started_in != current_incarnation })
@@ -71,8 +71,8 @@ impl FailedOverVms {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let Some(ended) = state.ended_run(vm, &self.node.name) else { return Ok(()) };
-        let listed = self.node.vms.service()?.list().await?;
-        let local_vm = listed.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver);
+        let reports = self.node.vms.service()?.list().await?;
+        let local_vm = reports.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver);
         if let Some(report) = local_vm
             && !self.is_current_run(&state, report, ended.id).await?
         {
@@ -93,11 +93,11 @@ impl FailedOverVms {
     /// instance `ended`.
     async fn is_current_run(&self, state: &State, report: &VmReport, ended: PromotionId) -> Result<bool, Refusal> {
         let vm = report.vm.id;
-        let old: Vec<_> = self.replicas.folders(vm).iter().map(|folder| images_of(folder, ended)).collect();
+        let old_folders: Vec<_> = self.replicas.folders(vm).iter().map(|folder| images_of(folder, ended)).collect();
         let mut images = report.images.clone();
         images.retain(|image| is_disk_of_guest(image.target.as_str()));
         let has_other_images =
-            !images.is_empty() && !images.iter().any(|image| old.iter().any(|folder| image.path.starts_with(folder)));
+            !images.is_empty() && !images.iter().any(|image| old_folders.iter().any(|folder| image.path.starts_with(folder)));
         let holder = state.vm(vm).promotion.map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
         let Some(holder) = holder.filter(|_| has_other_images && state.has_forked(vm)) else { return Ok(false) };
         let locations = vm_locations::recent_survey(&self.node, Duration::ZERO).await;
@@ -121,11 +121,11 @@ impl FailedOverVms {
 
     /// Stops the failed-over `vm`, even if its storage is lost. Returns true if this host still has failover files.
     pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId, is_in_points: bool) -> Result<bool, Refusal> {
-        let stopped = self.stop_vm(self.node.vms.service()?.as_ref(), vm).await;
+        let stop_result = self.stop_vm(self.node.vms.service()?.as_ref(), vm).await;
         let has_files = self.has_failover_files(vm).await?;
         // Stopping also saves the VM's definition next to its images, which fails if they are gone or the disk is full.
-        if stopped.is_err() && ((has_files && !is_in_points) || self.local.is_running_now(vm).await?) {
-            stopped?;
+        if stop_result.is_err() && ((has_files && !is_in_points) || self.local.is_running_now(vm).await?) {
+            stop_result?;
         }
         Ok(has_files)
     }
@@ -135,20 +135,20 @@ impl FailedOverVms {
     pub(in crate::failover) async fn stop_superseded_vm(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // List the VMs again: the report that triggered this task may predate a cancel that this host has carried out.
-        let listed = service.list().await?;
-        let Some(report) = listed.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver) else {
+        let reports = service.list().await?;
+        let Some(report) = reports.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver) else {
             return Ok(());
         };
-        let mut origin = self.read_arrival(vm).await?;
+        let mut arrival = self.read_arrival(vm).await?;
         // Removing a VM that is off loses nothing.
-        origin.may_be_forgotten &= report.state == VmState::Running;
-        if !is_failover_revoked(&self.node.state().vm(vm), self.node.me, origin) {
+        arrival.may_be_forgotten &= report.state == VmState::Running;
+        if !is_failover_revoked(&self.node.state().vm(vm), self.node.me, arrival) {
             return Ok(());
         }
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        if !is_failover_revoked(&state.vm(vm), self.node.me, origin) {
+        if !is_failover_revoked(&state.vm(vm), self.node.me, arrival) {
             return Ok(());
         }
         self.remove_local_instance(

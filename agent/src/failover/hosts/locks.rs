@@ -47,9 +47,9 @@ impl LocalVms {
 
     async fn lock_replicas(&self) {
         let state = self.node.state();
-        let is_due =
+        let needs_lock =
             |vm: &VmId| self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
-        for vm in state.replicas.keys().copied().filter(is_due) {
+        for vm in state.replicas.keys().copied().filter(needs_lock) {
             let Some(guard) = self.tasks.try_acquire(vm) else { continue };
             let result = self.lock(vm, true).await;
             drop(guard);

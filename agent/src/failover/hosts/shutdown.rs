@@ -33,10 +33,10 @@ impl LocalVms {
     /// Waits until `vm` is off and returns its report. Fails on timeout, or if another host is running the VM.
     pub(in crate::failover) async fn wait_until_stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
         let service = self.node.vms.service()?;
-        let off = async {
+        let poll_until_off = async {
             loop {
-                let listed = service.list().await?;
-                let report = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+                let reports = service.list().await?;
+                let report = reports.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
                 match report {
                     Some(report) if report.state == VmState::Stopped => return Ok(report),
                     Some(_) => sleep(CHECK_INTERVAL).await,
@@ -47,7 +47,7 @@ impl LocalVms {
                 }
             }
         };
-        let report = timeout(SERVICE_DEADLINE, off).await.unwrap_or_else(|_| {
+        let report = timeout(SERVICE_DEADLINE, poll_until_off).await.unwrap_or_else(|_| {
             Err(Refusal::new(
                 Class::Failed,
                 codes::STILL_RUNNING,
@@ -58,8 +58,8 @@ impl LocalVms {
     }
 
     pub(in crate::failover) async fn primary_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
-        let mut listed = self.node.vms.service()?.list().await?.into_iter();
-        let report = listed.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let mut reports = self.node.vms.service()?.list().await?.into_iter();
+        let report = reports.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
         report.ok_or_else(|| {
             Refusal::not_found("vm", &vm.to_string())
                 .remedy("the VM is no longer on this host; run `landfall vm list` to find it")

@@ -91,8 +91,8 @@ impl Failover {
         {
             self.tasks.spawn_upkeep(self, vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
         }
-        let is_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
-        for vm in bars.reserved.into_iter().filter(|vm| remote_bar(vm).is_none() && !is_restored(vm)) {
+        let is_being_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
+        for vm in bars.reserved.into_iter().filter(|vm| remote_bar(vm).is_none() && !is_being_restored(vm)) {
             let Ok(old) = self.disks.old_images(vm).await else { continue };
             match old.filter(|old| can_still_fail_back(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                 Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
@@ -106,13 +106,13 @@ impl Failover {
     /// Returns the local VMs whose images may be half written by a restore that is no longer in the committed state.
     /// Resumes each restore for which this host has a record, and locks the other VMs.
     fn complete_lost_restores(&self, state: &State, reserved: &[VmId]) -> BTreeSet<VmId> {
-        let begun_here = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
+        let half_written = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
         let is_here = |vm: &&VmId| self.node.vms.vm(**vm).is_some_and(|report| report.role == VmRole::Primary);
         let is_lost = |vm: &&VmId| {
             state.site.restore_of(**vm).is_none() && !state.replicas.contains(*vm) && !state.site.inbound.contains(*vm)
         };
         let lost: BTreeSet<VmId> =
-            begun_here.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
+            half_written.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
         for &vm in &lost {
             match self.restores.can_complete_restore(vm) {
                 true => self

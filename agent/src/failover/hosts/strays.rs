@@ -101,11 +101,11 @@ impl FailedOverVms {
             return Ok(());
         }
         // Use a fresh ID. The definition archived under the failover's ID is the one that a failback uses.
-        let name = PromotionId(self.node.outside.random.u128());
-        self.tasks.call_service("archive a VM's definition", service.retire(vm, name)).await?;
+        let archive_id = PromotionId(self.node.outside.random.u128());
+        self.tasks.call_service("archive a VM's definition", service.retire(vm, archive_id)).await?;
         self.archived_at.lock().insert(vm, Instant::now());
         let message = format!(
-            "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {name}",
+            "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {archive_id}",
             self.node.name
         );
         self.node.events.record(Happening::warning("old_copy", message).vm(vm).node(&self.node.name));

@@ -27,8 +27,8 @@ pub(super) fn disk_damaged_error(why: &Refusal) -> Refusal {
 pub(super) fn ensure_discardable(image: &Image) -> Result<(), Refusal> {
     check_responds(&image.path)
         .map_err(|why| disk_damaged_error(&why).remedy("repeat the restore without --discard-damaged"))?;
-    let is_sound = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
-    let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| is_sound).and_then(|layer| layer.backing) else {
+    let has_valid_header = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
+    let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| has_valid_header).and_then(|layer| layer.backing) else {
         return Ok(());
     };
     let message = format!(
@@ -44,7 +44,7 @@ impl OwnImages {
     pub(super) async fn damaged_disks(&self, report: &VmReport) -> Result<Objections, Refusal> {
         let vm = report.vm.id;
         let state = self.node.state();
-        let sender_error = self.senders.sender_status(vm).and_then(|figures| figures.fault).filter(is_damage);
+        let sender_error = self.senders.sender_status(vm).and_then(|status| status.fault).filter(is_damage);
         let (this, report) = (self.clone(), report.clone());
         blocking(move || {
             let damage = |target: &DiskTarget| match report
@@ -60,9 +60,9 @@ impl OwnImages {
                 None => report.fault.clone().filter(is_damage),
             };
             let targets = report.vm.disks.iter().map(|disk| &disk.target);
-            let sent = targets
+            let replicated_disks = targets
                 .filter(|target| is_disk_of_guest(target.as_str()) && !excluded_disks(&state, vm).contains(target));
-            Ok(sent.filter_map(|target| Some((target.clone(), disk_damaged_error(&damage(target)?)))).collect())
+            Ok(replicated_disks.filter_map(|target| Some((target.clone(), disk_damaged_error(&damage(target)?)))).collect())
         })
         .await
     }
@@ -86,7 +86,7 @@ impl OwnImages {
         let Some(disk) = disks.disk(target).filter(|disk| is_image_error && disk.new_because.is_none()) else {
             return Err(why);
         };
-        self.update_state(vm, |home| _ = home.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why)));
+        self.update_state(vm, |write_state| _ = write_state.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why)));
         Err(Refusal { class: Class::Failed, ..why })
     }
 
@@ -102,8 +102,8 @@ impl OwnImages {
         let state = self.node.state();
         let Some((primary, report)) = state.primaries.get(&vm).zip(self.node.vms.vm(vm)) else { return Ok(()) };
         let Some((target, why)) = self.damaged_disks(&report).await?.pop_first() else { return Ok(()) };
-        let last = self.senders.peer_sender_status(vm).and_then(|figures| figures.acknowledged);
-        let since = last.map_or("its last recovery point".to_owned(), |point| Utc(point.taken_at).to_string());
+        let last_point = self.senders.peer_sender_status(vm).and_then(|status| status.acknowledged);
+        let since = last_point.map_or("its last recovery point".to_owned(), |point| Utc(point.taken_at).to_string());
         let host = &self.node.name;
         let message = format!(
             "the VM's disk {target} on {host} is unreadable, so a failover loses what the VM wrote since {since} \

@@ -58,8 +58,8 @@ pub(super) struct PlannedWrite {
 
 /// Returns the image of `disk` if its content has to change.
 fn image_to_write(disk: &Disk) -> Option<&Image> {
-    let is_due = !disk.is_excluded && disk.wanted.is_some_and(|content| content.change != Change::None);
-    disk.image.as_ref().filter(|_| is_due)
+    let must_change = !disk.is_excluded && disk.wanted.is_some_and(|content| content.change != Change::None);
+    disk.image.as_ref().filter(|_| must_change)
 }
 
 impl OwnImages {
@@ -107,20 +107,20 @@ impl OwnImages {
             let uses = with_neighbours(uses, &images);
             let mut disks = Vec::new();
             for disk in &request.disks {
-                let mut found = request.inspect_image(disk, &uses, &mut volumes)?;
-                found.is_encrypted |= disk.image.is_none() && encrypted_disks(&state, vm).contains(&disk.target);
-                let needs_new = disk.wanted.is_some() && (disk.image.is_none() || found.write_blocker.is_some());
-                if needs_new && !disk.is_excluded && request.may_replace(disk) {
-                    found.new_location = request.new_image_location(disk, pool.clone()?, &uses)?;
+                let mut inspection = request.inspect_image(disk, &uses, &mut volumes)?;
+                inspection.is_encrypted |= disk.image.is_none() && encrypted_disks(&state, vm).contains(&disk.target);
+                let needs_new_image = disk.wanted.is_some() && (disk.image.is_none() || inspection.write_blocker.is_some());
+                if needs_new_image && !disk.is_excluded && request.may_replace(disk) {
+                    inspection.new_location = request.new_image_location(disk, pool.clone()?, &uses)?;
                 }
-                disks.push((disk.clone(), found));
+                disks.push((disk.clone(), inspection));
             }
             let data_bytes = data_bytes.or(request.disks.iter().map(|disk| request.damaged_bytes(disk)).max());
-            let survey = PlanInputs { purpose: request.purpose, node, disks, data_bytes };
-            let plan = own_disks::plan_writes(&survey)?;
-            for ((target, action), (_, found)) in plan.actions.iter().zip(&survey.disks) {
+            let inputs = PlanInputs { purpose: request.purpose, node, disks, data_bytes };
+            let plan = own_disks::plan_writes(&inputs)?;
+            for ((target, action), (_, inspection)) in plan.actions.iter().zip(&inputs.disks) {
                 if let DiskAction::New { why, .. } = action
-                    && found.is_encrypted
+                    && inspection.is_encrypted
                 {
                     check_plaintext_disk(&state, vm, target, why)?;
                 }
@@ -190,17 +190,17 @@ impl PlanRequest {
             is_folder && !mounts::awaits_mount(folder, &mount_points)
         };
         let images = disk.image.iter().chain(self.disks.iter().filter_map(|other| other.image.as_ref()));
-        let beside = images.map(|image| durable::folder_of(stored_in(&image.path)).to_owned());
-        let named = self.choices.image_dir.as_ref().map(PathBuf::from);
-        if let Some(folder) = named.as_ref().filter(|folder| !is_usable(folder)) {
+        let sibling_folders = images.map(|image| durable::folder_of(stored_in(&image.path)).to_owned());
+        let image_dir = self.choices.image_dir.as_ref().map(PathBuf::from);
+        if let Some(folder) = image_dir.as_ref().filter(|folder| !is_usable(folder)) {
             return Err(Refusal::invalid(
                 "image-dir",
                 &folder.to_string_lossy(),
                 "specify a directory that exists on the VM's host, on a mounted file system",
             ));
         }
-        let freed_bytes = if self.choices.discard_damaged && named.is_none() { self.damaged_bytes(disk) } else { 0 };
-        let Some(folder) = named.into_iter().chain(beside).chain(pool).find(is_usable) else { return Ok(None) };
+        let freed_bytes = if self.choices.discard_damaged && image_dir.is_none() { self.damaged_bytes(disk) } else { 0 };
+        let Some(folder) = image_dir.into_iter().chain(sibling_folders).chain(pool).find(is_usable) else { return Ok(None) };
         Ok(Some(NewImageLocation {
             path: unused_path(&folder, &self.vm, &disk.target, uses),
             free_bytes: room::available(&folder)?.saturating_add(freed_bytes),
@@ -211,7 +211,7 @@ impl PlanRequest {
 /// Returns the space usage of an image file, or `None` for a volume, which cannot grow. Performs blocking I/O.
 pub(super) fn file_usage(image: &Image) -> Result<Option<FileUsage>, Refusal> {
     let path = stored_in(&image.path);
-    let Some(file) = std::fs::metadata(path).ok().filter(|found| found.is_file()) else { return Ok(None) };
+    let Some(file) = std::fs::metadata(path).ok().filter(|metadata| metadata.is_file()) else { return Ok(None) };
     let room = FileSystemSpace {
         file_system: file.dev(),
         free_bytes: room::available(path)?,

@@ -101,13 +101,13 @@ impl Failbacks {
                 || state.site.restore_of(*vm).is_some()
         });
         // Release the volumes held for rounds. A failback through a replica opens them itself.
-        for (_, home) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
-            home.rounds = None;
+        for (_, write_state) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
+            write_state.rounds = None;
         }
         // Discard the findings of an earlier failback, which do not apply to the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
-        for (_, home) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
-            *home = WriteState { rounds: home.rounds.take(), ..WriteState::default() };
+        for (_, write_state) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
+            *write_state = WriteState { rounds: write_state.rounds.take(), ..WriteState::default() };
         }
     }
 
@@ -117,23 +117,23 @@ impl Failbacks {
     }
 
     pub(super) fn was_admitted_recently(&self, vm: VmId) -> bool {
-        let written_at = self.disks.write_states.lock().get(&vm).and_then(|home| home.written_at);
+        let written_at = self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.written_at);
         written_at.is_some_and(|at| self.node.outside.clock.now().since(at) < IMAGE_REFRESH_INTERVAL)
     }
 
     /// Returns the status of the writes to the original images of `vm`. The VM is not reported as ready to move while
     /// its definition points to other images.
     pub fn write_status(&self, vm: VmId) -> Signs {
-        let known = self.disks.write_states.lock().get(&vm).map(|home| (home.status.clone(), home.rounds.clone()));
-        let (mut signs, rounds) = known.unwrap_or_default();
-        let redefined =
+        let snapshot = self.disks.write_states.lock().get(&vm).map(|write_state| (write_state.status.clone(), write_state.rounds.clone()));
+        let (mut status, rounds) = snapshot.unwrap_or_default();
+        let definition_error =
             rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
-        match self.node.state().inbound_step(vm).filter(|_| redefined.is_some()) {
-            Some(RunStep::Writing | RunStep::Prepared) => _ = signs.written_percent.take_if(|percent| *percent == 100),
-            Some(RunStep::Stopping | RunStep::Stopped) => signs.fault = redefined,
+        match self.node.state().inbound_step(vm).filter(|_| definition_error.is_some()) {
+            Some(RunStep::Writing | RunStep::Prepared) => _ = status.written_percent.take_if(|percent| *percent == 100),
+            Some(RunStep::Stopping | RunStep::Stopped) => status.fault = definition_error,
             _ => {}
         }
-        signs
+        status
     }
 
     pub(in crate::failover) async fn update_home_images(&self, replica: &Replica) -> Result<(), Refusal> {
@@ -155,10 +155,10 @@ impl Failbacks {
                 return Ok(());
             }
         };
-        self.disks.update_state(vm, |home| {
-            home.status.written_percent = Some(100);
-            home.status.note = note;
-            home.written_at = Some(self.node.outside.clock.now());
+        self.disks.update_state(vm, |write_state| {
+            write_state.status.written_percent = Some(100);
+            write_state.status.note = note;
+            write_state.written_at = Some(self.node.outside.clock.now());
         });
         Ok(())
     }
@@ -172,13 +172,13 @@ impl Failbacks {
 
     /// Runs the preflight check for `vm` on this host and records the result. A VM that `stays_off` needs no memory.
     pub(super) async fn admit_locally(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
-        self.disks.update_state(vm, |home| home.will_start = !stays_off);
+        self.disks.update_state(vm, |write_state| write_state.will_start = !stays_off);
         let overcommit =
             self.node.state().site.run_of(vm).is_some_and(|(run, _)| choices_of(&self.node.state(), run).overcommit);
         let admitted = admission::require_admitted(
             self.admissions.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await,
         );
-        self.disks.update_state(vm, |home| home.status.fault = admitted.clone().err());
+        self.disks.update_state(vm, |write_state| write_state.status.fault = admitted.clone().err());
         admitted
     }
 
@@ -189,31 +189,31 @@ impl Failbacks {
         folder: &RunFolder,
     ) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        let own = match folder.own_disks()? {
+        let own_disks = match folder.own_disks()? {
             None if !run.test && !folder.is_made() && !folder.is_of_branch() => {
                 self.decide_own_disks(run, folder).await?
             }
             decided => decided,
         };
-        let Some(own) = own else { return Ok(()) };
+        let Some(own_disks) = own_disks else { return Ok(()) };
         // Up to `Prepared`, `run` is still the failover that the VM is about to leave for its original images.
         if arrival_step(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
-            self.disks.update_state(vm, |home| {
-                *home =
-                    WriteState { status: Signs { note: own.why_not, ..home.status.clone() }, ..WriteState::default() }
+            self.disks.update_state(vm, |write_state| {
+                *write_state =
+                    WriteState { status: Signs { note: own_disks.why_not, ..write_state.status.clone() }, ..WriteState::default() }
             });
         }
-        if !own.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
-            let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own.excluded.clone());
+        if !own_disks.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
+            let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own_disks.excluded.clone());
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }
         Ok(())
     }
 
-    /// Deletes the record of the old images once `vm` has started from its `own` disks. Until then the VM may be rolled
+    /// Deletes the record of the old images once `vm` has started from its `own_disks` disks. Until then the VM may be rolled
     /// back, and the next failback must write the same images.
-    pub(in crate::failover) async fn forget_old_images(&self, vm: VmId, own: &OwnDisks) -> Result<(), Refusal> {
-        if own.disks.len() <= own.excluded.len() {
+    pub(in crate::failover) async fn forget_old_images(&self, vm: VmId, own_disks: &OwnDisks) -> Result<(), Refusal> {
+        if own_disks.disks.len() <= own_disks.excluded.len() {
             return Ok(());
         }
         match self.disks.old_images(vm).await? {
@@ -225,37 +225,37 @@ impl Failbacks {
     async fn decide_own_disks(&self, run: &DesiredRun, folder: &RunFolder) -> Result<Option<OwnDisks>, Refusal> {
         let vm = run.replica.vm.id;
         let point = folder.point().entry();
-        let mut own = OwnDisks::default();
+        let mut own_disks = OwnDisks::default();
         if arrival_step(&self.node.state(), vm).is_some() {
             let pass = WritePass::Last { run: Box::new(run.clone()), point: point.sequence };
             match self.write_back(&run.replica, &pass).await {
-                Ok(written) => own = written,
-                Err(WriteError::Refused(why)) => own.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?),
+                Ok(written) => own_disks = written,
+                Err(WriteError::Refused(why)) => own_disks.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?),
                 Err(WriteError::RunEnded) => return Err(run_ended_error()),
             }
         }
         // A VM that is launched by a command cannot mix original images with replica files.
-        if self.node.vms.defines_vms().await? || !own.disks.is_empty() {
-            own.excluded = self.disks.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
+        if self.node.vms.defines_vms().await? || !own_disks.disks.is_empty() {
+            own_disks.excluded = self.disks.regained_disks(&run.replica, |disk| point.disk(disk).is_some()).await?;
         }
-        if !own.excluded.is_empty() {
+        if !own_disks.excluded.is_empty() {
             let branch = temporary_disks_branch(run.id);
             let name = PointName { sequence: point.sequence, root: point.root };
             let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
             let store = blocking(move || store.hold_point(branch, name).map(|()| store)).await?;
             self.replicas.refresh_stats(vm, run.replica.epoch, &store);
-            let note = regained_disks_note(&own.excluded, &format!("branch {branch}"));
+            let note = regained_disks_note(&own_disks.excluded, &format!("branch {branch}"));
             let message = format!("{}: {note}", run.replica.vm.name);
             self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
-            own.why_not = Some(own.why_not.map_or(note.clone(), |other| format!("{note}; {other}")));
-            own.disks.extend(own.excluded.iter().cloned());
+            own_disks.why_not = Some(own_disks.why_not.map_or(note.clone(), |other| format!("{note}; {other}")));
+            own_disks.disks.extend(own_disks.excluded.iter().cloned());
         }
-        if own == OwnDisks::default() {
+        if own_disks == OwnDisks::default() {
             return Ok(None);
         }
-        own.is_all =
-            point.disks.iter().all(|disk| own.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
-        folder.record_own_disks(&own).map(|()| Some(own))
+        own_disks.is_all =
+            point.disks.iter().all(|disk| own_disks.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
+        folder.record_own_disks(&own_disks).map(|()| Some(own_disks))
     }
 
     /// Describes what a failback with `disks` would do to the images that `vm` left on this host.
@@ -272,7 +272,7 @@ impl Failbacks {
         }
         let has_disk = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
         let recorded = self.disks.old_images(vm).await?;
-        let (old, mut temporary) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
+        let (old, mut temporary_disks) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
             Some(report) => (self.disks.own_images(vm, &report.images), excluded_disks(&state, vm).to_vec()),
             None => {
                 let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));
@@ -280,8 +280,8 @@ impl Failbacks {
                 (old.map(|old| old.images()).unwrap_or_default(), self.disks.regained_disks(replica, has_disk).await?)
             }
         };
-        temporary.retain(has_disk);
-        let mut request = self.disks.failback_request(spec, &old, &disks, &temporary).await?;
+        temporary_disks.retain(has_disk);
+        let mut request = self.disks.failback_request(spec, &old, &disks, &temporary_disks).await?;
         request.mount_points = recorded.map(|old| old.mount_points).unwrap_or_default();
         let is_command = request.purpose == Purpose::HomecomingOfCommand;
         let is_replaced = |(target, action): &(DiskTarget, DiskAction)| {
@@ -296,7 +296,7 @@ impl Failbacks {
         if leaves_images {
             notes.push("any libvirt snapshots that the VM had at this site stay with the old images".to_owned());
         }
-        notes.extend((!temporary.is_empty()).then(|| regained_disks_note(&temporary, "a branch")));
+        notes.extend((!temporary_disks.is_empty()).then(|| regained_disks_note(&temporary_disks, "a branch")));
         Ok(notes)
     }
 

@@ -80,12 +80,12 @@ impl OwnImages {
             .await
             .map_err(|error| connection_lost_error(&site, &error))?;
         let (queue, mut exchanges) = mpsc::channel::<Exchange>(1);
-        let pace = self.senders.throttle(primary);
+        let throttle = self.senders.throttle(primary);
         let this = self.clone();
         self.node.tasks.spawn(async move {
             let serving = async {
                 while let Some(Exchange { requests, answers }) = exchanges.recv().await {
-                    _ = answers.send(this.send_requests(&mut session, &site, &pace, &requests).await);
+                    _ = answers.send(this.send_requests(&mut session, &site, &throttle, &requests).await);
                 }
             };
             let mut states = this.node.consensus.watch_state();
@@ -101,14 +101,14 @@ impl OwnImages {
         &self,
         session: &mut landfall_proto::calls::Session,
         site: &Fqdn,
-        pace: &Throttle,
+        throttle: &Throttle,
         requests: &[RoundRequest],
     ) -> Result<Vec<RoundAnswer>, Refusal> {
         let max_frame = Alpn::Data.frame_max();
         let sending = async {
             for request in requests {
                 if let RoundRequest::Upload(extent) = request {
-                    sleep(pace.charge(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
+                    sleep(throttle.charge(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
                         .await;
                 }
                 // Ignore the error: the receiving half reports the cause.

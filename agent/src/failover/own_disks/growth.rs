@@ -24,7 +24,7 @@ struct GrowingImage {
 
 /// Returns the disk space that `file` occupies, or 0 if that cannot be determined.
 pub(super) fn allocated_bytes(file: &Path) -> u64 {
-    std::fs::metadata(file).map_or(0, |found| 512 * found.blocks())
+    std::fs::metadata(file).map_or(0, |metadata| 512 * metadata.blocks())
 }
 
 impl ReservedGrowth {

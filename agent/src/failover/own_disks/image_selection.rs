@@ -71,24 +71,24 @@ impl OwnImages {
         images.iter().filter(|_| state.homes.contains(&vm)).filter(is_own).cloned().collect()
     }
 
-    /// Builds the request to plan writing the `wanted` disks into the `old` images. `regained` disks are left
+    /// Builds the request to plan writing the `wanted_disks` disks into the `old_images` images. `regained` disks are left
     /// unchanged.
     pub(super) async fn failback_request(
         &self,
         vm: &VmSpec,
-        old: &[Image],
-        wanted: &[DiskSpec],
+        old_images: &[Image],
+        wanted_disks: &[DiskSpec],
         regained: &[DiskTarget],
     ) -> Result<PlanRequest, Refusal> {
         let is_command = !self.node.vms.defines_vms().await?;
         let has_disk = |target: &DiskTarget| is_command || is_disk_of_guest(target.as_str());
-        let incoming = wanted.iter().filter(|disk| has_disk(&disk.target)).map(|disk| Disk {
+        let incoming = wanted_disks.iter().filter(|disk| has_disk(&disk.target)).map(|disk| Disk {
             target: disk.target.clone(),
             is_excluded: regained.contains(&disk.target),
             wanted: Some(TargetContent { bytes: disk.bytes, change: Change::Unknown }),
-            image: old.iter().find(|image| image.target == disk.target).cloned(),
+            image: old_images.iter().find(|image| image.target == disk.target).cloned(),
         });
-        let left_over = old.iter().filter(|image| wanted.iter().all(|disk| disk.target != image.target));
+        let left_over = old_images.iter().filter(|image| wanted_disks.iter().all(|disk| disk.target != image.target));
         let left_over = left_over.map(|image| Disk {
             target: image.target.clone(),
             is_excluded: false,
@@ -117,8 +117,8 @@ impl OwnImages {
             return Ok(disks);
         }
         let terms = self.local.start_terms(replica).await?;
-        let retired = terms.retired.filter(|_| terms.left_from_here).unwrap_or_default();
-        blocking(move || Ok(disks.into_iter().filter(|disk| has_disk(&retired, disk.as_str())).collect())).await
+        let archived_xml = terms.retired.filter(|_| terms.left_from_here).unwrap_or_default();
+        blocking(move || Ok(disks.into_iter().filter(|disk| has_disk(&archived_xml, disk.as_str())).collect())).await
     }
 
     /// Reads the record of the images that `vm` left behind on this host.

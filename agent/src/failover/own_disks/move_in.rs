@@ -34,8 +34,8 @@ impl Failbacks {
         id: PromotionId,
         point: PointName,
     ) -> Result<(RunFolder, VmReport), Refusal> {
-        let listed = self.node.vms.service()?.list().await?;
-        let report = listed.into_iter().find(|report| report.vm.id == replica.vm.id);
+        let reports = self.node.vms.service()?.list().await?;
+        let report = reports.into_iter().find(|report| report.vm.id == replica.vm.id);
         let report =
             report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
         // Excluded disks are in no recovery point. They already use the VM's original images.
@@ -45,16 +45,16 @@ impl Failbacks {
         blocking(move || {
             let folder = store.begin_run(id, point, false)?;
             let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
-            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|own| own.target != **disk);
+            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|attached| attached.target != **disk);
             if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
                 // The point would have that disk, and the VM would start with it again.
                 return Err(unusable_image_error(format!("the VM's disk '{disk}' was detached after the failover")));
             }
             let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
             let images = images.filter(|image| !excluded.contains(&image.target));
-            let written = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
+            let written_bytes = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
             // The data is stored twice: in the change set and in the recovery point.
-            this.replicas.check_reserve(&replica, written.saturating_mul(2))?;
+            this.replicas.check_reserve(&replica, written_bytes.saturating_mul(2))?;
             Ok((folder, report))
         })
         .await
@@ -82,14 +82,14 @@ impl FailedOverVms {
         let (folder, _) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
         self.tasks.set_step(vm, Step::Returning, Some(vm));
         self.tasks.set_error(vm, Task::MoveIn, None);
-        // Holding `last` keeps it the newest recovery point until the commit.
-        let last = if self.can_send_final_cycle(vm) { Some(self.send_last_writes(run).await?) } else { None };
-        let sent = last.as_ref().map(|last| point_name(&last.point));
+        // Holding `final_point` keeps it the newest recovery point until the commit.
+        let final_point = if self.can_send_final_cycle(vm) { Some(self.send_last_writes(run).await?) } else { None };
+        let sent_point = final_point.as_ref().map(|final_point| point_name(&final_point.point));
         let epochs = assignment::local_sender_epochs(&self.node.state(), &run.replica)?;
         let clock = Arc::clone(&self.node.outside.clock);
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
         let (store, point) = blocking(move || {
-            let point = match sent {
+            let point = match sent_point {
                 Some(point) => store.record_run_taken(&folder, next).map(|()| point)?,
                 None => store.take_in_run(&folder, next, &epochs, clock.as_ref())?,
             };
@@ -105,8 +105,8 @@ impl FailedOverVms {
 
     /// Returns true if a regular replication cycle can capture the final writes of `vm`, which avoids a full disk read.
     fn can_send_final_cycle(&self, vm: VmId) -> bool {
-        let figures = self.senders.sender_status(vm).filter(|_| self.node.state().makes_own_points(vm));
-        figures.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
+        let status = self.senders.sender_status(vm).filter(|_| self.node.state().makes_own_points(vm));
+        status.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
             && self.senders.ensure_not_paused(vm).is_ok()
     }
 
@@ -116,10 +116,10 @@ impl FailedOverVms {
         run: &DesiredRun,
         store: &SharedStore,
     ) -> Result<(), Refusal> {
-        let Some((earlier, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
+        let Some((previous_run, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
-        let kept = self.close_run(&run.replica, earlier, end).await?;
-        kept.iter().for_each(|why| self.report_kept_branch(&run.replica, earlier, why));
+        let keep_reason = self.close_run(&run.replica, previous_run, end).await?;
+        keep_reason.iter().for_each(|why| self.report_kept_branch(&run.replica, previous_run, why));
         Ok(())
     }
 }

@@ -77,9 +77,9 @@ impl OwnImages {
         let state = node.state();
         let hosts: Vec<&Member> =
             state.members.values().filter(|member| !member.witness && member.id != node.me).collect();
-        let mut found = RemoteUses::default();
+        let mut remote = RemoteUses::default();
         if hosts.is_empty() || !node.vms.defines_vms().await? {
-            return Ok(found);
+            return Ok(remote);
         }
         let (paths, files, shared) = blocking(move || {
             // The caller reports an image that cannot be read.
@@ -106,17 +106,17 @@ impl OwnImages {
         let answers = join_all(hosts.iter().map(|host| ask(host.id)).collect::<Vec<_>>()).await;
         for (host, users) in hosts.into_iter().zip(answers) {
             if users.is_none() {
-                found.unknown = shared.clone().map(|path| (host.node.clone(), path));
+                remote.unknown = shared.clone().map(|path| (host.node.clone(), path));
             }
             for (path, user) in paths.iter().zip(users.unwrap_or_default()) {
-                found.uses.extend(
+                remote.uses.extend(
                     user.map(|(id, name)| {
                         FileUse::named(path.clone(), &User::Vm(id, format!("{name} on {}", host.node)))
                     }),
                 );
             }
         }
-        Ok(found)
+        Ok(remote)
     }
 
     /// Handles another host's request by returning, for each of `files`, a local VM other than `vm` that uses it.

@@ -43,8 +43,8 @@ pub(crate) fn now(node: &Node) -> DeadlineClock {
 
 /// Clears the pending start of `vm`, if it has one.
 pub(crate) async fn clear_pending_start(node: &Node, vm: VmId) -> Result<(), Refusal> {
-    let Some(by) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
-    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, by)))).await.map(drop)
+    let Some(operation) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
+    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, operation)))).await.map(drop)
 }
 
 impl LocalVms {
@@ -58,16 +58,16 @@ impl LocalVms {
     /// still waiting for the shutdown.
     pub(in crate::failover) async fn commit_pending_start(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
-        let Some(by) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
+        let Some(operation) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
             return Ok(state.awaits_shutdown(vm).is_some());
         };
-        let earlier = state.site.debts.get(&vm).map(|pending| pending.by);
+        let recorded = state.site.debts.get(&vm).map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
         if let Some(report) = &running {
             self.shutdown_requests.lock().insert(vm, ShutdownRequest { run: report.run, failure: None });
         }
-        if earlier != Some(by) && (running.is_some() || earlier.is_some()) {
-            let change = SiteChange::Owe(Form, self.node.me, vm, by);
+        if recorded != Some(operation) && (running.is_some() || recorded.is_some()) {
+            let change = SiteChange::Owe(Form, self.node.me, vm, operation);
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }
         Ok(true)
@@ -82,7 +82,7 @@ impl LocalVms {
     fn start_action(&self, pending: &Debt, report: &VmReport) -> StartAction {
         let mut requests = self.shutdown_requests.lock();
         let request = requests.entry(report.vm.id).or_insert(ShutdownRequest { run: report.run, failure: None });
-        let seen = match report.state {
+        let power = match report.state {
             VmState::Stopped if request.failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) => {
                 return StartAction::Wait;
             }
@@ -90,7 +90,7 @@ impl LocalVms {
             VmState::Running if report.run == request.run => ObservedPower::StillRuns,
             VmState::Running => ObservedPower::RunsAgain,
         };
-        pending_start::start_action(pending, seen, now(&self.node))
+        pending_start::start_action(pending, power, now(&self.node))
     }
 
     /// Returns true if this host is responsible for a pending start of the VM, and can act on it now.
@@ -114,8 +114,8 @@ impl LocalVms {
             pending_start::starting_host(&state, vm, pending) == self.node.me && pending_start::is_due(&state, vm)
         };
         let Some(pending) = state.site.debts.get(&vm).filter(is_due) else { return Ok(()) };
-        let listed = self.node.vms.service()?.list().await?;
-        let Some(report) = listed.iter().find(|report| report.vm.id == vm) else { return Ok(()) };
+        let reports = self.node.vms.service()?.list().await?;
+        let Some(report) = reports.iter().find(|report| report.vm.id == vm) else { return Ok(()) };
         match self.start_action(pending, report) {
             StartAction::Wait => return Ok(()),
             StartAction::Settle => {}

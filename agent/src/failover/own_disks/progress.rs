@@ -45,9 +45,9 @@ pub(in crate::failover) struct WriteState {
 impl OwnImages {
     /// Reports the progress of a restore of `vm`, and clears its last error if `percent` has increased.
     pub(in crate::failover) fn report_restore_percent(&self, vm: VmId, percent: u8) {
-        let mut before = None;
-        self.update_state(vm, |home| before = home.status.written_percent.replace(percent));
-        if before < Some(percent) {
+        let mut previous = None;
+        self.update_state(vm, |write_state| previous = write_state.status.written_percent.replace(percent));
+        if previous < Some(percent) {
             self.tasks.set_error(vm, Task::Restore, None);
         }
     }

@@ -95,9 +95,9 @@ struct WriteSource {
 impl WriteSource {
     /// Estimates how much the disk `target` differs from its image. Performs blocking I/O.
     fn estimate_change(&self, target: &DiskTarget) -> Change {
-        let held = self.earlier.iter().find(|point| Some(point.entry().sequence) == self.old.point_of(target));
+        let base_point = self.earlier.iter().find(|point| Some(point.entry().sequence) == self.old.point_of(target));
         let overlap =
-            held.and_then(|point| PointsDisk { point: &self.to, target }.overlap(PointsDisk { point, target }).ok());
+            base_point.and_then(|point| PointsDisk { point: &self.to, target }.overlap(PointsDisk { point, target }).ok());
         overlap.map_or(Change::Unknown, Change::Estimated)
     }
 }
@@ -152,8 +152,8 @@ impl Failbacks {
                 Err(WriteError::Refused(why)) => why,
             };
             let is_last_try = !why.is_retryable() || tries == MAX_WRITE_ATTEMPTS;
-            let may_get_new = self.node.vms.defines_vms().await?;
-            if let Some(disk) = disk_to_replace(&why, is_last_try).filter(|_| may_get_new)
+            let can_add_images = self.node.vms.defines_vms().await?;
+            if let Some(disk) = disk_to_replace(&why, is_last_try).filter(|_| can_add_images)
                 && objections.insert(disk, why.clone()).is_none()
             {
                 continue;
@@ -188,9 +188,9 @@ impl Failbacks {
         }
         let source = self.pin_source(replica, pass).await?;
         let mut volumes = Volumes::default();
-        self.disks.update_state(vm, |home| {
-            home.status.branch = (source.old.is_held && !source.old.was_sent).then_some(source.old.left_by);
-            volumes = std::mem::take(&mut home.volumes);
+        self.disks.update_state(vm, |write_state| {
+            write_state.status.branch = (source.old.is_held && !source.old.was_sent).then_some(source.old.left_by);
+            volumes = std::mem::take(&mut write_state.volumes);
         });
         let (mut source, mut planned) = self.plan_write_back(replica, source, objections, volumes).await?;
         if planned.plan.has_new_images() {
@@ -202,9 +202,9 @@ impl Failbacks {
         {
             return Err(unusable_image_error(why.clone()).into());
         }
-        let own = own_disks(&source.old, &planned.plan);
+        let written_disks = own_disks(&source.old, &planned.plan);
         self.reserve_and_write(replica, pass, source, planned).await?;
-        Ok(own)
+        Ok(written_disks)
     }
 
     /// Plans writing `source` into the images in their current state.
@@ -237,14 +237,14 @@ impl Failbacks {
         let vm = replica.vm.id;
         let state = self.node.state();
         let left_by = state.left_by(vm).unwrap_or(NEVER_LEFT);
-        let may_get_new = self.node.vms.defines_vms().await?;
-        let missing = no_images_error(&self.node.name);
+        let can_add_images = self.node.vms.defines_vms().await?;
+        let missing_error = no_images_error(&self.node.name);
         let until = branch_expiry(&self.node);
         let point = pass.point();
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         let (store, source) = blocking(move || {
-            let none = || may_get_new.then(|| store.no_old_images(left_by));
-            let mut old = store.old_images(left_by).or_else(none).ok_or(missing)?;
+            let empty_record = || can_add_images.then(|| store.no_old_images(left_by));
+            let mut old = store.old_images(left_by).or_else(empty_record).ok_or(missing_error)?;
             old.leave_out(state.site.excluded(vm));
             store.hold_old_point(&mut old, until)?;
             let earlier = old.points().filter_map(|point| store.pin(Some(point)).ok()).collect();
@@ -290,8 +290,8 @@ impl Failbacks {
             }
             Err(why) => PassResult { old: source.old, outcome: Err(why.into()) },
         };
-        let freed = self.release_complete_images(vm, pass, &written, shared, terms).await;
-        written.outcome.and(freed.map_err(WriteError::from))
+        let release_result = self.release_complete_images(vm, pass, &written, shared, terms).await;
+        written.outcome.and(release_result.map_err(WriteError::from))
     }
 
     /// Copies the changed blocks into the images and reports progress. Performs blocking I/O.
@@ -321,16 +321,16 @@ impl Failbacks {
             }
             // Stay below 100% until the data has been read back.
             let percent = Some(percent.min(99) as u8);
-            self.disks.update_state(vm, |home| home.status.written_percent = home.status.written_percent.max(percent));
+            self.disks.update_state(vm, |write_state| write_state.status.written_percent = write_state.status.written_percent.max(percent));
             Ok(())
         };
         let updated =
             old.update(&mut Writing { to: &to, earlier: &earlier, uses, volumes: &mut volumes }, &mut progress);
         let outcome = match updated {
             Ok(()) => {
-                self.disks.update_state(vm, |home| {
-                    home.base = Some(to);
-                    home.volumes = volumes;
+                self.disks.update_state(vm, |write_state| {
+                    write_state.base = Some(to);
+                    write_state.volumes = volumes;
                 });
                 Ok(())
             }

@@ -111,7 +111,7 @@ impl OwnImages {
         };
         let written = match (files::allocated_bytes(image), at_failover()) {
             // After a restart on another host, some of the writes are in the points below the image.
-            (Some(now), Some(then)) => now.saturating_sub(then),
+            (Some(current_bytes), Some(bytes_at_failover)) => current_bytes.saturating_sub(bytes_at_failover),
             (Some(_), None) => allocated_bytes(&image.path),
             (None, _) => image.bytes,
         };
@@ -126,18 +126,18 @@ impl OwnImages {
     pub(crate) async fn space_for_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<RoomNeed>, Refusal> {
         let vm = load.vm;
         let state = self.node.state();
-        let old = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
+        let old_images = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
             Some(report) => report.images,
             None => {
-                let recorded = self.old_images(vm).await?.filter(|old| Some(old.left_by) == state.left_by(vm));
-                recorded.map(|old| old.images()).unwrap_or_default()
+                let recorded = self.old_images(vm).await?.filter(|old_images| Some(old_images.left_by) == state.left_by(vm));
+                recorded.map(|old_images| old_images.images()).unwrap_or_default()
             }
         };
-        let own = self.own_images(vm, &old);
+        let own_images = self.own_images(vm, &old_images);
         let comes_home = state.vm(vm).is_home || state.vm(vm).spec().is_none();
-        let is_new = |disk: &DiskLoad| own.iter().all(|image| image.target != disk.disk.target);
-        let gets_new = comes_home && load.disks.iter().any(is_new) && self.node.vms.defines_vms().await?;
-        let pool = if gets_new { self.node.vms.service()?.image_folder().await.unwrap_or_default() } else { None };
+        let is_new = |disk: &DiskLoad| own_images.iter().all(|image| image.target != disk.disk.target);
+        let needs_new_image = comes_home && load.disks.iter().any(is_new) && self.node.vms.defines_vms().await?;
+        let pool = if needs_new_image { self.node.vms.service()?.image_folder().await.unwrap_or_default() } else { None };
         let this = self.clone();
         blocking(move || {
             let mut needs = vec![this.space_for_indexes(&load)?];
@@ -145,25 +145,25 @@ impl OwnImages {
                 let log_bytes = sum_over_disks(&load, |disk| disk.written_bytes);
                 needs.push(RoomNeed {
                     log_bytes,
-                    ..this.space_need(&this.best_log_location(&own)?.folder, 0, required_headroom)?
+                    ..this.space_need(&this.best_log_location(&own_images)?.folder, 0, required_headroom)?
                 });
             } else if let Some(folder) =
                 this.replica_folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm))
             {
                 // The old disks become a recovery point, and the changes are staged before they become the next point.
-                let old_image = |disk: &DiskLoad| old.iter().find(|image| image.target == disk.disk.target);
+                let old_image = |disk: &DiskLoad| old_images.iter().find(|image| image.target == disk.disk.target);
                 let base =
                     sum_over_disks(&load, |disk| old_image(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
                 let passing_bytes = sum_over_disks(&load, |disk| old_image(disk).map_or(0, |_| disk.written_bytes));
                 let bytes = base.saturating_sub(size_of(&folder)).saturating_add(passing_bytes);
                 needs.push(RoomNeed { passing_bytes, ..this.space_for_replica(&state, &folder, bytes)? });
             }
-            let image_dir = own.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
-            let place = image_dir.or(pool.as_deref()).filter(|_| gets_new);
+            let image_dir = own_images.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
+            let new_image_dir = image_dir.or(pool.as_deref()).filter(|_| needs_new_image);
             for disk in load.disks.iter().filter(|disk| !excluded_disks(&state, vm).contains(&disk.disk.target)) {
-                let Some(image) = own.iter().find(|image| image.target == disk.disk.target) else {
+                let Some(image) = own_images.iter().find(|image| image.target == disk.disk.target) else {
                     needs.extend(
-                        place.map(|folder| this.space_need(folder, disk.data_bytes, required_headroom)).transpose()?,
+                        new_image_dir.map(|folder| this.space_need(folder, disk.data_bytes, required_headroom)).transpose()?,
                     );
                     continue;
                 };

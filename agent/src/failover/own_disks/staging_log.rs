@@ -56,13 +56,13 @@ fn roomiest(candidates: &[Candidate]) -> Option<LogLocation> {
     for candidate in candidates {
         devices.entry(candidate.balance.file_system.device).or_default().push(candidate);
     }
-    let places = devices.values().filter_map(|on_device| {
+    let locations = devices.values().filter_map(|on_device| {
         let first = on_device.first()?;
         let headroom_bytes = on_device.iter().map(|candidate| candidate.headroom_bytes).max()?;
         // With XFS project quotas, the directories of one device report different free space.
         Some(LogLocation { folder: first.folder.clone(), bytes: first.balance.leaving(headroom_bytes), headroom_bytes })
     });
-    places.max_by_key(|place| (place.bytes, place.folder.clone()))
+    locations.max_by_key(|location| (location.bytes, location.folder.clone()))
 }
 
 impl OwnImages {
@@ -106,12 +106,12 @@ impl OwnImages {
         {
             let balance = room::balance(folder)?;
             let is_reserved = has_replicas && storage.clone().any(|location| location == folder);
-            let left_bytes = if is_reserved {
+            let headroom_bytes = if is_reserved {
                 crate::decide::replica_host::reserve::reserve_bytes(state.settings_values(), balance.total)
             } else {
                 required_headroom(balance.total)
             };
-            candidates.push(Candidate { folder: folder.to_owned(), balance, headroom_bytes: left_bytes });
+            candidates.push(Candidate { folder: folder.to_owned(), balance, headroom_bytes });
         }
         roomiest(&candidates).ok_or_else(|| Refusal::not_found("folder", &default_folder.to_string_lossy()))
     }
@@ -131,11 +131,11 @@ impl OwnImages {
         session: &mut HolderSession,
         bytes: &mut u64,
     ) -> Result<LogLocation, Refusal> {
-        let place = self.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
-        if *bytes > place.bytes {
-            *bytes = disks.measure(point, session, place.bytes)?.unwrap_or(*bytes);
+        let location = self.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
+        if *bytes > location.bytes {
+            *bytes = disks.measure(point, session, location.bytes)?.unwrap_or(*bytes);
         }
-        Ok(place)
+        Ok(location)
     }
 
     /// Fetches the rest of the open round into its log, and reports the log's length to `progress`. Returns true if the
@@ -161,14 +161,14 @@ impl OwnImages {
         fetched
     }
 
-    /// Deletes the log of `vm` and returns the path of its next log, in `place`. Performs blocking I/O.
-    pub(super) fn reset_log(&self, vm: VmId, place: &LogLocation) -> Result<PathBuf, Refusal> {
+    /// Deletes the log of `vm` and returns the path of its next log, in `location`. Performs blocking I/O.
+    pub(super) fn reset_log(&self, vm: VmId, location: &LogLocation) -> Result<PathBuf, Refusal> {
         durable::remove(&self.log_path(vm))?;
         let pointer = restore_dir(&self.node, vm).join(LOG_PATH_FILE);
-        if place.folder == self.default_log_folder() {
+        if location.folder == self.default_log_folder() {
             durable::remove(&pointer)?;
         } else {
-            let log = place.folder.join(format!("landfall-{vm}.log"));
+            let log = location.folder.join(format!("landfall-{vm}.log"));
             durable::remove(&log)?;
             durable::replace(&pointer, log.as_os_str().as_bytes())?;
         }

@@ -214,11 +214,11 @@ impl OwnImages {
         self.local.lock(vm, true).await?;
         let (uses, remote) = tokio::join!(file_uses_by_others(&self.node, vm), self.remote_uses(vm, images.clone()));
         let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
-        let held = images.clone();
+        let held_images = images.clone();
         let (uses, volumes) = blocking(move || {
-            let uses = with_neighbours(uses, &held);
-            let disks = held.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes });
-            refuse_unfit(&held, &Vec::from_iter(disks), &uses, &mut volumes).map(|()| (uses, volumes))
+            let uses = with_neighbours(uses, &held_images);
+            let disks = held_images.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes });
+            refuse_unfit(&held_images, &Vec::from_iter(disks), &uses, &mut volumes).map(|()| (uses, volumes))
         })
         .await?;
 

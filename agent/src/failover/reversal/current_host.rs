@@ -15,13 +15,13 @@ use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::{Node, peers, rpc};
 
-/// Asks the other site to store a replica of `vm`, or with `check` only whether it could. Returns any obstacles.
+/// Asks the other site to store a replica of `vm`, or with `check_only` only whether it could. Returns any obstacles.
 pub(crate) async fn request_reverse_replica(
     node: &Node,
     state: &State,
     vm: VmId,
     promotion: &Promotion,
-    check: bool,
+    check_only: bool,
 ) -> Result<Vec<Refusal>, Refusal> {
     let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
     let to = &replica.primary;
@@ -31,15 +31,15 @@ pub(crate) async fn request_reverse_replica(
         ))
     })?;
     let id = state.rewound_under(vm).unwrap_or(promotion.id);
-    let back = Return { id, point: promotion.point, branch: promotion.order.is_none() };
-    peers::ask_peer(node, peer, &rpc::reverse(vm, back, promotion.parent, check)).await?
+    let reversal = Return { id, point: promotion.point, branch: promotion.order.is_none() };
+    peers::ask_peer(node, peer, &rpc::reverse(vm, reversal, promotion.parent, check_only)).await?
 }
 
 impl Failover {
     pub(in crate::failover) async fn reverse_replication(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
         let state = self.node.state();
-        let is_unsent = next_destination(&state, vm).is_some() && !self.senders.is_precopy_done(vm);
-        if !is_unsent {
+        let needs_precopy = next_destination(&state, vm).is_some() && !self.senders.is_precopy_done(vm);
+        if !needs_precopy {
             self.tasks.set_step(vm, Step::Reversing, Some(vm));
         }
         // An explicitly chosen destination already agreed before the choice was committed.
@@ -50,12 +50,12 @@ impl Failover {
                 .next()
                 .map_or(Ok(()), Err)?;
         }
-        if is_unsent {
+        if needs_precopy {
             match self.senders.start_precopy(vm).await {
                 // The other site has also started the VM and rejects points. Proceed, because only a primary site can
                 // learn of that split brain.
                 Err(why) if Code::of(&why) == Some(Code::FailedOver) => {}
-                begun => return begun,
+                result => return result,
             }
         }
         self.tasks.commit_step(vm, FailoverStep::Reversed { id: promotion.id }).await?;

@@ -52,16 +52,16 @@ impl Failover {
         self.local.lock(vm, true).await?;
         self.tasks.set_step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
-        let listed = service.list().await?;
-        let own = listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
-        if own.is_some() && self.node.state().rewinds_to(vm).is_none() {
+        let reports = service.list().await?;
+        let old_copy = reports.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        if old_copy.is_some() && self.node.state().rewinds_to(vm).is_none() {
             Box::pin(fetch_kept_points(&self.replicas, &replica)).await?;
         }
         let store = self.replicas.store(&replica).await?;
         let mut guard = store.lock_owned().await;
         // Publish the replica's status now, or `vm list` would wait for the store during hours of disk reads.
         self.replicas.refresh_stats(vm, replica.epoch, &guard);
-        if let Some(mut report) = own {
+        if let Some(mut report) = old_copy {
             if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
                 timeout(STOP_DEADLINE, service.stop(vm))
                     .await
@@ -101,7 +101,7 @@ impl Failover {
         self.local.share_definition(vm).await?;
         let until = branch_expiry(&self.node);
         let state = self.node.state();
-        let (end, taken) = blocking(move || {
+        let (end, point) = blocking(move || {
             // Hold the point before retention prunes it, because a failback will overwrite the images.
             if let Some(mut old) = guard.old_images(back.id) {
                 guard.hold_old_point(&mut old, until)?;
@@ -112,9 +112,9 @@ impl Failover {
         self.failed_over.close_failovers(&replica, end, file_uses(&self.node, vm).await).await?;
         // Wait for a fresh report, so that `vm show` does not list the imported disks as in use.
         self.node.vms.wait_until_not_primary(vm).await;
-        match taken {
-            Some(taken) => {
-                _ = self.node.proposer.commit(history_command(vm, HistoryStep::TakenIn(Form, back.id, taken))).await?
+        match point {
+            Some(point) => {
+                _ = self.node.proposer.commit(history_command(vm, HistoryStep::TakenIn(Form, back.id, point))).await?
             }
             None => _ = self.tasks.commit_step(vm, FailoverStep::Returned { id: back.id }).await?,
         }
@@ -146,14 +146,14 @@ impl Failover {
         &self,
         mut store: OwnedMutexGuard<ReplicaStore>,
         replica: &Replica,
-        back: Return,
+        reversal: Return,
         images: Vec<Image>,
     ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
         let epochs = assignment::local_sender_epochs(&self.node.state(), replica)?;
         let (disks, points) = (old_disks(replica, &images), replica.recovery_points);
         let clock = Arc::clone(&self.node.outside.clock);
-        let sent_from = self.senders.folder_path(replica.vm.id);
-        let mut own = self.disks.own_images(replica.vm.id, &images);
+        let sender_folder = self.senders.folder_path(replica.vm.id);
+        let mut own_images = self.disks.own_images(replica.vm.id, &images);
         let is_read = |image: &&Image| disks.iter().any(|disk| disk.target == image.target);
         let paths: Vec<_> = images.iter().filter(is_read).map(|image| image.path.clone()).collect();
         blocking(move || paths.iter().try_for_each(|path| uncache_volumes(path))).await?;
@@ -163,12 +163,12 @@ impl Failover {
         }
         blocking(move || {
             // Backdate the recovery point, because these disks lack everything that the VM wrote after it left.
-            let left_at = SenderRecord::read(&sent_from).map(|record| record.taken_at(back.point.sequence));
+            let left_at = SenderRecord::read(&sender_folder).map(|record| record.taken_at(reversal.point.sequence));
             let taken_at = left_at.or_else(|| last_written(&images)).unwrap_or_else(|| clock.wall());
             store.set_recovery_points(points)?;
             let is_whole =
                 |image: &Image| disks.iter().any(|disk| disk.target == image.target && disk.bytes == image.bytes);
-            own.retain(is_whole);
+            own_images.retain(is_whole);
             let whole = images.iter().filter(|image| is_whole(image));
             let stamps: Vec<FileStamp> = whole.filter_map(|image| FileStamp::of(&image.path).ok()?).collect();
             let open = |disk: &DiskSpec| match (find_image(&images, disk)?, exports.get(&disk.target)) {
@@ -179,12 +179,12 @@ impl Failover {
             let local: Vec<Local<'_>> =
                 disks.iter().zip(&sources).map(|(disk, source)| (disk.clone(), source as &dyn Readable)).collect();
             // After an unplanned failover the disks may differ from the failover's point, so they need a new number.
-            let sequence = back.point.sequence.saturating_add(u64::from(back.branch));
+            let sequence = reversal.point.sequence.saturating_add(u64::from(reversal.branch));
             store.take_in(&epochs, &local, (sequence, taken_at), clock.as_ref())?;
-            if let Some(taken) = store.manifest().newest().filter(|_| !own.is_empty()) {
-                store.record_old_images(back.id, back.point.root, taken.sequence, &own)?;
+            if let Some(imported) = store.manifest().newest().filter(|_| !own_images.is_empty()) {
+                store.record_old_images(reversal.id, reversal.point.root, imported.sequence, &own_images)?;
             }
-            store.record_taken(back.id, back.branch, &stamps)?;
+            store.record_taken(reversal.id, reversal.branch, &stamps)?;
             Ok(store)
         })
         .await
@@ -192,13 +192,13 @@ impl Failover {
 }
 
 /// Describes the recovery point imported from the old disks, if the site's level records that. Performs blocking I/O.
-fn imported_point(state: &State, store: &ReplicaStore, back: Return) -> Result<Option<TakenIn>, Refusal> {
+fn imported_point(state: &State, store: &ReplicaStore, reversal: Return) -> Result<Option<TakenIn>, Refusal> {
     let Some(newest) = store.manifest().newest().filter(|_| state.level >= feature::STAYS) else { return Ok(None) };
     // If the VM made its own points here, its stay at this site counts from the last point before the import.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
-    let first = |from: u64| if from > newest.sequence { before } else { from };
-    let began_with = state.present_stay(store.manifest().vm).map(|stay| first(stay.from));
-    let is_abandoned = back.branch && newest.root != back.point.root;
+    let first_point = |from: u64| if from > newest.sequence { before } else { from };
+    let began_with = state.present_stay(store.manifest().vm).map(|stay| first_point(stay.from));
+    let is_abandoned = reversal.branch && newest.root != reversal.point.root;
     Ok(Some(TakenIn { point: newest.sequence, is_abandoned, disks: newest_disks(store, began_with)? }))
 }
 
@@ -209,15 +209,15 @@ fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
         let image = images.iter().find(|image| image.target == disk.target)?;
         Some(DiskSpec { target: disk.target.clone(), bytes: disk.bytes.min(image.bytes) })
     };
-    let found: Vec<DiskSpec> = replica.vm.disks.iter().filter_map(old).collect();
+    let disks: Vec<DiskSpec> = replica.vm.disks.iter().filter_map(old).collect();
     // Without any disk there is no point to build on; the error then names the first missing one.
-    if found.is_empty() { replica.vm.disks.clone() } else { found }
+    if disks.is_empty() { replica.vm.disks.clone() } else { disks }
 }
 
 /// Returns the latest modification time of the guest's image files. Performs blocking I/O.
 pub(crate) fn last_written(images: &[Image]) -> Option<UnixMillis> {
     // Ignore metadata disks, which Landfall writes even while the VM is off.
-    let own = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-    let nanos = own.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
+    let guest_images = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+    let nanos = guest_images.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
     u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)
 }

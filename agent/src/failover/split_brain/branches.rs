@@ -72,13 +72,13 @@ impl Replicas {
             IN_USE => why.remedy("detach the disk, or run `virsh blockcopy VM DISK FILE --pivot` to move it elsewhere"),
             _ => why,
         })?;
-        let done = self.remove_branch(vm, id, evidence).await?;
-        if done {
+        let was_removed = self.remove_branch(vm, id, evidence).await?;
+        if was_removed {
             let message =
                 format!("branch {id} (a saved version of the disks) of VM {vm} was removed with all its data");
             self.node.events.record(Happening::warning("branch_removed", message).vm(vm).node(&self.node.name));
         }
-        Ok(done)
+        Ok(was_removed)
     }
 
     pub(in crate::failover) async fn remove_branch(
@@ -93,17 +93,17 @@ impl Replicas {
             Some(replica) => Some(self.store(replica).await?.lock_owned().await),
             None => None,
         };
-        let (store, done) = blocking(move || {
+        let (store, was_removed) = blocking(move || {
             let dropped = store.as_mut().map_or(Ok(false), |store| store.drop_branch(id, &evidence))?;
-            let done = folders
+            let was_removed = folders
                 .iter()
-                .try_fold(dropped, |done, folder| Ok::<_, Refusal>(done || remove_from(folder, id, &evidence)?))?;
-            Ok((store, done))
+                .try_fold(dropped, |was_removed, folder| Ok::<_, Refusal>(was_removed || remove_from(folder, id, &evidence)?))?;
+            Ok((store, was_removed))
         })
         .await?;
         if let Some((replica, store)) = replica.zip(store) {
             self.refresh_stats(vm, replica.epoch, &store);
         }
-        Ok(done)
+        Ok(was_removed)
     }
 }

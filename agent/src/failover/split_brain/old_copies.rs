@@ -33,10 +33,10 @@ struct Notice {
 
 /// Returns a notice for each old copy at a paired site that may not know of the failover, because it was unplanned.
 fn required_notices(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
-    let all = state.old_copies().filter(|(_, old)| old.back.branch && state.peers.contains(&old.site));
-    all.map(|(vm, old)| {
+    let copies = state.old_copies().filter(|(_, old_copy)| old_copy.back.branch && state.peers.contains(&old_copy.site));
+    copies.map(|(vm, old_copy)| {
         let runs_here = state.has_vm_itself(vm) && state.vm(vm).rival.is_none();
-        (Notice { vm, site: old.site.clone(), runs_here }, old)
+        (Notice { vm, site: old_copy.site.clone(), runs_here }, old_copy)
     })
 }
 
@@ -50,31 +50,31 @@ async fn send_due_notices(node: &Node, answered: &mut BTreeMap<Notice, Instant>)
     answered.retain(|notice, at| at.elapsed() < if notice.runs_here { CLAIM_INTERVAL } else { REPEAT_INTERVAL });
     let state = node.state();
     let pending: Vec<_> = required_notices(&state).filter(|(notice, _)| !answered.contains_key(notice)).collect();
-    let done = join_all(state.peers.values().map(|peer| notify_site(node, peer, &pending))).await.concat();
-    answered.extend(done.into_iter().map(|notice| (notice, Instant::now())));
+    let delivered = join_all(state.peers.values().map(|peer| notify_site(node, peer, &pending))).await.concat();
+    answered.extend(delivered.into_iter().map(|notice| (notice, Instant::now())));
 }
 
 /// Sends `peer` its share of `notices`, and returns those that got a definitive response.
 async fn notify_site(node: &Node, peer: &Peer, notices: &[(Notice, &OldCopy)]) -> Vec<Notice> {
-    let mut done = Vec::new();
-    for (notice, old) in notices.iter().filter(|(notice, _)| notice.site == peer.list.cap) {
-        match send_notice(node, peer, notice, old).await {
+    let mut delivered = Vec::new();
+    for (notice, old_copy) in notices.iter().filter(|(notice, _)| notice.site == peer.list.cap) {
+        match send_notice(node, peer, notice, old_copy).await {
             Err(_) => break,
             Ok(Err(refusal)) if refusal.is_retryable() => break,
-            Ok(_) => done.push(notice.clone()),
+            Ok(_) => delivered.push(notice.clone()),
         }
     }
-    done
+    delivered
 }
 
 /// Sends one notice. The outer error means that `peer` did not respond.
-async fn send_notice(node: &Node, peer: &Peer, notice: &Notice, old: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
-    let branch = rpc::branch(notice.vm, old.back.id, old.parent, old.back.point);
+async fn send_notice(node: &Node, peer: &Peer, notice: &Notice, old_copy: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
+    let branch = rpc::branch(notice.vm, old_copy.back.id, old_copy.parent, old_copy.back.point);
     let answer = peers::ask_peer(node, peer, &branch).await?;
     if answer.is_err() || !notice.runs_here {
         return Ok(answer);
     }
     // This dry-run reversal tells the other site which of the notifying sites has the VM.
-    let reverse_check = rpc::reverse(notice.vm, old.back, old.parent, true);
+    let reverse_check = rpc::reverse(notice.vm, old_copy.back, old_copy.parent, true);
     Ok(peers::ask_peer(node, peer, &reverse_check).await?.map(drop))
 }

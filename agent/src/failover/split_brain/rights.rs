@@ -42,7 +42,7 @@ fn unresolved_vms(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
 }
 
 async fn reconcile(node: &Node) {
-    let (begun, state) = (Instant::now(), node.state());
+    let (started_at, state) = (Instant::now(), node.state());
     let mut offline_sites: Vec<Fqdn> = Vec::new();
     for record in unresolved_vms(&state).collect::<Vec<_>>() {
         let (vm, to) = (record.id, record.peer().filter(|to| !offline_sites.contains(to)).cloned());
@@ -52,14 +52,14 @@ async fn reconcile(node: &Node) {
             Err(refusal) => tracing::debug!(%vm, %refusal, "cannot determine yet which site may run the VM"),
             Ok(()) => {}
         }
-        if begun.elapsed() > ROUND_DEADLINE {
+        if started_at.elapsed() > ROUND_DEADLINE {
             break;
         }
     }
 }
 
-async fn reconcile_vm(node: &Node, state: &State, vm: VmId, unknown: Option<&UnknownRight>) -> Result<(), Refusal> {
-    let Some(unknown) = unknown else {
+async fn reconcile_vm(node: &Node, state: &State, vm: VmId, unknown_right: Option<&UnknownRight>) -> Result<(), Refusal> {
+    let Some(unknown_right) = unknown_right else {
         let right = query_right(node, state, vm, true).await?;
         return if right == Right::NotTaken {
             commit_peer_step(node, vm, FailoverStep::Learn { right }).await
@@ -67,7 +67,7 @@ async fn reconcile_vm(node: &Node, state: &State, vm: VmId, unknown: Option<&Unk
             Ok(())
         };
     };
-    let right = query_right(node, state, vm, unknown.decided == Some(Side::Here)).await?;
+    let right = query_right(node, state, vm, unknown_right.decided == Some(Side::Here)).await?;
     if !state.is_settled_by(vm, &right) {
         return Ok(());
     }
@@ -102,9 +102,9 @@ pub async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, before: Position, 
 
 impl Failover {
     /// Stops a VM that an operator has assigned to the other cluster.
-    pub(in crate::failover) async fn stop_reassigned_vm(&self, vm: VmId, unknown: UnknownRight) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn stop_reassigned_vm(&self, vm: VmId, unknown_right: UnknownRight) -> Result<(), Refusal> {
         self.local.lock(vm, true).await?;
-        if self.node.state().vm(vm).unknown_right == Some(&unknown) {
+        if self.node.state().vm(vm).unknown_right == Some(&unknown_right) {
             self.local.stop_primary(vm).await
         } else {
             Ok(())

@@ -49,7 +49,7 @@ impl Sender {
         if let Err(error) = &sent {
             self.recover_from_send_error(error).await?;
         }
-        let SendOutcome { acknowledgement: sent, next_part: next } = sent?;
+        let SendOutcome { acknowledgement: sent, next_part } = sent?;
         session.newest = sent.as_ref().map(|(point, _)| Tip { sequence: point.sequence, root: point.root });
         match sent {
             Some((point, confirmed)) if !is_part => {
@@ -58,8 +58,8 @@ impl Sender {
             }
             answer => {
                 self.transport.is_holder_unconfirmed = answer.is_some_and(|(_, confirmed)| !confirmed);
-                match next {
-                    Some(next) => self.source.promote_read_ahead(&mut self.spool, next).await?,
+                match next_part {
+                    Some(next_part) => self.source.promote_read_ahead(&mut self.spool, next_part).await?,
                     None => self.source.record_part_acknowledged(&mut self.spool, session.newest).await?,
                 }
             }
@@ -79,11 +79,11 @@ impl Sender {
         // Ignore read-ahead errors. The next attempt repeats the read and reports the cause.
         let reading = async { if may_read { self.source.read_ahead(&self.spool).await.ok().flatten() } else { None } };
         // Wait for the reader even if sending fails, so that its spool file can be removed.
-        let (answer, next) = tokio::join!(sending, reading);
-        if answer.is_err() && next.is_some() {
+        let (answer, next_part) = tokio::join!(sending, reading);
+        if answer.is_err() && next_part.is_some() {
             self.spool.sender_folder.run_locked(|folder| remove_spool(&folder.next_spool_path())).await?;
         }
-        Ok(SendOutcome { acknowledgement: answer?, next_part: next })
+        Ok(SendOutcome { acknowledgement: answer?, next_part })
     }
 
     /// Compares the spooled change set with the replica host's state, then keeps it, drops it or records it as
@@ -116,16 +116,16 @@ impl Sender {
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.
     async fn recover_from_send_error(&mut self, error: &SessionError) -> Result<(), SessionError> {
-        let back = match error {
+        let recovery = match error {
             SessionError::Refused(refusal) => recovery_for(Code::of(refusal)),
             SessionError::Spoilt(_) => RejectionRecovery::Recapture,
             _ => RejectionRecovery::Resend,
         };
-        if back == RejectionRecovery::Resend {
+        if recovery == RejectionRecovery::Resend {
             return Ok(());
         }
-        tracing::warn!(vm = %self.primary.vm.name, ?back, "discarding the change set that was being sent; the changes will be read again");
-        if back == RejectionRecovery::Compare {
+        tracing::warn!(vm = %self.primary.vm.name, back = ?recovery, "discarding the change set that was being sent; the changes will be read again");
+        if recovery == RejectionRecovery::Compare {
             self.spool.root_mismatches += 1;
             self.spool.record.acknowledged = None;
             self.spool.drop_backlog().await?;

@@ -40,11 +40,11 @@ impl Sender {
             self.reporter.status.send_modify(|status| status.fault = Some(error.to_refusal()));
             return true;
         }
-        let waits = self.waits_for_shutdown(error) || (is_vm_busy(error) && in_grace_period);
-        if waits {
+        let is_waiting = self.waits_for_shutdown(error) || (is_vm_busy(error) && in_grace_period);
+        if is_waiting {
             self.reporter.set_activity(Activity::Waiting);
         }
-        waits
+        is_waiting
     }
 
     /// Returns true if `error` is caused by the VM's shutdown, which has its own deadline. Also clears the reported
@@ -52,9 +52,9 @@ impl Sender {
     fn waits_for_shutdown(&self, error: &SessionError) -> bool {
         let has_code = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
         let is_leaving = || self.node.state().awaits_last_point(self.primary.vm.id);
-        let waits = has_code(codes::VM_SHUTS_DOWN) || (has_code(codes::VM_FROZEN) && is_leaving());
-        self.reporter.status.send_if_modified(|status| waits && status.fault.take().is_some());
-        waits
+        let is_waiting = has_code(codes::VM_SHUTS_DOWN) || (has_code(codes::VM_FROZEN) && is_leaving());
+        self.reporter.status.send_if_modified(|status| is_waiting && status.fault.take().is_some());
+        is_waiting
     }
 
     /// Waits while replication is paused or scheduled to start later. If paused, this never returns: resuming changes

@@ -22,9 +22,9 @@ impl Sender {
         let mut failures = 0;
         let mut redirects = 0;
         let mut last_logged = None;
-        let began = self.node.outside.clock.now();
-        let before = self.reporter.counters.traffic();
-        let mut last_progress = began;
+        let started_at = self.node.outside.clock.now();
+        let traffic_before = self.reporter.counters.traffic();
+        let mut last_progress = started_at;
         loop {
             let error = match Box::pin(self.attempt_delivery()).await {
                 Ok(Delivered::Part) => {
@@ -35,12 +35,12 @@ impl Sender {
                     continue;
                 }
                 Ok(Delivered::Point) => {
-                    let took = self.node.outside.clock.now().since(began);
+                    let elapsed = self.node.outside.clock.now().since(started_at);
                     let point = self.spool.record.points.last().map_or(0, |point| point.sequence);
                     return self.reporter.report_point_delivered(
                         point,
-                        took,
-                        self.reporter.counters.traffic().since(before),
+                        elapsed,
+                        self.reporter.counters.traffic().since(traffic_before),
                         failures,
                     );
                 }

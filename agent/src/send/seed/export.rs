@@ -70,12 +70,12 @@ pub(super) async fn export_seed(node: &Node, vm: VmId, folder: PathBuf, export: 
         read_methods.push(ReadMethod::for_disk(node, &report, disk, BusyWait::default()).await?);
     }
     let sender_folder = node.config.data_dir.join(SENDERS_FOLDER).join(vm.to_string());
-    let keep = blocking(move || Ok(read_sender_mark(sender_folder))).await?;
-    let since = set_mark(node, vm, keep).await?;
+    let sender_mark = blocking(move || Ok(read_sender_mark(sender_folder))).await?;
+    let since = set_mark(node, vm, sender_mark).await?;
     let writer = Arc::new(SeedWriter { folder, disks, read_methods, export, clock: Arc::clone(&node.outside.clock) });
     run_blocking(&writer, SeedWriter::copy_all_disks).await?;
     let result = async {
-        let (standstill, instant) = copy_until_converged(node, vm, &writer, since, keep).await?;
+        let (standstill, instant) = copy_until_converged(node, vm, &writer, since, sender_mark).await?;
         let taken_at = node.outside.clock.wall();
         let method = instant.frozen.method;
         let scanned = run_blocking(&writer, move |writer| writer.copy_final_changes(&instant)).await;
@@ -107,13 +107,13 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// Copies the writes after the mark `since` in rounds, until they are few or stop shrinking, and returns the final
-/// point-in-time view. Preserves the mark `keep`.
+/// point-in-time view. Preserves the mark `sender_mark`.
 async fn copy_until_converged(
     node: &Node,
     vm: VmId,
     writer: &Arc<SeedWriter>,
     mut since: Option<Mark>,
-    keep: Option<Mark>,
+    sender_mark: Option<Mark>,
 ) -> Result<(Standstill, Instant), Refusal> {
     let service = node.vms.service()?;
     let mut previous_bytes = u64::MAX;
@@ -131,7 +131,7 @@ async fn copy_until_converged(
         }
         tracing::info!(%vm, bytes, "updating the seed with the VM's latest writes");
         previous_bytes = bytes;
-        since = Some(release_with_new_mark(node, standstill, keep).await?);
+        since = Some(release_with_new_mark(node, standstill, sender_mark).await?);
         run_blocking(writer, move |writer| writer.copy_changes(&changes)).await?;
     }
 }
@@ -215,8 +215,8 @@ impl SeedWriter {
     fn changed_ranges(&self, instant: &Instant) -> Result<Changes, Refusal> {
         let mut changes = Changes::new();
         for disk in &self.disks {
-            let known = open_disk_view(&instant.frozen.images, &instant.views, disk)?.changed()?;
-            changes.push(known.unwrap_or_else(|| std::iter::once(0..disk.bytes).collect()));
+            let dirty_ranges = open_disk_view(&instant.frozen.images, &instant.views, disk)?.changed()?;
+            changes.push(dirty_ranges.unwrap_or_else(|| std::iter::once(0..disk.bytes).collect()));
         }
         Ok(changes)
     }

@@ -26,12 +26,12 @@ impl Senders {
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
             // A planned failover waits for layout changes, so keep propagating them while it prepares.
-            let idle = primary.rivals.is_empty()
+            let can_commit = primary.rivals.is_empty()
                 && primary.stopped.is_none()
                 && !state.vm(vm).is_released()
                 && !state.site.inbound.contains(&vm);
             let Some(report) =
-                node.vms.vm(vm).filter(|report| idle && unsupported_disks::blocking_error(primary, report).is_none())
+                node.vms.vm(vm).filter(|report| can_commit && unsupported_disks::blocking_error(primary, report).is_none())
             else {
                 continue;
             };
@@ -75,19 +75,19 @@ impl Senders {
 
     /// Commits the `current` layout without any new disks of unsupported size, so that they do not block other changes.
     async fn commit_supported_layout(&self, primary: &Primary, mut current: VmSpec) -> Result<(), Refusal> {
-        let mut left_out = Ok(());
+        let mut skip_result = Ok(());
         while current != primary.vm && !current.disks.is_empty() {
-            let new = current.disks.iter().filter(|disk| disk_bytes(&primary.vm, &disk.target).is_none());
-            let worst = new.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
-            match (self.commit_layout(primary, &current).await, worst) {
-                (Err(refusal), Some(worst)) if refusal.code == codes::DISK_SIZE => {
-                    current = current.without(&[worst.target]);
-                    left_out = Err(refusal);
+            let new_disks = current.disks.iter().filter(|disk| disk_bytes(&primary.vm, &disk.target).is_none());
+            let suspect_disk = new_disks.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
+            match (self.commit_layout(primary, &current).await, suspect_disk) {
+                (Err(refusal), Some(suspect_disk)) if refusal.code == codes::DISK_SIZE => {
+                    current = current.without(&[suspect_disk.target]);
+                    skip_result = Err(refusal);
                 }
-                (result, _) => return result.and(left_out),
+                (result, _) => return result.and(skip_result),
             }
         }
-        left_out
+        skip_result
     }
 
     async fn commit_layout(&self, primary: &Primary, current: &VmSpec) -> Result<(), Refusal> {

@@ -51,13 +51,13 @@ pub(super) fn oversized_new_disks(
     report: &VmReport,
 ) -> BTreeMap<DiskTarget, Refusal> {
     // Check only large disks, because a faulty disk has no known size.
-    let new = report
+    let large_new_disks = report
         .vm
         .disks
         .iter()
         .filter(|disk| unsupported_disks::is_new(primary, &disk.target) && disk.bytes > ORDINARY_DISK_BYTES_MAX);
     let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
-    new.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
+    large_new_disks.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }
 
 impl Senders {

@@ -31,8 +31,8 @@ impl LayoutErrors {
     /// Replaces a sender's `DiskGrowing` error with the layout error that blocks the resize. Passes other errors
     /// through.
     pub(super) fn root_cause(&self, vm: VmId, fault: Refusal) -> Refusal {
-        let grown = Code::of(&fault) == Some(Code::DiskGrowing);
-        self.0.lock().get(&vm).filter(|_| grown).cloned().unwrap_or(fault)
+        let is_growing = Code::of(&fault) == Some(Code::DiskGrowing);
+        self.0.lock().get(&vm).filter(|_| is_growing).cloned().unwrap_or(fault)
     }
 }
 

@@ -189,9 +189,9 @@ impl Senders {
     fn reconcile_senders(&self, state: &State) {
         let should_send = |primary: &&Primary| {
             let vm = primary.vm.id;
-            let released = state.vm(vm).is_released() || state.site.is_being_restored(vm);
+            let is_released = state.vm(vm).is_released() || state.site.is_being_restored(vm);
             let is_unblocked =
-                primary.rivals.is_empty() && primary.stopped.is_none() && !released && state.vm(vm).rival.is_none();
+                primary.rivals.is_empty() && primary.stopped.is_none() && !is_released && state.vm(vm).rival.is_none();
             primary.sender == Some(self.node.me) && is_unblocked
         };
         let failed_over_vms: Vec<Primary> = state
@@ -254,14 +254,14 @@ impl Senders {
             let message =
                 format!("{from} reports that {} is now the replica host of {}", to.node, sender.primary.vm.name);
             let event = Happening::info("replica_moved", message).vm(vm).node(&self.node.name).with("epoch", &to.epoch);
-            let newer = sender.reported_location.send_if_modified(|reported| {
-                let newer = reported.as_ref().is_none_or(|reported| reported.epoch < to.epoch);
-                if newer {
+            let is_newer = sender.reported_location.send_if_modified(|reported| {
+                let is_newer = reported.as_ref().is_none_or(|reported| reported.epoch < to.epoch);
+                if is_newer {
                     *reported = Some(to);
                 }
-                newer
+                is_newer
             });
-            if newer {
+            if is_newer {
                 self.node.events.record(event);
             }
         }
@@ -306,7 +306,7 @@ impl Senders {
             .get(&vm)
             .map(|sender| (sender.status.borrow().clone(), sender.reported_location.borrow().clone()))?;
         // Show a reported move right away, since the sender may not connect again for 15 minutes.
-        if let Some(reported) = reported.filter(|reported| status.assignment.is_none_or(|known| known < reported.epoch))
+        if let Some(reported) = reported.filter(|reported| status.assignment.is_none_or(|epoch| epoch < reported.epoch))
         {
             (status.receiver, status.assignment) = (Some(reported.node), Some(reported.epoch));
         }

@@ -37,18 +37,18 @@ impl Senders {
         *self.sender_folder(vm).precopied_root.lock() = None;
         // This epoch is higher than that of every earlier sender at this site, and lower than the next sender's.
         let primary = Primary { sender_epoch: SenderEpoch(state.applied), ..primary };
-        let running = self.start_sender(&state, &primary, None, SourceKind::Points)?;
-        self.precopies.lock().insert(vm, running);
+        let handle = self.start_sender(&state, &primary, None, SourceKind::Points)?;
+        self.precopies.lock().insert(vm, handle);
         Ok(())
     }
 
     /// Removes the pre-copy senders whose VM, host or destination has changed, or whose task exited prematurely.
     pub(super) fn reconcile_precopies(&self, state: &State) {
-        self.precopies.lock().retain(|vm, running| {
-            let Primary { sender_epoch, limit, .. } = running.primary.clone();
+        self.precopies.lock().retain(|vm, handle| {
+            let Primary { sender_epoch, limit, .. } = handle.primary.clone();
             let wanted = self.precopy_config(state, *vm).map(|wanted| Primary { sender_epoch, limit, ..wanted });
-            let is_broken = running.task.is_finished() && self.sender_folder(*vm).precopied_root.lock().is_none();
-            wanted.as_ref() == Some(&running.primary) && !is_broken
+            let is_broken = handle.task.is_finished() && self.sender_folder(*vm).precopied_root.lock().is_none();
+            wanted.as_ref() == Some(&handle.primary) && !is_broken
         });
     }
 
@@ -56,8 +56,8 @@ impl Senders {
     pub(crate) fn precopy_status(&self, vm: VmId) -> Option<SenderFigures> {
         let state = self.node().state();
         let precopies = self.precopies.lock();
-        let running = precopies.get(&vm).filter(|running| next_destination(&state, vm) == Some(&running.primary.to))?;
-        Some(running.status.borrow().clone())
+        let handle = precopies.get(&vm).filter(|handle| next_destination(&state, vm) == Some(&handle.primary.to))?;
+        Some(handle.status.borrow().clone())
     }
 
     /// Returns true if the reversal of `vm` no longer has to wait for the pre-copy.

@@ -29,7 +29,7 @@ impl Senders {
 
     /// Creates a recovery point of `vm` now, and waits until it is acknowledged.
     pub(crate) async fn create_point(&self, vm: VmId, freeze_guest: bool) -> Result<RequestedPoint, Refusal> {
-        let not_sent = |why: &str| {
+        let not_sent_error = |why: &str| {
             Refusal::new(Class::Failed, codes::NOT_SENT, format!("cannot create a recovery point of the VM: {why}"))
                 .remedy(format!("run `landfall vm show {vm}` for details"))
         };
@@ -42,18 +42,18 @@ impl Senders {
             let mut has_failed = false;
             loop {
                 if self.node().state().sending(vm).is_some_and(|primary| primary.paused.is_some()) {
-                    return not_sent("replication is paused")
+                    return not_sent_error("replication is paused")
                         .remedy(format!("run `landfall vm resume {vm}` to resume replication"));
                 }
                 match self.sender_status(vm).and_then(|status| status.fault) {
-                    Some(fault) if has_failed => return not_sent(&fault.message),
+                    Some(fault) if has_failed => return not_sent_error(&fault.message),
                     fault => has_failed = fault.is_some(),
                 }
                 sleep(ERROR_TIMEOUT).await;
             }
         };
         tokio::select! {
-            requested = requested => requested.ok_or_else(|| not_sent("replication has stopped, or the replica site has no quorum")),
+            requested = requested => requested.ok_or_else(|| not_sent_error("replication has stopped, or the replica site has no quorum")),
             fault = persistent_error => Err(fault),
         }
     }
@@ -63,11 +63,11 @@ impl Senders {
         &self,
         primary: &Primary,
         requested: &RequestedPoint,
-        (text, undoes): (String, bool),
+        (text, is_undo_point): (String, bool),
         millis: u64,
     ) -> Result<(), Refusal> {
         // `until` holds a duration here. The replica site adds its own current time.
-        let label = Label { point: point_name(&requested.point), text, until: UnixMillis(millis), undoes };
+        let label = Label { point: point_name(&requested.point), text, until: UnixMillis(millis), undoes: is_undo_point };
         rewind::ask_replica_site(self.node(), primary, RewindRequest::Label(label)).await.map(drop)
     }
 }

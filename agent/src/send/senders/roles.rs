@@ -18,7 +18,7 @@ impl Senders {
         let view = self.node().view.borrow().clone();
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
-            let Some(local) = self.node().vms.presence(vm) else { continue };
+            let Some(presence) = self.node().vms.presence(vm) else { continue };
             // The host that writes the VM's disks in a failback remains the sender, even while it redefines the VM.
             if state.site.inbound.contains(&vm)
                 && primary.sender == Some(self.node().me)
@@ -28,12 +28,12 @@ impl Senders {
             }
             // This is only a hint. The leader decides for itself whether the sender is down before it commits.
             let is_sender_down = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
-            let Some(step) = sender::next_step(primary, self.node().me, local, is_sender_down, now) else { continue };
+            let Some(step) = sender::next_step(primary, self.node().me, presence, is_sender_down, now) else { continue };
             if !self.try_begin_commit(vm) {
                 continue;
             }
             let down_after = state.resolved_settings().node_down_after;
-            let fallback = sender::next_step_if_overruled(primary, self.node().me, local, down_after, now)
+            let fallback = sender::next_step_if_overruled(primary, self.node().me, presence, down_after, now)
                 .filter(|_| is_sender_down);
             let (this, primary) = (self.clone(), primary.clone());
             self.node().tasks.spawn(async move {

@@ -40,10 +40,10 @@ use crate::send::transport::session::{Session, SessionError};
 /// For each known disk, whether it replaces the same-named disk in the replica. The flag survives a resize.
 type ReplacedDisks = BTreeMap<DiskTarget, bool>;
 
-/// Returns true if the replica's `newest` content matches `known`. A fork raises the sequence number but keeps the
+/// Returns true if the replica's `newest` content matches `known_tip`. A fork raises the sequence number but keeps the
 /// root.
-fn is_same_content(known: Option<Tip>, newest: Option<Tip>) -> bool {
-    known.zip(newest).is_some_and(|(known, newest)| known.root == newest.root && known.sequence <= newest.sequence)
+fn is_same_content(known_tip: Option<Tip>, newest: Option<Tip>) -> bool {
+    known_tip.zip(newest).is_some_and(|(known_tip, newest)| known_tip.root == newest.root && known_tip.sequence <= newest.sequence)
 }
 
 impl SourceReader {
@@ -65,11 +65,11 @@ impl SourceReader {
             spool.drop_backlog().await?;
         }
         let is_empty = session.newest.is_none() && !session.comparable;
-        let known =
+        let known_backlog =
             saved.filter(|_| can_resume || !is_empty).or_else(|| self.backlog_from_last_point(spool, session.newest));
-        let known_disks = known.iter().flat_map(|known| &known.disks);
+        let known_disks = known_backlog.iter().flat_map(|known_backlog| &known_backlog.disks);
         let replaced: ReplacedDisks = known_disks.map(|disk| (disk.spec.target.clone(), disk.is_replaced)).collect();
-        let (mut backlog, mut indexes) = match known {
+        let (mut backlog, mut indexes) = match known_backlog {
             Some(backlog) => self.with_usable_indexes(backlog).await?,
             None => (Backlog::new(&self.primary, session.newest), IndexState::Lost),
         };
@@ -102,7 +102,7 @@ impl SourceReader {
         if is_half_written(&self.node, vm.id) && self.destination.is_peer() && !planted::is(Bug::HalfRestoredSent) {
             return Err(half_written_error(vm.id));
         }
-        self.node.vms.vm(vm.id).and_then(|now| format_change_error(vm, &now.vm)).map_or(Ok(()), Err)
+        self.node.vms.vm(vm.id).and_then(|report| format_change_error(vm, &report.vm)).map_or(Ok(()), Err)
     }
 
     /// Returns the empty backlog of an ordinary cycle if `newest` is the last acknowledged point. If `newest` was
@@ -137,11 +137,11 @@ impl SourceReader {
         let is_urgent = state.awaits_last_point(vm);
         self.sender_folder
             .run_locked(move |folder| {
-                let mut found = IndexState::Whole;
-                let mut known = std::mem::take(&mut backlog.disks);
-                let has_same_disks = known.iter().map(|disk| &disk.spec).eq(&specs);
+                let mut index_state = IndexState::Whole;
+                let mut old_disks = std::mem::take(&mut backlog.disks);
+                let has_same_disks = old_disks.iter().map(|disk| &disk.spec).eq(&specs);
                 for spec in &specs {
-                    let Some(disk) = known.extract_if(.., |disk| disk.spec == *spec).next() else { continue };
+                    let Some(disk) = old_disks.extract_if(.., |disk| disk.spec == *spec).next() else { continue };
                     let index = if is_urgent {
                         folder.indexes()?.find(&spec.target, &disk.root)?
                     } else {
@@ -150,15 +150,15 @@ impl SourceReader {
                     match index {
                         Some(index) if index.disk_bytes() == spec.bytes => backlog.disks.push(disk),
                         Some(_) => {}
-                        None => found = IndexState::Lost,
+                        None => index_state = IndexState::Lost,
                     }
                 }
-                if found == IndexState::Whole && backlog.disks.len() < specs.len() {
-                    found = IndexState::Reshaped;
-                } else if found == IndexState::Whole && backlog.is_saved && !has_same_disks {
+                if index_state == IndexState::Whole && backlog.disks.len() < specs.len() {
+                    index_state = IndexState::Reshaped;
+                } else if index_state == IndexState::Whole && backlog.is_saved && !has_same_disks {
                     backlog.save(folder)?;
                 }
-                Ok((backlog, found))
+                Ok((backlog, index_state))
             })
             .await
     }
@@ -197,7 +197,7 @@ impl SourceReader {
                 disk.is_aligned = false;
                 disk.unread_from = Some(0);
                 // Parts from another sender may have replaced the disk. There is no way to tell, so assume they did.
-                let has_parts = session.has_points() && session.newest.is_some_and(|top| top.is_part());
+                let has_parts = session.has_points() && session.newest.is_some_and(|tip| tip.is_part());
                 disk.is_replaced = replaced.get(&spec.target).copied().unwrap_or(has_parts);
             }
             backlog.disks.insert(position, disk);
@@ -214,15 +214,15 @@ impl SourceReader {
             let status = self.reporter.status.borrow();
             let acknowledged = status.acknowledged.as_ref();
             let sent_last = status.unconfirmed.as_ref().or(acknowledged);
-            let elsewhere = |receiver| sent_last.is_some_and(|point| !point.copies.contains(receiver));
+            let lacks_last_point = |receiver| sent_last.is_some_and(|point| !point.copies.contains(receiver));
             let tip = acknowledged.map(|point| Tip { sequence: point.sequence, root: point.root });
-            (tip, status.receiver.as_ref().is_some_and(elsewhere))
+            (tip, status.receiver.as_ref().is_some_and(lacks_last_point))
         };
         let requested =
             self.primary.resync.is_some_and(|requested| self.reporter.counters.is_resync_pending(requested));
-        let (newest, comparable, listed) = (session.newest, session.comparable, session.has_points());
+        let (newest, comparable, has_points) = (session.newest, session.comparable, session.has_points());
         let reason =
-            resync::resync_reason(requested, acknowledged, newest, comparable, has_new_holder, listed, indexes);
+            resync::resync_reason(requested, acknowledged, newest, comparable, has_new_holder, has_points, indexes);
         let Some(reason) = reason else { return Ok(()) };
         let now = self.node.outside.clock.wall();
         let window = self.node.state().resolved_settings().auto_resync;
@@ -269,16 +269,16 @@ pub(super) async fn is_new_to_replica(session: &mut Session, disk: &DiskSpec) ->
 ///
 /// After a migration, the new node may have probed the format, and the guest controls what a probe finds. The old
 /// node's VM service does not probe.
-pub(crate) fn format_change_error(before: &VmSpec, now: &VmSpec) -> Option<Refusal> {
+pub(crate) fn format_change_error(before: &VmSpec, current: &VmSpec) -> Option<Refusal> {
     let was_raw = |image: &&LaunchImage| {
         let is_same = |old: &LaunchImage| old.raw && old.target == image.target && old.path == image.path;
         !image.raw && before.launch.images.iter().any(is_same)
     };
-    let image = now.launch.images.iter().find(was_raw)?;
+    let image = current.launch.images.iter().find(was_raw)?;
     let message = format!("image {} of disk '{}' was raw but now looks like qcow2", quoted(&image.path), image.target);
     Some(Refusal::new(Class::Refused, codes::FORMAT_UNCLEAR, message).field("disk.format").remedy(format!(
         "if the guest wrote the qcow2 header, add format = \"raw\" to this [[disk]] in vm.toml; if you converted \
          the image, run `landfall vm enable {}` again with the original options",
-        now.id
+        current.id
     )))
 }

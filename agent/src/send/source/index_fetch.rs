@@ -38,16 +38,16 @@ impl SourceReader {
         let known_root = spool.record.acknowledged.as_ref().map(|content| content.tip.root);
         let is_resync_pending =
             self.primary.resync.is_some_and(|position| self.reporter.counters.is_resync_pending(position));
-        let missing = newest.filter(|newest| {
+        let missing_tip = newest.filter(|newest| {
             !self.tried_index_fetch && !is_resync_pending && !newest.is_part() && known_root != Some(newest.root)
         });
-        if let (Some(_), Destination::LocalReplica) = (missing, &self.destination) {
+        if let (Some(_), Destination::LocalReplica) = (missing_tip, &self.destination) {
             self.import_replica_indexes(spool).await?;
             self.tried_index_fetch = true;
             return Ok(spool.record.acknowledged.is_some());
         }
         self.tried_index_fetch = true;
-        let Some(tip) = missing else { return Ok(false) };
+        let Some(tip) = missing_tip else { return Ok(false) };
         if !self.node.vms.abilities().await.is_ok_and(|abilities| abilities.reads_by_instants) {
             return Ok(false);
         }
@@ -64,12 +64,12 @@ impl SourceReader {
         }
     }
 
-    async fn fetch_indexes(&self, content: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
+    async fn fetch_indexes(&self, content_root: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
         let state = self.node.state();
         let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
         let request_roots = |from: Target| {
             Box::pin(
-                async move { self.request_index(&from, IndexRequest::Roots(content)).await.map(|roots| (from, roots)) },
+                async move { self.request_index(&from, IndexRequest::Roots(content_root)).await.map(|roots| (from, roots)) },
             )
         };
         let requests: Vec<_> =
@@ -81,7 +81,7 @@ impl SourceReader {
             return Err(unexpected_answer_error());
         };
         let disks: Vec<_> = self.primary.vm.disks.iter().cloned().zip(roots.iter().map(|(_, root)| *root)).collect();
-        if content_root_of(&disks) != content {
+        if content_root_of(&disks) != content_root {
             return Err("the VM's disks have changed since they were indexed".to_owned());
         }
         for (disk, root) in disks {
@@ -92,13 +92,13 @@ impl SourceReader {
 
     async fn fetch_disk_index(&self, from: &Target, disk: DiskSpec, root: Root) -> Result<(), String> {
         let (sender_folder, spec) = (self.sender_folder.clone(), disk.clone());
-        let begun = blocking(move || {
+        let open_writer = blocking(move || {
             let guard = sender_folder.lock_blocking();
             let indexes = sender_folder.indexes()?;
             Ok((indexes.begin(&spec.target, spec.bytes)?, indexes, guard))
         });
         // Keep the writer and the folder lock together, so that the lock is held even if this sender is aborted.
-        let (mut locked_writer, mut next) = (begun.await.map_err(|refusal| refusal.message)?, Some(0));
+        let (mut locked_writer, mut next) = (open_writer.await.map_err(|refusal| refusal.message)?, Some(0));
         while let Some(first) = next {
             let request = IndexRequest::Regions { disk: disk.target.clone(), root, first };
             let IndexAnswer::Regions(part) = self.request_index(from, request).await? else {
@@ -112,7 +112,7 @@ impl SourceReader {
             });
             (locked_writer, next) = pushed.await.map_err(|refusal| refusal.message)?;
         }
-        let kept = blocking(move || {
+        let store_index = blocking(move || {
             let (writer, indexes, _guard) = locked_writer;
             if writer.finish()? == root {
                 indexes.keep(&disk.target, &root)
@@ -120,7 +120,7 @@ impl SourceReader {
                 Err(lost_index_error(&disk.target))
             }
         });
-        kept.await.map_err(|refusal| refusal.message)
+        store_index.await.map_err(|refusal| refusal.message)
     }
 
     async fn request_index(&self, from: &Target, request: IndexRequest) -> Result<IndexAnswer, String> {

@@ -132,10 +132,10 @@ impl LiveDisks {
         self.close_reader();
         self.offered = None;
         let indexes = self.indexes()?;
-        let mut known = std::mem::take(&mut self.disks);
+        let mut old_disks = std::mem::take(&mut self.disks);
         for spec in vm.disks.iter().cloned() {
             let existing =
-                known.extract_if(.., |disk| disk.spec == spec).next().filter(|disk| disk.index(&indexes).is_ok());
+                old_disks.extract_if(.., |disk| disk.spec == spec).next().filter(|disk| disk.index(&indexes).is_ok());
             self.disks.push(match existing {
                 Some(disk) => disk,
                 None => {
@@ -255,7 +255,7 @@ impl RoundSource for LiveDisks {
         index_hashes(&disk.index(&self.indexes()?)?, node_bytes, first)
     }
 
-    fn blocks(&mut self, number: u16, known: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
+    fn blocks(&mut self, number: u16, known_leaves: &[KnownLeaf]) -> Result<Vec<Extent>, Refusal> {
         if self.reader.as_ref().is_some_and(|(open, _)| *open != number) {
             self.close_reader();
         }
@@ -266,13 +266,13 @@ impl RoundSource for LiveDisks {
             closed => match disk.method.open()? {
                 DiskReader::Slices(slices) => closed.insert((number, slices)),
                 image => {
-                    return differing_blocks(number, disk.spec.bytes, known, |offset, data| {
+                    return differing_blocks(number, disk.spec.bytes, known_leaves, |offset, data| {
                         image.read_at(offset, data)
                     });
                 }
             },
         };
-        differing_blocks(number, disk.spec.bytes, known, |offset, data| {
+        differing_blocks(number, disk.spec.bytes, known_leaves, |offset, data| {
             match disk.spooled.get(&offset).zip(self.spool.as_ref()) {
                 Some((spool_offset, spool)) => {
                     spool.read_exact_at(data, *spool_offset).map_err(|error| fault("read", &self.folder, &error))

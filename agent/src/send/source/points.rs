@@ -105,12 +105,12 @@ impl SourceReader {
         }
         let sequence = spool.next_sequence(backlog.base);
         let guest_disks = backlog.disks.iter().filter(|disk| is_disk_of_guest(disk.spec.target.as_str()));
-        let seen = guest_disks.map(|disk| SeenDisk {
+        let identities = guest_disks.map(|disk| SeenDisk {
             target: disk.spec.target.clone(),
             image: None,
             keeps_data: !disk.is_replaced,
         });
-        disk_identity::announce_disks(&self.node, &self.primary, sequence, seen.collect()).await?;
+        disk_identity::announce_disks(&self.node, &self.primary, sequence, identities.collect()).await?;
         let change_set = ChangeSet {
             base: backlog.base,
             tip: Tip { sequence, root: entry.root },

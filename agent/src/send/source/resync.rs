@@ -95,10 +95,10 @@ impl SourceReader {
         let target = backlog.disks[position].spec.target.clone();
         let (queries, mut incoming) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
-        let mut holder = RemoteHashes { queries, answers, grows_by_zeroes: session.treats_missing_as_zero() };
+        let mut remote_hashes = RemoteHashes { queries, answers, grows_by_zeroes: session.treats_missing_as_zero() };
         let distrusts_prints = spool.root_mismatches > 1;
         let aligning = self.sender_folder.run_locked(move |folder| {
-            let mut alignment = Alignment::new(&mut holder);
+            let mut alignment = Alignment::new(&mut remote_hashes);
             alignment.distrusts_prints = distrusts_prints;
             align_index(folder, &mut backlog, position, alignment).map(|()| backlog)
         });
@@ -128,9 +128,9 @@ impl DiskScanner<'_> {
     fn scan_remainder(&self, backlog: &mut Backlog, position: usize) -> Result<(), Refusal> {
         while let Some(from) = backlog.disks[position].unread_from {
             let disk = &mut backlog.disks[position];
-            let done =
+            let end_offset =
                 if disk.is_aligned { self.find_changed_blocks(disk, from)? } else { self.hash_next_range(disk, from)? };
-            disk.unread_from = Some(done).filter(|done| *done < disk.spec.bytes);
+            disk.unread_from = Some(end_offset).filter(|end_offset| *end_offset < disk.spec.bytes);
             if disk.unread_from.is_none() && disk.is_aligned && backlog.base.is_some() {
                 disk.is_replaced |= !self.folder.open_index(disk)?.keeps_data_outside(&disk.left)?;
             }
@@ -169,17 +169,17 @@ impl DiskScanner<'_> {
         let indexes = self.folder.indexes()?;
         let index = self.folder.open_index(disk)?;
         let mut update = indexes.begin_update(&disk.spec.target, &index)?;
-        let rest: Blocks = std::iter::once(from..disk.spec.bytes).collect();
-        let done = scan_part(
+        let unread_blocks: Blocks = std::iter::once(from..disk.spec.bytes).collect();
+        let end_offset = scan_part(
             self.content,
             0,
-            &rest,
+            &unread_blocks,
             &mut update,
             &mut Budget::new(max_bytes, max_bytes),
             &mut Proven { proof: Proof::Blocks, take: |_| self.report_progress(0) },
         )?;
         disk.root = indexes.keep_update(&disk.spec.target, update)?;
-        self.report_progress(done - from).map(|()| done)
+        self.report_progress(end_offset - from).map(|()| end_offset)
     }
 }
 

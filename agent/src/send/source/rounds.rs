@@ -76,8 +76,8 @@ impl SourceReader {
             backlog.in_round = false;
             backlog.sent_bytes = 0;
             let available = spool.available_bytes().await?;
-            let closing = if has_rounds { self.rounds.next_spool_limit(available) } else { SpoolLimit::Only };
-            backlog = Box::pin(self.capture_changes(spool, backlog, closing, available)).await?;
+            let spool_limit = if has_rounds { self.rounds.next_spool_limit(available) } else { SpoolLimit::Only };
+            backlog = Box::pin(self.capture_changes(spool, backlog, spool_limit, available)).await?;
         }
         Ok(())
     }
@@ -127,23 +127,23 @@ impl SourceReader {
     /// The saved backlog then assumes that the part in flight will arrive. If it does not, aligning the indexes returns
     /// its blocks to the backlog.
     pub(crate) async fn read_ahead(&self, spool: &Spool) -> Result<Option<Part>, Refusal> {
-        let Some((flight, coverage)) =
-            spool.in_flight.clone().filter(|flight| flight.tip.is_part()).zip(spool.coverage.clone())
+        let Some((sent_part, coverage)) =
+            spool.in_flight.clone().filter(|sent_part| sent_part.tip.is_part()).zip(spool.coverage.clone())
         else {
             return Ok(None);
         };
         self.ensure_sendable()?;
         let relationship = self.primary.created_at;
-        let ahead = self.sender_folder.run_locked(move |folder| {
+        let next_backlog = self.sender_folder.run_locked(move |folder| {
             let Some(mut backlog) = Backlog::load(folder, relationship) else { return Ok(None) };
-            backlog.advance(&flight, &coverage);
-            backlog.base = Some(flight.tip);
+            backlog.advance(&sent_part, &coverage);
+            backlog.base = Some(sent_part.tip);
             if backlog.pending_bytes() == 0 || !can_read_ahead(available(&folder.path)?) {
                 return Ok(None);
             }
             backlog.save(folder).map(|()| Some(backlog))
         });
-        let Some(backlog) = ahead.await? else { return Ok(None) };
+        let Some(backlog) = next_backlog.await? else { return Ok(None) };
         Ok(self.read_part(spool, backlog, self.sender_folder.next_spool_path()).await?.1)
     }
 
@@ -171,12 +171,12 @@ impl SourceReader {
                 .starting_at(backlog.sent_bytes));
         };
         images.retain(|image| backlog.disks.iter().any(|disk| disk.spec.target == image.target));
-        let held = |image: &Image| allocated_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
-        let held: BTreeMap<_, _> =
-            blocking(move || Ok(images.iter().map(|image| (image.target.clone(), held(image))).collect())).await?;
-        let left = |disk: &DiskBacklog| disk.left.bytes().min(held.get(&disk.spec.target).copied().unwrap_or_default());
-        let total_bytes = backlog.sent_bytes + backlog.disks.iter().map(left).sum::<u64>();
-        Ok(Progress::new(&self.reporter, total_bytes.min(held.values().sum())).starting_at(backlog.sent_bytes))
+        let allocated = |image: &Image| allocated_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
+        let allocated: BTreeMap<_, _> =
+            blocking(move || Ok(images.iter().map(|image| (image.target.clone(), allocated(image))).collect())).await?;
+        let pending_bytes = |disk: &DiskBacklog| disk.left.bytes().min(allocated.get(&disk.spec.target).copied().unwrap_or_default());
+        let total_bytes = backlog.sent_bytes + backlog.disks.iter().map(pending_bytes).sum::<u64>();
+        Ok(Progress::new(&self.reporter, total_bytes.min(allocated.values().sum())).starting_at(backlog.sent_bytes))
     }
 
     /// Records that the replica host has stored the part in flight, and reports whether the rounds are converging.

@@ -61,13 +61,13 @@ impl ShortageCache {
     }
 }
 
-/// Gives a disk-full error a remedy that suggests upgrading the site `holder`. Passes other errors through.
-pub(crate) fn with_upgrade_hint(refusal: Refusal, holder: &Fqdn) -> Refusal {
+/// Gives a disk-full error a remedy that suggests upgrading the site `replica_site`. Passes other errors through.
+pub(crate) fn with_upgrade_hint(refusal: Refusal, replica_site: &Fqdn) -> Refusal {
     if Code::of(&refusal) != Some(Code::DiskFull) {
         return refusal;
     }
     refusal.remedy(format!(
-        "free up disk space on this file system, or upgrade every host of {holder} to Landfall 0.5.0, which \
+        "free up disk space on this file system, or upgrade every host of {replica_site} to Landfall 0.5.0, which \
          accepts large changes in batches. Replication then resumes automatically"
     ))
 }
@@ -91,11 +91,11 @@ impl SenderFolder {
         content: &dyn Readable,
     ) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
-        let is_plenty = self.index_form().bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
+        let has_ample_space = self.index_form().bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
         reserve(
             &self.path,
             target,
-            self.index_form().bytes(bytes, if is_plenty { bytes } else { data_bytes(content)? }),
+            self.index_form().bytes(bytes, if has_ample_space { bytes } else { data_bytes(content)? }),
         )
     }
 
@@ -108,8 +108,8 @@ impl SenderFolder {
         content: &dyn Readable,
         reserved: u64,
     ) -> Result<(), Refusal> {
-        let present = index.stored_bytes()?;
-        let needed = |data| index.form().bytes(content.bytes(), data).saturating_sub(present);
+        let stored_bytes = index.stored_bytes()?;
+        let needed = |data| index.form().bytes(content.bytes(), data).saturating_sub(stored_bytes);
         let balance = room::balance(&self.path)?;
         let available = balance.available() + reserved;
         if needed(content.bytes()) <= available {
@@ -154,8 +154,8 @@ pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
     for entry in entries {
         let spool = entry.map_err(list_error)?.path().join(SPOOL_FILE);
         durable::remove(&spool.with_file_name(NEXT_SPOOL_FILE))?;
-        let sealed = ChangeSetReader::open(&spool).is_ok_and(|reader| reader.change_set().is_some());
-        if sealed {
+        let is_sealed = ChangeSetReader::open(&spool).is_ok_and(|reader| reader.change_set().is_some());
+        if is_sealed {
             complete.push(spool);
         } else {
             durable::remove(&spool)?;

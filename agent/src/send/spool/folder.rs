@@ -172,23 +172,23 @@ impl SenderFolder {
         *recorded_run == run && disks.contains(disk)
     }
 
-    /// Records the capture of point `sequence`. `off` is the VM's run number if the VM was off, otherwise `None`.
-    pub(crate) fn record_instant(&self, sequence: u64, off: Option<u64>) {
-        let mut known = self.off_since.lock();
-        *known = off.map(|run| known.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
+    /// Records the capture of point `sequence`. `off_run` is the VM's run number if the VM was off, otherwise `None`.
+    pub(crate) fn record_instant(&self, sequence: u64, off_run: Option<u64>) {
+        let mut off_since = self.off_since.lock();
+        *off_since = off_run.map(|run| off_since.filter(|(before, _)| *before == run).unwrap_or((run, sequence)));
     }
 
     /// Returns the first of the consecutive points that were captured while the VM was off in `run`.
     pub(crate) fn off_since(&self, run: u64) -> Option<u64> {
-        self.off_since.lock().filter(|(off, _)| *off == run).map(|(_, first)| first)
+        self.off_since.lock().filter(|(off_run, _)| *off_run == run).map(|(_, first)| first)
     }
 
-    /// Updates the set of untracked disks. Disks with `unknown` writes are added only if the mark was `just_set`.
-    pub(crate) fn update_untracked(&self, unknown: BTreeSet<DiskTarget>, run: u64, just_set: bool) {
+    /// Updates the set of untracked disks. Disks with `unknown_disks` writes are added only if the mark was `is_new_mark`.
+    pub(crate) fn update_untracked(&self, unknown_disks: BTreeSet<DiskTarget>, run: u64, is_new_mark: bool) {
         let mut untracked = self.untracked.lock();
-        match just_set {
-            true => *untracked = (run, unknown),
-            false => untracked.1.retain(|disk| unknown.contains(disk)),
+        match is_new_mark {
+            true => *untracked = (run, unknown_disks),
+            false => untracked.1.retain(|disk| unknown_disks.contains(disk)),
         }
     }
 

@@ -235,5 +235,5 @@ fn read_saved_state(
         tracing::warn!(%refusal, "a queued change set is unreadable; the changes will be read again");
         None
     });
-    Ok((record, sealed.filter(|found| found.complete).and_then(|found| found.change_set)))
+    Ok((record, sealed.filter(|spooled| spooled.complete).and_then(|spooled| spooled.change_set)))
 }

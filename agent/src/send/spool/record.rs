@@ -114,10 +114,10 @@ impl SenderRecord {
     pub fn merge_listed(&mut self, listed: &[Point]) -> bool {
         let before = (self.points.clone(), self.told.clone());
         for point in listed {
-            match self.points.iter_mut().chain(&mut self.told).find(|known| known.sequence == point.sequence) {
-                Some(known) if known.root == point.root && point.state == PointState::Listed => {
-                    known.copies.clone_from(&point.copies);
-                    known.stays = point.stays;
+            match self.points.iter_mut().chain(&mut self.told).find(|existing| existing.sequence == point.sequence) {
+                Some(existing) if existing.root == point.root && point.state == PointState::Listed => {
+                    existing.copies.clone_from(&point.copies);
+                    existing.stays = point.stays;
                 }
                 Some(_) => {}
                 None => self.told.push(point.clone()),
@@ -130,17 +130,17 @@ impl SenderRecord {
 
     /// Returns the most recent points known from any sender, oldest first.
     pub fn known_points(&self) -> Vec<Point> {
-        let mut known: Vec<Point> = self.points.iter().chain(&self.told).cloned().collect();
-        known.sort_by_key(|point| point.sequence);
-        retain_newest(&mut known);
-        known
+        let mut points: Vec<Point> = self.points.iter().chain(&self.told).cloned().collect();
+        points.sort_by_key(|point| point.sequence);
+        retain_newest(&mut points);
+        points
     }
 
     /// Returns when point `sequence` was captured. If unknown, returns an earlier time, so as not to understate data
     /// loss.
     pub(crate) fn taken_at(&self, sequence: u64) -> UnixMillis {
-        let known = self.known_points().into_iter().rfind(|point| point.sequence <= sequence);
-        known.map_or(self.relationship, |point| point.taken_at)
+        let nearest = self.known_points().into_iter().rfind(|point| point.sequence <= sequence);
+        nearest.map_or(self.relationship, |point| point.taken_at)
     }
 
     /// Returns the newest confirmed point, and the newest unconfirmed point after it.

@@ -59,12 +59,12 @@ impl Counters {
 
     /// Inherits the traffic and resync state from the counters of an `earlier` sender epoch.
     fn inherit_from(&self, earlier: &Self) {
-        let (was_loaded, before) = (*earlier.loaded.lock(), earlier.state.lock().clone());
+        let (was_loaded, previous) = (*earlier.loaded.lock(), earlier.state.lock().clone());
         let mut values = self.state.lock();
-        if was_loaded && before.relationship == values.relationship {
-            values.traffic = before.traffic;
-            values.elsewhere = before.elsewhere;
-            values.resynced = before.resynced;
+        if was_loaded && previous.relationship == values.relationship {
+            values.traffic = previous.traffic;
+            values.elsewhere = previous.elsewhere;
+            values.resynced = previous.resynced;
             *self.loaded.lock() = true;
         }
     }
@@ -76,16 +76,16 @@ impl Counters {
         }
         let path = folder.join(FILE);
         let read = blocking(move || Ok(std::fs::read(&path).unwrap_or_default())).await.unwrap_or_default();
-        let Ok(before) = codec::decode::<SavedCounters>(&read) else { return };
+        let Ok(saved) = codec::decode::<SavedCounters>(&read) else { return };
         let mut values = self.state.lock();
-        if before.relationship != values.relationship {
+        if saved.relationship != values.relationship {
             return;
         }
-        values.resynced = before.resynced;
-        values.traffic = values.traffic.and(before.traffic);
-        values.elsewhere = max_traffic(values.elsewhere, before.elsewhere);
-        if before.sender == values.sender {
-            values.statistics = before.statistics.or(values.statistics);
+        values.resynced = saved.resynced;
+        values.traffic = values.traffic.and(saved.traffic);
+        values.elsewhere = max_traffic(values.elsewhere, saved.elsewhere);
+        if saved.sender == values.sender {
+            values.statistics = saved.statistics.or(values.statistics);
         }
     }
 
@@ -105,18 +105,18 @@ impl Counters {
         }
     }
 
-    /// Counts a failed attempt, and also a network failure if `network` is set.
-    pub fn record_failure(&self, network: bool) {
+    /// Counts a failed attempt, and also a network failure if `is_network_error` is set.
+    pub fn record_failure(&self, is_network_error: bool) {
         if let Some(statistics) = &mut self.state.lock().statistics {
             statistics.failures = statistics.failures.saturating_add(1);
-            statistics.network_failures = statistics.network_failures.saturating_add(network.into());
+            statistics.network_failures = statistics.network_failures.saturating_add(is_network_error.into());
         }
     }
 
-    /// Counts `frame` bytes on the wire that carry `content` bytes of disk data.
-    pub fn count_traffic(&self, content: u64, frame: u64) {
+    /// Counts `wire_bytes` bytes on the wire that carry `data_bytes` bytes of disk data.
+    pub fn count_traffic(&self, data_bytes: u64, wire_bytes: u64) {
         let mut values = self.state.lock();
-        values.traffic = values.traffic.and(Traffic { sent_bytes: content, wire_bytes: frame });
+        values.traffic = values.traffic.and(Traffic { sent_bytes: data_bytes, wire_bytes });
     }
 
     /// Returns the VM's total traffic from this node and from earlier senders on other nodes.
@@ -182,11 +182,11 @@ impl CounterRegistry {
     /// Returns the counters for the sender of `primary`. A new sender epoch starts with new window statistics.
     pub fn for_sender(&self, primary: &Primary) -> Counters {
         let mut by_vm = self.0.lock();
-        let known = by_vm.get(&primary.vm.id).filter(|counters| {
+        let existing = by_vm.get(&primary.vm.id).filter(|counters| {
             let values = counters.state.lock();
             values.relationship == primary.created_at && values.sender == primary.sender_epoch
         });
-        let counters = known.cloned().unwrap_or_else(|| Counters::new(primary));
+        let counters = existing.cloned().unwrap_or_else(|| Counters::new(primary));
         // Inherit from the previous epoch's counters in memory, which may be ahead of the saved file.
         if let Some(earlier) = by_vm.get(&primary.vm.id).filter(|earlier| !Arc::ptr_eq(&earlier.state, &counters.state))
         {
@@ -235,23 +235,23 @@ impl CounterRegistry {
         by_vm.retain(|vm, _| state.primaries.contains(vm) || state.makes_own_points(*vm));
         for (vm, counters) in by_vm.iter() {
             let Some(spec) = state.vm(*vm).spec() else { continue };
-            let Some(before) = counters.roll_window(now, window) else { continue };
+            let Some(ended) = counters.roll_window(now, window) else { continue };
             let name = &spec.name;
             let message = format!(
                 "{name} from {} to {}: {} cycles, {} missed, {} failures, {} bytes",
-                Utc::from(before.since),
-                Utc::from(before.until),
-                before.cycles,
-                before.missed,
-                before.failures,
-                before.bytes
+                Utc::from(ended.since),
+                Utc::from(ended.until),
+                ended.cycles,
+                ended.missed,
+                ended.failures,
+                ended.bytes
             );
             let event = Happening::info("statistics", message).vm(*vm).node(&node.name);
-            let event = event.with("cycles", &before.cycles).with("missed", &before.missed);
-            let event = event.with("failures", &before.failures).with("network_failures", &before.network_failures);
-            let event = event.with("bytes", &before.bytes);
-            let event = event.with("bytes_max", &before.bytes_max).with("latency_ms", &before.latency_ms);
-            node.events.record(event.with("latency_max_ms", &before.latency_max_ms));
+            let event = event.with("cycles", &ended.cycles).with("missed", &ended.missed);
+            let event = event.with("failures", &ended.failures).with("network_failures", &ended.network_failures);
+            let event = event.with("bytes", &ended.bytes);
+            let event = event.with("bytes_max", &ended.bytes_max).with("latency_ms", &ended.latency_ms);
+            node.events.record(event.with("latency_max_ms", &ended.latency_max_ms));
         }
     }
 }

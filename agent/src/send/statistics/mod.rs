@@ -75,9 +75,9 @@ impl Reporter {
         });
     }
 
-    pub(super) fn report_point_delivered(&self, point: u64, took: Duration, traffic: Traffic, failures: u32) {
+    pub(super) fn report_point_delivered(&self, point: u64, elapsed: Duration, traffic: Traffic, failures: u32) {
         self.status.send_modify(|status| status.fault = None);
-        let (vm, took_us) = (&self.primary.vm.name, took.as_micros());
+        let (vm, took_us) = (&self.primary.vm.name, elapsed.as_micros());
         let Traffic { sent_bytes, wire_bytes } = traffic;
         tracing::debug!(%vm, point, sent_bytes, wire_bytes, took_us, failures, "point acknowledged");
     }
@@ -96,8 +96,8 @@ impl Reporter {
     }
 
     pub(super) fn record_full_scan(&self, code: &str, message: String) {
-        let whole = Compared { code: code.to_owned(), message, at: self.node.outside.clock.wall() };
-        self.status.send_modify(|status| status.reading.0.read_whole = Some(whole));
+        let full_scan = Compared { code: code.to_owned(), message, at: self.node.outside.clock.wall() };
+        self.status.send_modify(|status| status.reading.0.read_whole = Some(full_scan));
     }
 
     pub(super) fn start_cycle(&self, schedule: &CycleSchedule, is_first: bool) -> CycleStart {

@@ -17,7 +17,7 @@ impl Session {
 
     /// Returns true if the replica host and its second copy support transfers in parts (batches).
     pub(crate) fn supports_parts(&self, state: &State, destination: &Destination) -> bool {
-        self.common_level(state, destination) >= feature::PARTS || self.newest.is_some_and(|top| top.is_part())
+        self.common_level(state, destination) >= feature::PARTS || self.newest.is_some_and(|tip| tip.is_part())
     }
 
     /// Returns how extents are hashed and compressed for the replica host.

@@ -25,7 +25,7 @@ impl Transport {
     /// Applies the latest move notice. Each notice is applied only once: if it led nowhere, the broker knows better.
     pub(crate) fn apply_move_notice(&mut self) {
         let Some(notice) = self.notices.borrow().clone() else { return };
-        if self.followed_epoch.is_some_and(|known| notice.epoch <= known) {
+        if self.followed_epoch.is_some_and(|followed| notice.epoch <= followed) {
             return;
         }
         self.followed_epoch = Some(notice.epoch);
@@ -36,7 +36,7 @@ impl Transport {
     }
 
     pub(crate) fn follow_redirect(&mut self, to: Location) {
-        if self.location.as_ref().is_none_or(|at| at.epoch <= to.epoch) {
+        if self.location.as_ref().is_none_or(|current| current.epoch <= to.epoch) {
             self.location = Some(to);
         }
     }
@@ -108,7 +108,7 @@ impl Transport {
 
     /// Records whether the last attempt failed because the replica host was unreachable.
     pub(crate) fn record_failure(&mut self, failure: Failure) {
-        self.unreachable_epoch = self.location.as_ref().map(|at| at.epoch).filter(|_| failure == Failure::NoNode);
+        self.unreachable_epoch = self.location.as_ref().map(|current| current.epoch).filter(|_| failure == Failure::NoNode);
     }
 
     /// Returns a receiver of the notices that the replica has moved, for [`unless_moved`].
@@ -118,7 +118,7 @@ impl Transport {
 
     /// Waits for a notice that has not been followed yet, or until no more notices can arrive.
     pub(crate) async fn wait_for_notice(&mut self) {
-        let is_new = |notice: &Location| self.followed_epoch.is_none_or(|known| known < notice.epoch);
+        let is_new = |notice: &Location| self.followed_epoch.is_none_or(|followed| followed < notice.epoch);
         drop(self.notices.wait_for(|notice| notice.as_ref().is_some_and(is_new)).await);
     }
 }

@@ -289,7 +289,7 @@ impl Session {
     async fn write_frame(
         &mut self,
         mut frame: Bytes,
-        mut content: u64,
+        mut data_bytes: u64,
         mut slot: Option<&mut TransferSlot>,
     ) -> Result<(), SessionError> {
         while !frame.is_empty() {
@@ -302,7 +302,7 @@ impl Session {
             }
             let piece = frame.split_to(self.meter.throttle.max_write_bytes().min(frame.len()));
             let wait = self.meter.throttle.charge(self.meter.clock.as_ref(), piece.len());
-            self.meter.counters.count_traffic(std::mem::take(&mut content), piece.len() as u64);
+            self.meter.counters.count_traffic(std::mem::take(&mut data_bytes), piece.len() as u64);
             self.write_piece(piece, wait).await?;
         }
         Ok(())

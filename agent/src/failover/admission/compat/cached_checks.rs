@@ -40,6 +40,6 @@ pub async fn handle_legacy_request(node: &Node, from: &Fqdn, vm: VmId) -> Contro
             Form,
             notes::fetch_from_member(node, replica.holder, Some(vm), CACHED_RESULT_TIMEOUT).await,
         ),
-        Err(unknown) => ControlAnswer::Refused(unknown),
+        Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }

@@ -67,15 +67,15 @@ impl TestNetworks {
                 )
         })?;
         let look_up = |number: u64| {
-            let found =
+            let entry =
                 network.lock().connections.get(&local_port(number)).filter(|entry| entry.number == number).cloned();
-            found.inspect(|entry| *entry.last_used.lock() = Instant::now()).ok_or_else(connection_lost_error)
+            entry.inspect(|entry| *entry.last_used.lock() = Instant::now()).ok_or_else(connection_lost_error)
         };
         match verb {
             ConnectionVerb::Try(port) => find_route(&network, vm, port).await.map(|_| ConnectionNews::default()),
             ConnectionVerb::Open(port) => {
-                let way = find_route(&network, vm, port).await?;
-                open_connection(&network, way, port, random)
+                let route = find_route(&network, vm, port).await?;
+                open_connection(&network, route, port, random)
                     .map(|connection| ConnectionNews { connection, ..ConnectionNews::default() })
             }
             ConnectionVerb::Send(number, offset, bytes) => look_up(number)?.send(offset, &bytes).await,
@@ -97,20 +97,20 @@ impl Network {
 
 /// Probes the test VM for a source and destination address at which `port` accepts connections.
 async fn find_route(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<GuestRoute, Refusal> {
-    let mut heard = network.lock().heard.subscribe();
+    let mut frame_events = network.lock().heard.subscribe();
     network.lock().switch.forget_route(vm, port);
-    let found = || network.lock().switch.guest_route(vm, port);
+    let known_route = || network.lock().switch.guest_route(vm, port);
     for _ in 0..MAX_PROBES {
-        if found().is_none() {
+        if known_route().is_none() {
             let probes = network.lock().switch.probe(vm, &[port]);
             network.lock().send(probes);
         }
-        let answered = async { while found().is_none() && heard.changed().await.is_ok() {} };
+        let answered = async { while known_route().is_none() && frame_events.changed().await.is_ok() {} };
         _ = timeout(REQUEST_TIMEOUT, answered).await;
-        match found() {
-            Some(way) if way.is_open => return Ok(way),
-            Some(way) => {
-                let message = format!("the test VM refused the connection to {}:{port}", way.to);
+        match known_route() {
+            Some(route) if route.is_open => return Ok(route),
+            Some(route) => {
+                let message = format!("the test VM refused the connection to {}:{port}", route.to);
                 return Err(Refusal::new(Class::Refused, codes::PORT_CLOSED, message)
                     .remedy("use a port that the guest is listening on"));
             }
@@ -126,7 +126,7 @@ async fn find_route(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Gue
     ))
 }
 
-fn open_connection(shared: &Arc<Mutex<Network>>, way: GuestRoute, port: u16, mut number: u64) -> Result<u64, Refusal> {
+fn open_connection(shared: &Arc<Mutex<Network>>, route: GuestRoute, port: u16, mut number: u64) -> Result<u64, Refusal> {
     let mut network = shared.lock();
     let idle_timeout = if network.connections.len() < CONNECTIONS_MAX { IDLE_TIMEOUTS.1 } else { IDLE_TIMEOUTS.0 };
     let idle = network.connections.iter().filter(|(_, entry)| entry.last_used.lock().elapsed() > idle_timeout);
@@ -147,15 +147,15 @@ fn open_connection(shared: &Arc<Mutex<Network>>, way: GuestRoute, port: u16, mut
     let send = move |packet: &[u8]| {
         let Some(network) = weak.upgrade() else { return };
         let network = network.lock();
-        network.send(Vec::from_iter(network.switch.send(way, packet)));
+        network.send(Vec::from_iter(network.switch.send(route, packet)));
     };
-    let (ours, theirs) = tokio::io::duplex(tcp::WINDOW);
-    let (arrivals, arrived) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let ends = (SocketAddrV4::new(way.from, source_port), SocketAddrV4::new(way.to, port));
+    let (client_end, relay_end) = tokio::io::duplex(tcp::WINDOW);
+    let (arrivals, packets) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let ends = (SocketAddrV4::new(route.from, source_port), SocketAddrV4::new(route.to, port));
     while network.tasks.try_join_next().is_some() {}
-    network.tasks.spawn(tcp::run_connection(ends, number, theirs, arrived, send));
-    network.switch.set_connection(source_port, Some((way, port)));
-    let (reading, writing) = tokio::io::split(ours);
+    network.tasks.spawn(tcp::run_connection(ends, number, relay_end, packets, send));
+    network.switch.set_connection(source_port, Some((route, port)));
+    let (reading, writing) = tokio::io::split(client_end);
     let (sending, receiving) = ((0, writing).into(), (0, reading).into());
     let connection = Connection { number, arrivals, sending, receiving, last_used: Instant::now().into() };
     network.connections.insert(source_port, Arc::new(connection));

@@ -86,29 +86,29 @@ fn filter_ipv4(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<Ipv4Addr> {
 
 /// Returns the adapters of all VMs in the drill, with their failover addresses and their addresses at the primary site.
 fn drill_adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
-    let mut all = Vec::new();
+    let mut adapters = Vec::new();
     // A VM that has moved here has no replica. Use a placeholder, of which only the adapters and peer site matter.
     let placeholder = |vm| placeholder_replica(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
     for row in run.taking_part() {
         let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| placeholder(row.vm)) else { continue };
-        let seen = state.site.plans.get(&replica.vm.id).map_or(&[][..], |plan| &plan.profile.adapters);
+        let observed = state.site.plans.get(&replica.vm.id).map_or(&[][..], |plan| &plan.profile.adapters);
         for adapter in plan_for_replica(state, replica).iter().map(|plan| plan.planned_adapter()) {
             let mac = adapter.mac.to_ascii_lowercase();
-            let seen = seen.iter().find(|seen| seen.mac == mac);
+            let observed = observed.iter().find(|observed| observed.mac == mac);
             let reported = state.site.guest_networks.get(&replica.vm.id).and_then(|reported| reported.adapter(&mac));
-            let mut known = adapter.network;
+            let mut addressing = adapter.network;
             reported
                 .iter()
                 .flat_map(|reported| [&reported.leased, &reported.fixed])
-                .for_each(|more| known.extend(more.clone()));
-            let Addresses { addresses: hosts, gateways, dns } = known.of(landfall_proto::model::Family::Ipv4);
+                .for_each(|more| addressing.extend(more.clone()));
+            let Addresses { addresses: hosts, gateways, dns } = addressing.of(landfall_proto::model::Family::Ipv4);
             let mut addresses = filter_ipv4(hosts.iter().map(HostAddress::ip));
-            let others = seen.iter().flat_map(|seen| &seen.addresses).filter(|address| !addresses.contains(address));
+            let others = observed.iter().flat_map(|observed| &observed.addresses).filter(|address| !addresses.contains(address));
             addresses.extend(others.collect::<Vec<_>>());
-            all.push(Adapter {
+            adapters.push(Adapter {
                 vm: Some(replica.vm.id),
                 mac,
-                segment: seen.map(|seen| seen.network.clone()).unwrap_or_default(),
+                segment: observed.map(|observed| observed.network.clone()).unwrap_or_default(),
                 addresses,
                 prefix_length: hosts.first().map(HostAddress::length),
                 gateways: filter_ipv4(gateways),
@@ -116,7 +116,7 @@ fn drill_adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
             });
         }
     }
-    all
+    adapters
 }
 
 impl TestNetworks {
@@ -196,7 +196,7 @@ async fn relay_adapter(
     (socket, copy, mac): (PathBuf, VmId, String),
     mut queued: mpsc::Receiver<Vec<u8>>,
 ) {
-    let take = |frame: Vec<u8>| {
+    let on_frame = |frame: Vec<u8>| {
         let Some(network) = network.upgrade() else { return };
         let mut network = network.lock();
         let out = network.switch.receive(number, &frame);
@@ -205,7 +205,7 @@ async fn relay_adapter(
     };
     loop {
         if let Ok(stream) = cable::connect(&socket, copy, &mac).await {
-            cable::carry(stream, &mut queued, take).await;
+            cable::carry(stream, &mut queued, on_frame).await;
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
@@ -219,9 +219,9 @@ async fn forward_to_hosts(node: Node, drill: PromotionId, mut queued: mpsc::Rece
             frames.push(next);
         }
         let (state, live) = (node.state(), member_view::liveness(&node));
-        let testing = state.failovers().filter_map(|vm| Some(vm.test?.node));
+        let test_hosts = state.failovers().filter_map(|vm| Some(vm.test?.node));
         let others: BTreeSet<_> =
-            testing.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();
+            test_hosts.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();
         let question = rpc::member_done(MemberRequest::Frames(drill, frames));
         join_all(others.into_iter().map(|member| question.try_ask_member(&node, member, FORWARD_TIMEOUT))).await;
     }

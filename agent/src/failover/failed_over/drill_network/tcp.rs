@@ -71,8 +71,8 @@ pub(super) async fn run_connection(
     mut arrivals: mpsc::Receiver<Vec<u8>>,
     send: impl Fn(&[u8]),
 ) {
-    let begun = Instant::now();
-    let now = || smoltcp::time::Instant::ZERO + begun.elapsed().into();
+    let started_at = Instant::now();
+    let now = || smoltcp::time::Instant::ZERO + started_at.elapsed().into();
     let mut device = PacketDevice(VecDeque::new(), send);
     let mut config = Config::new(HardwareAddress::Ip);
     config.random_seed = seed;

@@ -80,8 +80,8 @@ impl Restore {
     }
 
     fn is_current(&self, state: &State) -> bool {
-        let now = state.site.restore_of(self.vm());
-        now.is_some_and(|(number, _, row)| (number, row.progress.step) == (self.number, self.progress.step))
+        let committed = state.site.restore_of(self.vm());
+        committed.is_some_and(|(number, _, row)| (number, row.progress.step) == (self.number, self.progress.step))
     }
 }
 
@@ -117,15 +117,15 @@ impl Restores {
     }
 
     pub(in crate::failover) async fn run_next_step(&self, restore: &Restore) -> Result<(), Refusal> {
-        let (vm, before) = (restore.vm(), &restore.progress);
+        let (vm, progress) = (restore.vm(), &restore.progress);
         // Catch up first: a host that replays the consensus log sees old steps, and the VM has run since.
         self.node.proposer.commit(Command::Probe).await?;
         if !restore.is_current(&self.node.state()) {
             return Ok(());
         }
         self.tasks.set_step(vm, Step::Preparing, None);
-        let at = |step: RestoreStep| before.at(step.to_stored(), self.node.outside.clock.wall());
-        let next = match RestoreStep::from_stored(before.step) {
+        let progress_at = |step: RestoreStep| progress.at(step.to_stored(), self.node.outside.clock.wall());
+        let next = match RestoreStep::from_stored(progress.step) {
             RestoreStep::Preparing => {
                 if restore.is_legacy {
                     Box::pin(self.prepare_legacy(restore)).await
@@ -134,7 +134,7 @@ impl Restores {
                 }?;
                 let has_pending_start = self.node.state().site.debts.contains(&vm);
                 let stays_off = self.local.primary_report(vm).await?.state != VmState::Running && !has_pending_start;
-                Progress { stays_off, ..at(RestoreStep::Stopping) }
+                Progress { stays_off, ..progress_at(RestoreStep::Stopping) }
             }
             RestoreStep::Stopping => {
                 if restore.is_legacy {
@@ -142,7 +142,7 @@ impl Restores {
                 } else {
                     Box::pin(self.stop_and_record(restore)).await
                 }?;
-                at(RestoreStep::Fetching)
+                progress_at(RestoreStep::Fetching)
             }
             RestoreStep::Fetching => {
                 let notes = if restore.is_legacy {
@@ -150,7 +150,7 @@ impl Restores {
                 } else {
                     Box::pin(self.fetch_restore(restore)).await
                 }?;
-                Progress { note: Some(notes.join("; ")), ..at(RestoreStep::Writing) }
+                Progress { note: Some(notes.join("; ")), ..progress_at(RestoreStep::Writing) }
             }
             RestoreStep::Writing => {
                 if restore.is_legacy {
@@ -158,26 +158,26 @@ impl Restores {
                 } else {
                     Box::pin(self.write_restore(self.current_job(restore).await?)).await
                 }?;
-                at(RestoreStep::Starting)
+                progress_at(RestoreStep::Starting)
             }
             RestoreStep::Starting => {
                 self.reconcile_lock(vm).await?;
-                if before.stays_off {
-                    at(RestoreStep::Sending)
+                if progress.stays_off {
+                    progress_at(RestoreStep::Sending)
                 } else {
                     self.local.restart_vm(vm).await?;
-                    let booting = at(RestoreStep::Booting);
+                    let booting = progress_at(RestoreStep::Booting);
                     Progress { started_at: Some(booting.since), failover: Some(restore.token), ..booting }
                 }
             }
             RestoreStep::Sending => {
                 self.resume_protection(restore).await?;
-                before.at(terminal_step(before), self.node.outside.clock.wall())
+                progress.at(terminal_step(progress), self.node.outside.clock.wall())
             }
             // The leader monitors the guest's boot.
             RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
         };
-        let change = SiteChange::Restored(Form, self.node.me, restore.number, before.step, Box::new(next));
+        let change = SiteChange::Restored(Form, self.node.me, restore.number, progress.step, Box::new(next));
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
@@ -230,17 +230,17 @@ impl Restores {
         self.local.stop_primary(vm).await?;
         let target = self.until_cancelled(restore, self.request_target(restore)).await?;
         // Keep a persistent sender error visible, or the restore would never be abandoned.
-        if self.senders.peer_sender_status(vm).is_some_and(|figures| figures.fault.is_none()) {
+        if self.senders.peer_sender_status(vm).is_some_and(|status| status.fault.is_none()) {
             self.tasks.set_error(vm, Task::Restore, None);
         }
         Ok(target)
     }
 
-    async fn label_undo_point(&self, restore: &Restore, taken: &RequestedPoint) -> Result<(), Refusal> {
+    async fn label_undo_point(&self, restore: &Restore, undo_point: &RequestedPoint) -> Result<(), Refusal> {
         let target = restore.progress.point.map_or(0, |point| point.sequence);
         let text = format!("before the restore to point {target} (run {})", restore.number);
         self.senders
-            .label_point(&restore.primary, taken, (text, true), Label::DAYS * self.node.config.testing.day_ms())
+            .label_point(&restore.primary, undo_point, (text, true), Label::DAYS * self.node.config.testing.day_ms())
             .await
     }
 
@@ -250,12 +250,12 @@ impl Restores {
         // Try twice, because the VM service may notice the final writes only after the VM has exited.
         for _ in 0..2 {
             let report = self.local.wait_until_stopped(vm).await?;
-            let taken = self.until_cancelled(restore, self.senders.create_point(vm, false)).await?;
+            let undo_point = self.until_cancelled(restore, self.senders.create_point(vm, false)).await?;
             let was_off = self.senders.sender_folder(vm).off_since(report.run).is_some();
-            if (was_off || taken.point.consistency == Consistency::Off)
+            if (was_off || undo_point.point.consistency == Consistency::Off)
                 && self.local.wait_until_stopped(vm).await?.run == report.run
             {
-                return Ok((report, taken));
+                return Ok((report, undo_point));
             }
         }
         Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks may have changed since it was stopped"))

@@ -63,11 +63,11 @@ impl DiskMapping<'_> {
 
     /// Returns the content to restore into `image`, and how much it differs from the current content.
     pub(super) fn content_for(&self, image: &Image) -> Option<(RestoredDisk, Change)> {
-        let same = self.matches.iter().find(|same| same.now == image.target)?;
-        let (then, to) = self.wanted.iter().find(|(disk, _)| disk.target == same.then)?;
+        let pair = self.matches.iter().find(|pair| pair.now == image.target)?;
+        let (point_disk, to) = self.wanted.iter().find(|(disk, _)| disk.target == pair.then)?;
         let from = self.present_root(&image.target)?;
-        let change = if from == *to { Change::None } else { same.overlap.map_or(Change::Unknown, Change::Estimated) };
-        Some((RestoredDisk { number: 0, image: image.clone(), from, to: *to, bytes: then.bytes }, change))
+        let change = if from == *to { Change::None } else { pair.overlap.map_or(Change::Unknown, Change::Estimated) };
+        Some((RestoredDisk { number: 0, image: image.clone(), from, to: *to, bytes: point_disk.bytes }, change))
     }
 
     fn disks(&self) -> Result<Vec<Disk>, Refusal> {
@@ -78,10 +78,10 @@ impl DiskMapping<'_> {
             wanted: self.content_for(image).map(|(disk, change)| TargetContent { bytes: disk.bytes, change }),
             image: Some(image.clone()),
         });
-        let has_image = |then: &DiskTarget| {
+        let has_image = |point_target: &DiskTarget| {
             self.matches
                 .iter()
-                .any(|same| same.then == *then && self.images.iter().any(|image| image.target == same.now))
+                .any(|same| same.then == *point_target && self.images.iter().any(|image| image.target == same.now))
         };
         let is_gone =
             |target: &DiskTarget| is_disk_of_guest(target.as_str()) && !is_excluded(target) && !has_image(target);
@@ -102,15 +102,15 @@ impl DiskMapping<'_> {
 
     /// Returns the name that disk `target` has in the recovery point, with its image and the content to restore.
     pub(super) fn source_of(&self, target: &DiskTarget) -> Option<(DiskTarget, RestoredDisk)> {
-        let same = self.matches.iter().find(|same| same.now == *target)?;
-        Some((same.then.clone(), self.content_for(self.images.iter().find(|image| image.target == *target)?)?.0))
+        let pair = self.matches.iter().find(|pair| pair.now == *target)?;
+        Some((pair.then.clone(), self.content_for(self.images.iter().find(|image| image.target == *target)?)?.0))
     }
 
     /// Returns true if the VM replicates exactly the disks of the target point, with the same names and sizes.
     pub(super) fn has_same_disks(&self) -> bool {
         let sent = self.images.iter().filter(|image| !self.primary.excluded.contains(&image.target));
         let is_same = |image: &Image| {
-            self.source_of(&image.target).is_some_and(|(then, disk)| then == image.target && disk.bytes == image.bytes)
+            self.source_of(&image.target).is_some_and(|(point_target, disk)| point_target == image.target && disk.bytes == image.bytes)
         };
         sent.clone().all(is_same)
             && sent.count() == self.wanted.iter().filter(|(disk, _)| is_disk_of_guest(disk.target.as_str())).count()
@@ -132,9 +132,9 @@ impl Restores {
         present: PointContent,
         wanted: &'a [(DiskSpec, Root)],
     ) -> Result<DiskMapping<'a>, Refusal> {
-        let knows_disks =
+        let has_disk_identities =
             self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES);
-        let same = match knows_disks {
+        let matches = match has_disk_identities {
             true => {
                 match rewind::ask_replica_site(
                     &self.node,
@@ -143,14 +143,14 @@ impl Restores {
                 )
                 .await?
                 {
-                    RewindAnswer::SameDisks(_, _, same) => same,
+                    RewindAnswer::SameDisks(_, _, matches) => matches,
                     _ => return Err(unexpected_response_error("the replica host")),
                 }
             }
             false => compat::match_by_name(&present, wanted),
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
-        Ok(DiskMapping { primary, images, present, wanted, matches: same, damaged: Objections::new() })
+        Ok(DiskMapping { primary, images, present, wanted, matches, damaged: Objections::new() })
     }
 
     /// Like `match_disks`, but without a recovery point of the VM's current state. About `unsent_bytes` have changed
@@ -207,8 +207,8 @@ impl Restores {
     }
 
     pub(super) async fn restore_warnings(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
-        let place = self.disks.find_log_location(plan.overwritten_images().cloned().collect()).await?;
-        let shortage = log_space::space_warning(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes);
+        let location = self.disks.find_log_location(plan.overwritten_images().cloned().collect()).await?;
+        let shortage = log_space::space_warning(&self.node.name, plan.differing_bytes(), &location.folder, location.bytes);
         let mut notes =
             Vec::from_iter(shortage.map(|shortage| format!("{shortage}; if the space is not enough, use --in-place")));
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {

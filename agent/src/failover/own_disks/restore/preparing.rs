@@ -33,9 +33,9 @@ use crate::send::schedule::demand::RequestedPoint;
 const RATE_SAMPLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns the bytes that the sender still has to upload, counting only the changes that it has found so far.
-fn unsent_bytes(figures: &SenderFigures) -> u64 {
-    let in_parts = figures.reading.0.copy.map_or(0, |copy| copy.total_bytes.saturating_sub(copy.done_bytes));
-    in_parts.max(figures.in_flight.map_or(0, |flight| flight.bytes))
+fn unsent_bytes(status: &SenderFigures) -> u64 {
+    let backlog_bytes = status.reading.0.copy.map_or(0, |copy| copy.total_bytes.saturating_sub(copy.done_bytes));
+    backlog_bytes.max(status.in_flight.map_or(0, |flight| flight.bytes))
 }
 
 fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String {
@@ -106,21 +106,21 @@ impl Restores {
 
     /// Takes a recovery point of `vm` for the plan to compare against. If that takes too long, returns an explanation.
     async fn point_for_plan(&self, vm: VmId) -> Result<RequestedPoint, String> {
-        let figures = || self.senders.peer_sender_status(vm).unwrap_or_default();
-        let late = async {
-            let begun = tokio::time::Instant::now();
+        let status = || self.senders.peer_sender_status(vm).unwrap_or_default();
+        let explain_delay = async {
+            let started_at = tokio::time::Instant::now();
             loop {
-                let before = figures();
+                let before = status();
                 sleep(RATE_SAMPLE_PERIOD).await;
-                let after = figures();
-                if unsent_bytes(&before) > 0 || after.fault.is_some() || begun.elapsed() >= POINT_DEADLINE {
+                let after = status();
+                if unsent_bytes(&before) > 0 || after.fault.is_some() || started_at.elapsed() >= POINT_DEADLINE {
                     return pending_undo_message(&before, &after);
                 }
             }
         };
         tokio::select! {
-            Ok(taken) = self.senders.create_point(vm, false) => Ok(taken),
-            why = late => Err(why),
+            Ok(new_point) = self.senders.create_point(vm, false) => Ok(new_point),
+            why = explain_delay => Err(why),
         }
     }
 
@@ -144,7 +144,7 @@ impl Restores {
             false => Err(NO_UNDO_NOTE.to_owned()),
         };
         let mapping = match present {
-            Ok(taken) => self.match_disks(primary, &report, taken.content.clone(), wanted).await?,
+            Ok(new_point) => self.match_disks(primary, &report, new_point.content.clone(), wanted).await?,
             Err(note) => {
                 notes.push(note);
                 let unsent = self.senders.peer_sender_status(vm).as_ref().map_or(0, unsent_bytes);
@@ -161,18 +161,18 @@ impl Restores {
         Ok([disk_notes, notes, self.restore_warnings(&report, &plan).await?].concat())
     }
 
-    /// Builds the plan of `restore`. `taken` is a recovery point of the VM's current state, if there is one.
+    /// Builds the plan of `restore`. `new_point` is a recovery point of the VM's current state, if there is one.
     async fn build_record(
         &self,
         restore: &Restore,
         target: &BuiltPoint,
         report: &VmReport,
-        taken: Option<&RequestedPoint>,
+        new_point: Option<&RequestedPoint>,
         damaged: Objections,
     ) -> Result<RestoreRecord, Refusal> {
         let mapping = async {
-            match taken {
-                Some(taken) => self.match_disks(&restore.primary, report, taken.content.clone(), &target.1).await,
+            match new_point {
+                Some(new_point) => self.match_disks(&restore.primary, report, new_point.content.clone(), &target.1).await,
                 None => self.match_without_point(&restore.primary, report, &target.1, damaged, 0).await,
             }
         };
@@ -206,9 +206,9 @@ impl Restores {
         if !has_undo {
             return Ok(());
         }
-        let taken = self.upload_current_state(restore).await?;
+        let new_point = self.upload_current_state(restore).await?;
         let record = self
-            .build_record(restore, &target, &self.local.primary_report(vm).await?, Some(&taken), Objections::new())
+            .build_record(restore, &target, &self.local.primary_report(vm).await?, Some(&new_point), Objections::new())
             .await?;
         let job = self.save_job(restore, record).await?;
         let sender = self.senders.sender_folder(vm);
@@ -220,14 +220,14 @@ impl Restores {
                 })
             })
             .await?;
-        drop(taken);
+        drop(new_point);
         if has_indexes { self.stage_while_running(restore, &job).await } else { Ok(()) }
     }
 
     /// Waits for a recovery point of the running VM, so that the undo point is quick to take once the VM is off.
     async fn upload_current_state(&self, restore: &Restore) -> Result<RequestedPoint, Refusal> {
         let vm = restore.vm();
-        let skip = format!(
+        let skip_hint = format!(
             "to skip the undo point, run `landfall site cancel {}` and then `landfall vm restore {vm} --point {} --no-undo`",
             restore.number,
             restore.progress.point.map_or(0, |point| point.sequence)
@@ -240,20 +240,20 @@ impl Restores {
                 if after.fault.is_none() {
                     let pending =
                         Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo_message(&before, &after));
-                    self.tasks.set_error(vm, Task::Restore, Some(pending.remedy(&skip)));
+                    self.tasks.set_error(vm, Task::Restore, Some(pending.remedy(&skip_hint)));
                 }
             }
         };
-        let taken = tokio::select! {
-            taken = self.until_cancelled(restore, self.senders.create_point(vm, false)) => taken,
+        let new_point = tokio::select! {
+            new_point = self.until_cancelled(restore, self.senders.create_point(vm, false)) => new_point,
             never = explain => never,
         };
-        let taken = taken.map_err(|why| {
+        let new_point = new_point.map_err(|why| {
             let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
-            why.remedy(format!("{first}{skip}"))
+            why.remedy(format!("{first}{skip_hint}"))
         })?;
         self.tasks.set_error(vm, Task::Restore, None);
-        Ok(taken)
+        Ok(new_point)
     }
 
     /// Shuts the VM down, saves its final state at the other site as the undo point, and records the final plan.
@@ -267,10 +267,10 @@ impl Restores {
                 .await?;
             return self.save_job(restore, record).await.map(drop);
         }
-        let (report, taken) = self.take_final_point(restore).await?;
-        let mut record = self.build_record(restore, &target, &report, Some(&taken), damaged).await?;
-        self.label_undo_point(restore, &taken).await?;
-        record.undo = Some(taken.point.sequence);
+        let (report, new_point) = self.take_final_point(restore).await?;
+        let mut record = self.build_record(restore, &target, &report, Some(&new_point), damaged).await?;
+        self.label_undo_point(restore, &new_point).await?;
+        record.undo = Some(new_point.point.sequence);
         // The prefetched log remains valid as long as its disks keep their positions.
         let log_position = |disk: &RestoredDisk| {
             job.record.written_disks().position(|logged| (&logged.image, logged.to) == (&disk.image, disk.to))

@@ -55,7 +55,7 @@ impl RestoreRecord {
     pub(super) fn new(
         restore: &Restore,
         (target, wanted): &BuiltPoint,
-        matching: &DiskMapping<'_>,
+        mapping: &DiskMapping<'_>,
         plan: &Plan,
     ) -> Self {
         let written = plan
@@ -65,12 +65,12 @@ impl RestoreRecord {
         Self {
             token: restore.token,
             target: point_name(target),
-            disks: written.filter_map(|(target, _)| matching.source_of(target)).collect(),
-            relisted: matching
+            disks: written.filter_map(|(target, _)| mapping.source_of(target)).collect(),
+            relisted: mapping
                 .has_same_disks()
                 .then(|| wanted.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect()),
             undo: None,
-            damaged: matching.damaged.clone(),
+            damaged: mapping.damaged.clone(),
             notes: plan.skipped_disk_notes(),
         }
     }
@@ -119,19 +119,19 @@ impl Restores {
     pub(super) async fn open_job(&self, vm: VmId) -> Result<RestoreJob, Refusal> {
         let folder = restore_dir(&self.node, vm);
         let indexes = self.senders.folder_path(vm).join(INDEX_DIR);
-        let known = self.disks.write_states.lock().get(&vm).and_then(|home| home.restore.clone());
+        let cached_job = self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.restore.clone());
         let job = blocking(move || {
             let file = folder.join(PLAN_FILE);
             let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
             let record: RestoreRecord = read.map_err(|error| fault("read", &file, &error))?;
-            let disks = match known.filter(|known| known.record.token == record.token) {
-                Some(known) => known.disks,
+            let disks = match cached_job.filter(|cached_job| cached_job.record.token == record.token) {
+                Some(cached_job) => cached_job.disks,
                 None => Arc::new(HomeDisks::open(&folder.join("disks.json"), IndexFolder::open(&indexes)?)?.into()),
             };
             Ok(RestoreJob { vm, record, disks })
         })
         .await?;
-        self.disks.update_state(vm, |home| home.restore = Some(job.clone()));
+        self.disks.update_state(vm, |write_state| write_state.restore = Some(job.clone()));
         Ok(job)
     }
 
@@ -162,13 +162,13 @@ impl Restores {
     /// Deletes the hash indexes of the restore of `vm`, and any new images that were not completed.
     pub(super) async fn close_job(&self, vm: VmId) -> Result<(), Refusal> {
         let Ok(job) = self.open_job(vm).await else { return Ok(()) };
-        self.disks.update_state(vm, |home| home.restore = None);
-        let has_unused = job
+        self.disks.update_state(vm, |write_state| write_state.restore = None);
+        let has_unused_images = job
             .with_disks(|disks, _| {
                 Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some()))
             })
             .await?;
-        let uses = if has_unused {
+        let uses = if has_unused_images {
             Some(crate::failover::failed_over::image_cleanup::file_uses(&self.node, vm).await)
         } else {
             None

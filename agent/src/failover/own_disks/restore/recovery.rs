@@ -96,8 +96,8 @@ impl Restores {
         let folder = restore_dir(&self.node, vm);
         let state = self.node.state();
         // A restarted agent unlocks the VM even while a restore is prefetching. Keep that restore's log.
-        let is_logging = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
-        if !folder.exists() || is_logging {
+        let is_prefetching = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
+        if !folder.exists() || is_prefetching {
             return Ok(());
         }
         // If the VM has left this site, its old disks are blocked by other means.

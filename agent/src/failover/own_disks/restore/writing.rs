@@ -70,7 +70,7 @@ impl Restores {
         };
         let mut session = self.run_while(|state| is_restore_needed(state, vm, token), opening).await?;
         job.with_disks(move |_, RestoreJob { record, .. }| {
-            let names = record.disks.iter().map(|(then, disk)| (then.clone(), disk.image.target.clone())).collect();
+            let names = record.disks.iter().map(|(point_target, disk)| (point_target.clone(), disk.image.target.clone())).collect();
             match session.ask_one(RoundRequest::OpenTarget(Form, record.target, names))? {
                 RoundAnswer::Target(_, has_all_copies) => {
                     Ok(OpenTarget { session, point: record.target_point(&primary.vm, has_all_copies) })
@@ -98,30 +98,30 @@ impl Restores {
     ) -> Result<bool, Refusal> {
         let mut bytes = disks.estimate(point, session)?;
         if disks.open_round().is_none() {
-            let are_new = job
+            let all_images_new = job
                 .record
                 .written_disks()
                 .all(|disk| disks.disk(&disk.image.target).is_some_and(|disk| disk.new_because.is_some()));
-            let growth = if are_new { Some(reserve_growth(job, disks.certain_growth(point, session)?)?) } else { None };
-            let place = self.disks.round_log_location(disks, point, session, &mut bytes)?;
+            let growth = if all_images_new { Some(reserve_growth(job, disks.certain_growth(point, session)?)?) } else { None };
+            let location = self.disks.round_log_location(disks, point, session, &mut bytes)?;
             drop(growth);
-            if bytes > place.bytes {
+            if bytes > location.bytes {
                 // Writing in parts puts no data at risk if all images are new.
-                if are_new {
+                if all_images_new {
                     return Ok(false);
                 }
                 if !in_place {
                     let message = format!(
                         "{} does not have enough disk space in {} to stage the data for the restore",
                         self.node.name,
-                        place.folder.display()
+                        location.folder.display()
                     );
                     return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY));
                 }
                 ensure_parts_allowed(job, point)?;
                 return reserve_growth(job, disks.certain_growth(point, session)?).map(|_| false);
             }
-            disks.begin_round(point.clone(), Scope::Whole, self.disks.reset_log(job.vm, &place)?)?;
+            disks.begin_round(point.clone(), Scope::Whole, self.disks.reset_log(job.vm, &location)?)?;
         }
         self.disks.fill_round_log(job.vm, disks, session, &mut |length| {
             self.tasks.set_error(job.vm, Task::Restore, None);
@@ -138,9 +138,9 @@ impl Restores {
         OpenTarget { session, point }: &mut OpenTarget,
     ) -> Result<(), Refusal> {
         if disks.open_round().is_none() {
-            let place =
+            let location =
                 self.disks.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
-            disks.begin_round(point.clone(), Scope::Part(place.part_bytes()), self.disks.reset_log(job.vm, &place)?)?;
+            disks.begin_round(point.clone(), Scope::Part(location.part_bytes()), self.disks.reset_log(job.vm, &location)?)?;
         }
         self.disks.fill_round_log(job.vm, disks, session, &mut |_| Ok(())).map(drop)
     }
@@ -246,7 +246,7 @@ impl Restores {
         drop(self.hold_job_images(&job).await?);
         // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
         self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
-        self.disks.update_state(job.vm, |home| home.growth = ReservedGrowth::default());
+        self.disks.update_state(job.vm, |write_state| write_state.growth = ReservedGrowth::default());
         let (this, in_place) = (self.clone(), restore.choices.in_place);
         let new_images = job
             .with_disks(move |disks, job| {
@@ -273,7 +273,7 @@ impl Restores {
                     job,
                     disks.check().map_err(|why| if why.is_retryable() { why } else { why.remedy(resync) })?,
                 )?;
-                this.disks.update_state(job.vm, |home| home.growth = growth);
+                this.disks.update_state(job.vm, |write_state| write_state.growth = growth);
                 Ok(disks
                     .disks()
                     .iter()
@@ -316,9 +316,9 @@ impl Restores {
         if job.with_disks(|disks, _| Ok(disks.holds().is_none())).await? {
             let uses = self.hold_job_images(&job).await?;
             let growth = parking_lot::Mutex::default();
-            self.disks.update_state(job.vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+            self.disks.update_state(job.vm, |write_state| *growth.lock() = std::mem::take(&mut write_state.growth));
             let (this, first_uses) = (self.clone(), uses.clone());
-            let is_whole = job.with_disks(move |disks, job| {
+            let is_complete = job.with_disks(move |disks, job| {
                 durable::replace(&restore_dir(&this.node, job.vm).join(WRITING_MARKER), b"")?;
                 let bytes = job.record.written_disks().map(|disk| disk.bytes).max().unwrap_or_default();
                 disks.write(&first_uses, &|offset| {
@@ -327,7 +327,7 @@ impl Restores {
                 })?;
                 Ok(disks.holds().is_some())
             });
-            if !is_whole.await? {
+            if !is_complete.await? {
                 let (this, target) = (self.clone(), self.open_target(&job).await?);
                 job.with_disks(move |disks, job| this.write_remaining_parts(disks, job, target, &uses)).await?;
             }

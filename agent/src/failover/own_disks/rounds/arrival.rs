@@ -54,17 +54,17 @@ impl Failbacks {
         self.tasks.set_step(vm, Step::Starting, None);
         self.commit_home_step(vm, HomeStep::Define).await?;
         let inbound = self.inbound(vm)?;
-        let rounds = self.open_failback_disks(vm).await?;
+        let failback = self.open_failback_disks(vm).await?;
         let marker = |name: &str| restore_dir(&self.node, vm).join(format!("{name}-{}", inbound.token));
-        let marks = MarkerFiles {
+        let markers = MarkerFiles {
             defined: marker("defined"),
             may_have_run: marker("may-have-run"),
             refused: marker("refused"),
         };
-        let whole = rounds.disks.lock().holds().cloned();
-        let refused = std::fs::read(&marks.refused).ok().and_then(|why| serde_json::from_slice(&why).ok());
+        let last_round = failback.disks.lock().holds().cloned();
+        let refused = std::fs::read(&markers.refused).ok().and_then(|why| serde_json::from_slice(&why).ok());
         let refused = match refused.filter(|_| self.node.state().inbound_step(vm).is_some()) {
-            None => self.define_and_start(&rounds, whole.as_ref(), &marks).await?,
+            None => self.define_and_start(&failback, last_round.as_ref(), &markers).await?,
             refused => refused,
         };
         let service = self.node.vms.service()?;
@@ -78,12 +78,12 @@ impl Failbacks {
             return self.commit_home_step(vm, HomeStep::Refuse(Box::new(why))).await;
         }
         self.node.vms.wait_until_primary(vm).await;
-        self.commit_home_step(vm, HomeStep::Arrive(whole.map(|whole| Box::new(whole.point.vm)))).await?;
-        self.disks.update_state(vm, |home| home.rounds = None);
-        let mut own_files = rounds.images();
-        own_files.retain(|image| !is_disk_of_guest(image.target.as_str()));
+        self.commit_home_step(vm, HomeStep::Arrive(last_round.map(|last_round| Box::new(last_round.point.vm)))).await?;
+        self.disks.update_state(vm, |write_state| write_state.rounds = None);
+        let mut metadata_images = failback.images();
+        metadata_images.retain(|image| !is_disk_of_guest(image.target.as_str()));
         blocking(move || {
-            for Image { path, .. } in own_files {
+            for Image { path, .. } in metadata_images {
                 durable::remove(&path)?;
                 durable::remove(&path.with_file_name(NETWORK_FILE))?;
                 // The directory remains if it holds a file that the VM uses.
@@ -97,16 +97,16 @@ impl Failbacks {
     /// Defines and starts the VM, with retries. Returns the reason if the VM must be rolled back to the other site.
     async fn define_and_start(
         &self,
-        rounds: &FailbackDisks,
-        whole: Option<&WholeRound>,
-        marks: &MarkerFiles,
+        failback: &FailbackDisks,
+        last_round: Option<&WholeRound>,
+        markers: &MarkerFiles,
     ) -> Result<Option<Refusal>, Refusal> {
-        let vm = rounds.vm;
+        let vm = failback.vm;
         let mut failures = 0;
         let why = loop {
             let attempt = async {
-                self.define_vm(rounds, whole, marks).await?;
-                self.start_at_home(rounds, marks).await
+                self.define_vm(failback, last_round, markers).await?;
+                self.start_at_home(failback, markers).await
             };
             let Err(why) = Box::pin(attempt).await else { return Ok(None) };
             if why.class == Class::Unreachable {
@@ -119,12 +119,12 @@ impl Failbacks {
             self.tasks.set_error(vm, Task::Arrive, Some(why));
             sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
         };
-        if self.was_handed_back(vm) && !marks.may_have_run.exists() {
-            let verdict = move_rollback::rollback_error(&self.node.name, why);
-            write_marker(&marks.refused, serde_json::to_vec(&verdict).unwrap_or_default()).await?;
-            return Ok(Some(verdict));
+        if self.was_handed_back(vm) && !markers.may_have_run.exists() {
+            let reason = move_rollback::rollback_error(&self.node.name, why);
+            write_marker(&markers.refused, serde_json::to_vec(&reason).unwrap_or_default()).await?;
+            return Ok(Some(reason));
         }
-        if !marks.defined.exists() {
+        if !markers.defined.exists() {
             return Err(why);
         }
         // From now on this is a regular VM, which an operator can repair and start.
@@ -143,62 +143,62 @@ impl Failbacks {
 
     async fn define_vm(
         &self,
-        rounds: &FailbackDisks,
-        whole: Option<&WholeRound>,
-        marks: &MarkerFiles,
+        failback: &FailbackDisks,
+        last_round: Option<&WholeRound>,
+        markers: &MarkerFiles,
     ) -> Result<(), Refusal> {
-        let vm = rounds.vm;
-        if marks.defined.exists() {
+        let vm = failback.vm;
+        if markers.defined.exists() {
             return Ok(());
         }
-        self.check_before_start(rounds).await?;
+        self.check_before_start(failback).await?;
         let uses = image_cleanup::file_uses(&self.node, vm).await;
-        let point = whole.map(|whole| whole.point.clone());
+        let point = last_round.map(|last_round| last_round.point.clone());
         let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
         let sender_folder = self.senders.sender_folder(vm);
-        let closing = rounds.with_disks(move |disks| {
+        let close_disks = failback.with_disks(move |disks| {
             disks.drop_round()?;
             disks.remove_unused(&uses)?;
-            let known = point.as_ref().filter(|point| point.round.point.sequence != UNSTORED && disks.has(point)).map(
+            let content = point.as_ref().filter(|point| point.round.point.sequence != UNSTORED && disks.has(point)).map(
                 |point| PointContent {
                     tip: Tip { sequence: point.round.point.sequence, root: point.round.point.root },
                     disks: point.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
                 },
             );
             disks.volumes.release();
-            let root = known.as_ref().map(|known| known.tip.root);
-            if point.is_some() { sender_folder.reset_to(relationship, known).map(|()| root) } else { Ok(None) }
+            let root = content.as_ref().map(|content| content.tip.root);
+            if point.is_some() { sender_folder.reset_to(relationship, content).map(|()| root) } else { Ok(None) }
         });
-        let known = closing.await?;
-        if let Some(whole) = whole
+        let known_root = close_disks.await?;
+        if let Some(last_round) = last_round
             && !self.local.is_running_now(vm).await?
         {
-            self.replace_definition(rounds, whole).await?;
+            self.replace_definition(failback, last_round).await?;
             self.disks.release_images(vm).await?;
             // Without change tracking, the first replication cycle reads the disks in full.
-            if let Some(root) = known
+            if let Some(root) = known_root
                 && let Err(refusal) = marks::track_from_root(&self.node, vm, root, || true).await
             {
                 tracing::info!(%vm, %refusal, "could not start change tracking after the failback; the first replication cycle will read \
                      the VM's disks in full");
             }
         }
-        write_marker(&marks.defined, Vec::new()).await
+        write_marker(&markers.defined, Vec::new()).await
     }
 
     /// Archives the old definition, and derives the new one from it and from the fetched definition (R14).
-    async fn replace_definition(&self, rounds: &FailbackDisks, whole: &WholeRound) -> Result<(), Refusal> {
-        let FailbackDisks { vm, id, .. } = *rounds;
+    async fn replace_definition(&self, failback: &FailbackDisks, last_round: &WholeRound) -> Result<(), Refusal> {
+        let FailbackDisks { vm, id, .. } = *failback;
         let service = self.node.vms.service()?;
         let state = self.node.state();
-        let replica = state.as_replica(whole.point.vm.clone(), self.node.me)?;
-        let folder = self.metadata_folder(rounds, &replica)?;
+        let replica = state.as_replica(last_round.point.vm.clone(), self.node.me)?;
+        let folder = self.metadata_folder(failback, &replica)?;
         let places = NetworkPlaces { network: folder.join(NETWORK_FILE), seed: folder.join("seed.img") };
         let planned = replica.clone();
         let network = blocking(move || network::load_or_create(&state, &planned, id, &places)).await?;
         self.tasks.call_service("archive a VM's definition", service.retire(vm, id)).await?;
-        let mut terms = self.terms_at_home(rounds, &replica).await?;
-        let (old, new): (Vec<_>, Vec<_>) = whole.disks.iter().partition(|disk| disk.new_because.is_none());
+        let mut terms = self.terms_at_home(failback, &replica).await?;
+        let (old, new): (Vec<_>, Vec<_>) = last_round.disks.iter().partition(|disk| disk.new_because.is_none());
         terms.own_disks = old.iter().map(|disk| disk.image.target.clone()).collect();
         // Reserving the images also removes the old definition's dirty bitmaps.
         let images = old.iter().map(|disk| disk.image.clone()).collect();
@@ -209,7 +209,7 @@ impl Failbacks {
             .collect();
         let run = Startup { test: false, command: replica.vm.launch.command.clone(), images, seed: network.seed };
         let registration = Registration {
-            vm: VmSpec { disks: super::images::disk_specs(&whole.point), adapters: network.adapters, ..replica.vm },
+            vm: VmSpec { disks: super::images::disk_specs(&last_round.point), adapters: network.adapters, ..replica.vm },
             primary: replica.primary,
             epoch: replica.epoch,
             folder,
@@ -218,25 +218,25 @@ impl Failbacks {
         self.tasks.call_service("register a VM", service.register_with(&registration, &terms)).await
     }
 
-    async fn start_at_home(&self, rounds: &FailbackDisks, marks: &MarkerFiles) -> Result<(), Refusal> {
-        let vm = rounds.vm;
+    async fn start_at_home(&self, failback: &FailbackDisks, markers: &MarkerFiles) -> Result<(), Refusal> {
+        let vm = failback.vm;
         let mut states = self.node.consensus.watch_state();
         drop(states.wait_for(|state| state.inbound_step(vm) != Some(RunStep::Released)).await);
         let state = self.node.state();
-        let is_wanted = state
+        let should_start = state
             .site
             .run_of(vm)
             .is_some_and(|(_, row)| row.progress.step == RunStep::Starting && !row.progress.stays_off);
-        if !is_wanted || state.vm(vm).is_locked() || is_half_written(&self.node, vm) {
+        if !should_start || state.vm(vm).is_locked() || is_half_written(&self.node, vm) {
             return Ok(());
         }
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.disks.release_images(vm).await?;
-        let never_ran = !marks.may_have_run.exists();
+        let never_ran = !markers.may_have_run.exists();
         if never_ran {
-            self.check_before_start(rounds).await?;
+            self.check_before_start(failback).await?;
         }
-        write_marker(&marks.may_have_run, Vec::new()).await?;
+        write_marker(&markers.may_have_run, Vec::new()).await?;
         self.local.lock(vm, false).await?;
         let Err(why) = self.tasks.call_service("start a VM", self.node.vms.service()?.start(vm)).await else {
             self.node.vms.wait_for_power_state(vm, true).await;
@@ -244,7 +244,7 @@ impl Failbacks {
         };
         self.local.lock(vm, true).await?;
         if never_ran && why.class != Class::Unreachable && !self.local.is_running_now(vm).await? {
-            let marker = marks.may_have_run.clone();
+            let marker = markers.may_have_run.clone();
             blocking(move || durable::remove(&marker)).await?;
         }
         Err(why)

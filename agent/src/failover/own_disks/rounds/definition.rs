@@ -28,7 +28,7 @@ impl ImageSelection {
     pub(super) fn from_disks(disks: &HomeDisks) -> Self {
         Self {
             chosen: disks.disks().to_vec(),
-            written: disks.holds().map(|whole| whole.disks.clone()).unwrap_or_default(),
+            written: disks.holds().map(|round| round.disks.clone()).unwrap_or_default(),
         }
     }
 
@@ -76,8 +76,8 @@ fn revert_definition_error(disk: &HomeDisk, report: &VmReport) -> Refusal {
 impl FailbackDisks {
     /// Fails unless the VM of `report` would start from the images of the last complete round.
     pub(in crate::failover::own_disks) fn check_report(&self, report: &VmReport) -> Result<(), Refusal> {
-        let choice = self.choice.lock();
-        choice
+        let selection = self.choice.lock();
+        selection
             .written
             .iter()
             .find(|disk| !is_in_definition(disk, report))
@@ -87,35 +87,35 @@ impl FailbackDisks {
 
 impl Failbacks {
     /// Fails unless the VM's current definition points to the images of the last complete round.
-    pub(super) async fn check_definition(&self, rounds: &FailbackDisks) -> Result<(), Refusal> {
-        self.old_copy_report(rounds.vm).await?.map_or(Ok(()), |report| rounds.check_report(&report))
+    pub(super) async fn check_definition(&self, failback: &FailbackDisks) -> Result<(), Refusal> {
+        self.old_copy_report(failback.vm).await?.map_or(Ok(()), |report| failback.check_report(&report))
     }
 
     /// Checks that the VM would start from the written images, and that they are unchanged. Runs before the VM is
     /// redefined, and again before it starts.
-    pub(super) async fn check_before_start(&self, rounds: &FailbackDisks) -> Result<(), Refusal> {
-        let listed = self.node.vms.service()?.list().await?;
-        let Some(report) = listed.iter().find(|report| report.vm.id == rounds.vm && report.role != VmRole::Replica)
+    pub(super) async fn check_before_start(&self, failback: &FailbackDisks) -> Result<(), Refusal> {
+        let reports = self.node.vms.service()?.list().await?;
+        let Some(report) = reports.iter().find(|report| report.vm.id == failback.vm && report.role != VmRole::Replica)
         else {
             return Ok(());
         };
-        if !self.was_handed_back(rounds.vm) {
+        if !self.was_handed_back(failback.vm) {
             // The other site is lost. If the written image is gone too, the defined image is the best remaining copy.
-            let written = rounds.choice.lock().written.clone();
+            let written = failback.choice.lock().written.clone();
             let exists =
                 |disk: &HomeDisk| network_name(&disk.image.path).is_some() || stored_in(&disk.image.path).exists();
             let bypassed = written.iter().find(|disk| !is_in_definition(disk, report) && exists(disk));
             bypassed.map_or(Ok(()), |disk| Err(revert_definition_error(disk, report)))?;
         } else {
-            rounds.check_report(report)?;
+            failback.check_report(report)?;
         }
         // Once the old definition is archived, Landfall itself modifies the files by replacing their dirty bitmaps.
         if report.role != VmRole::Primary {
             return Ok(());
         }
-        let checked = rounds
+        let checked = failback
             .with_disks(|disks| {
-                let mut written = disks.holds().into_iter().flat_map(|whole| &whole.disks).map(|disk| &disk.image);
+                let mut written = disks.holds().into_iter().flat_map(|round| &round.disks).map(|disk| &disk.image);
                 // Skip volumes: VMs are blocked from using them, and they have no modification time.
                 let is_file = |image: &Image| image.path.is_absolute() && !links::is_on_volume(&image.path);
                 let Some(changed) = written.find(|image| is_file(image) && !disks.is_known(&image.target)) else {
@@ -127,10 +127,10 @@ impl Failbacks {
             .await;
         match checked {
             // There is nothing better to start from, but the operator must know.
-            Err(why) if why.code == codes::IMAGES_REDEFINED && !self.was_handed_back(rounds.vm) => {
+            Err(why) if why.code == codes::IMAGES_REDEFINED && !self.was_handed_back(failback.vm) => {
                 let message = format!("{} may start with outdated data: {}", report.vm.name, why.message);
-                self.node.events.record(Happening::critical(codes::IMAGES_REDEFINED, message.clone()).vm(rounds.vm));
-                self.disks.update_state(rounds.vm, |home| home.status.note = Some(message));
+                self.node.events.record(Happening::critical(codes::IMAGES_REDEFINED, message.clone()).vm(failback.vm));
+                self.disks.update_state(failback.vm, |write_state| write_state.status.note = Some(message));
                 Ok(())
             }
             checked => checked,
@@ -138,10 +138,10 @@ impl Failbacks {
     }
 
     /// Replaces `why` with a more specific error if a changed definition is what blocks a half-written round.
-    pub(super) async fn explain_blocked_round(&self, rounds: &FailbackDisks, why: Refusal) -> Refusal {
-        let Ok(Some(report)) = self.old_copy_report(rounds.vm).await else { return why };
-        let choice = rounds.choice.lock();
-        choice
+    pub(super) async fn explain_blocked_round(&self, failback: &FailbackDisks, why: Refusal) -> Refusal {
+        let Ok(Some(report)) = self.old_copy_report(failback.vm).await else { return why };
+        let selection = failback.choice.lock();
+        selection
             .chosen
             .iter()
             .find(|disk| !is_in_definition(disk, &report))

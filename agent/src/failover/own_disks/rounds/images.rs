@@ -44,8 +44,8 @@ fn check_replacement_space(plan: &Plan, images: &[Image]) -> Result<(), Refusal>
         let DiskAction::New { path, bytes, why } = action else { continue };
         let folder = durable::folder_of(path);
         if images.iter().any(|image| image.target == *target && image.path.exists()) {
-            check_new_image_space(folder, room::available(folder)?, *bytes).map_err(|short| {
-                Refusal { message: format!("{why}, and {}", short.message), ..short }.remedy(
+            check_new_image_space(folder, room::available(folder)?, *bytes).map_err(|shortage| {
+                Refusal { message: format!("{why}, and {}", shortage.message), ..shortage }.remedy(
                     "free up disk space in that directory, or repair or delete the old image; then repeat \
                          the failback",
                 )
@@ -99,7 +99,7 @@ impl Failbacks {
             Ok(_) => self
                 .open_failback_disks(vm)
                 .await
-                .map(|rounds| (rounds.choice.lock().chosen.clone(), rounds.volumes.clone()))?,
+                .map(|failback| (failback.choice.lock().chosen.clone(), failback.volumes.clone()))?,
             Err(_) => Default::default(),
         };
         let old_copy = self.old_copy_report(vm).await?;
@@ -139,45 +139,45 @@ impl Failbacks {
 
     /// Returns the report of this host's old copy of `vm`, or `None` if its definition is archived or missing.
     pub(super) async fn old_copy_report(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
-        let listed = self.node.vms.service()?.list().await?;
-        Ok(listed.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary))
+        let reports = self.node.vms.service()?.list().await?;
+        Ok(reports.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary))
     }
 
     /// Ensures that each disk of the round has an image whose content is hashed and saved at the other site.
-    pub(super) async fn prepare_round(&self, fetch: &ActiveRound) -> Result<(), Refusal> {
-        let ActiveRound { rounds, point, .. } = fetch;
+    pub(super) async fn prepare_round(&self, round: &ActiveRound) -> Result<(), Refusal> {
+        let ActiveRound { rounds: failback, point, .. } = round;
         let wanted = disk_specs(point);
         wanted.iter().try_for_each(|disk| crate::node::zeroes::check_local(&self.node, disk))?;
-        self.add_metadata_images(fetch).await?;
-        let has_begun = rounds.with_disks(|disks| Ok(disks.branch().is_some() || disks.has_log_of_guest())).await?;
-        if !has_begun && self.inbound(rounds.vm)?.content == HomeContent::Old {
-            self.fetch_definition(fetch).await?;
-            self.preflight_definition(fetch).await?;
+        self.add_metadata_images(round).await?;
+        let has_begun = failback.with_disks(|disks| Ok(disks.branch().is_some() || disks.has_log_of_guest())).await?;
+        if !has_begun && self.inbound(failback.vm)?.content == HomeContent::Old {
+            self.fetch_definition(round).await?;
+            self.preflight_definition(round).await?;
         }
-        self.choose_images(rounds, &wanted).await?;
+        self.choose_images(failback, &wanted).await?;
         let remedy = "remove the dependency on the image (for example with `virsh blockpull` or `virsh undefine`), or \
              point the disk to a copy of its image with `virsh edit`; then repeat the failback";
         let uses = self
-            .hold_round_images(rounds)
+            .hold_round_images(failback)
             .await
             .map_err(|why| if why.code == IN_USE && why.remedy.is_none() { why.remedy(remedy) } else { why })?;
         let this = self.clone();
-        let mut fetch = fetch.clone();
+        let mut round = round.clone();
         let mut packer = Packer::new(self.node.state().resolved_settings().compression);
-        let preparing = rounds.with_disks(move |disks| {
-            let vm = fetch.rounds.vm;
+        let preparing = failback.with_disks(move |disks| {
+            let vm = round.rounds.vm;
             for disk in &wanted {
                 this.disks.read_image(vm, disks, &disk.target, &mut |offset| {
-                    this.report_progress(&fetch, offset, disk.bytes)
+                    this.report_progress(&round, offset, disk.bytes)
                 })?;
             }
             let guest_disks =
                 wanted.iter().map(|disk| disk.target.clone()).filter(|target| is_disk_of_guest(target.as_str()));
-            disks.keep_old_copy(&guest_disks.collect::<Vec<_>>(), &mut fetch.session, &mut packer)?;
+            disks.keep_old_copy(&guest_disks.collect::<Vec<_>>(), &mut round.session, &mut packer)?;
             for disk in &wanted {
                 disks.grow(disk, &uses)?;
                 this.disks.read_image(vm, disks, &disk.target, &mut |offset| {
-                    this.report_progress(&fetch, offset, disk.bytes)
+                    this.report_progress(&round, offset, disk.bytes)
                 })?;
             }
             Ok(())
@@ -185,11 +185,11 @@ impl Failbacks {
         preparing.await
     }
 
-    async fn choose_images(&self, rounds: &FailbackDisks, wanted: &[DiskSpec]) -> Result<(), Refusal> {
-        let old_copy = self.old_copy_report(rounds.vm).await?;
-        let mut chosen = rounds.choice.lock().chosen.clone();
+    async fn choose_images(&self, failback: &FailbackDisks, wanted: &[DiskSpec]) -> Result<(), Refusal> {
+        let old_copy = self.old_copy_report(failback.vm).await?;
+        let mut chosen = failback.choice.lock().chosen.clone();
         chosen.retain(|disk| old_copy.as_ref().is_none_or(|report| is_in_definition(disk, report)));
-        chosen.retain(|disk| self.disks.read_error(rounds.vm, &disk.image.path).is_none());
+        chosen.retain(|disk| self.disks.read_error(failback.vm, &disk.image.path).is_none());
         // Keep a selected image that exists and has the right size. Other problems may be temporary, so the round
         // waits.
         let has_image = |disk: &DiskSpec| {
@@ -204,9 +204,9 @@ impl Failbacks {
         if unassigned.is_empty() {
             return Ok(());
         }
-        let is_whole = self.inbound(rounds.vm)?.content.is_whole();
-        let PlannedWrite { plan, .. } = self.plan_rounds(rounds.vm, &unassigned).await?;
-        let choosing = rounds.with_disks(move |disks| {
+        let is_whole = self.inbound(failback.vm)?.content.is_whole();
+        let PlannedWrite { plan, .. } = self.plan_rounds(failback.vm, &unassigned).await?;
+        let choosing = failback.with_disks(move |disks| {
             for (target, action) in plan.actions {
                 match action {
                     DiskAction::Written { image, .. } if disks.disk(&target).is_none_or(|disk| disk.image != image) => {
@@ -229,18 +229,18 @@ impl Failbacks {
     }
 
     /// Confirms that the VM is off on every host, then reserves and opens its images.
-    pub(super) async fn hold_round_images(&self, rounds: &FailbackDisks) -> Result<Uses, Refusal> {
-        let vm = rounds.vm;
+    pub(super) async fn hold_round_images(&self, failback: &FailbackDisks) -> Result<Uses, Refusal> {
+        let vm = failback.vm;
         let mut terms = Terms::default();
         terms.in_place = true;
         match self.old_copy_report(vm).await? {
             Some(_) => drop(self.local.wait_until_stopped(vm).await?),
             None => {
-                terms.retired = self.archived_definition(rounds).await?;
+                terms.retired = self.archived_definition(failback).await?;
                 let is_old = |disk: &HomeDisk| disk.new_because.is_none();
                 // The old images can only be attached through the old definition. Without it the VM would be rolled
                 // back.
-                if terms.retired.is_none() && rounds.disks.lock().disks().iter().any(is_old) {
+                if terms.retired.is_none() && failback.disks.lock().disks().iter().any(is_old) {
                     return Err(unusable_image_error(
                         "the VM is no longer defined in libvirt at the home site".to_owned(),
                     )
@@ -248,42 +248,42 @@ impl Failbacks {
                 }
             }
         }
-        let images = rounds.images().into_iter().filter(is_guest_image).collect();
+        let images = failback.images().into_iter().filter(is_guest_image).collect();
         let (uses, _) =
-            self.disks.hold_images(vm, rounds.id, Reservation { images, terms }, rounds.volumes.clone()).await?;
+            self.disks.hold_images(vm, failback.id, Reservation { images, terms }, failback.volumes.clone()).await?;
         Ok(uses)
     }
 
-    async fn archived_definition(&self, rounds: &FailbackDisks) -> Result<Option<String>, Refusal> {
+    async fn archived_definition(&self, failback: &FailbackDisks) -> Result<Option<String>, Refusal> {
         let path = self.node.config.vm_service.as_ref().map(|service| service.path.clone());
-        let FailbackDisks { vm, id, .. } = *rounds;
+        let FailbackDisks { vm, id, .. } = *failback;
         blocking(move || Ok(path.and_then(|path| retired_definition(&path, vm, id)))).await
     }
 
     /// Returns the `Terms` for redefining the VM of `replica` on this host, including its archived definition.
-    pub(super) async fn terms_at_home(&self, rounds: &FailbackDisks, replica: &Replica) -> Result<Terms, Refusal> {
+    pub(super) async fn terms_at_home(&self, failback: &FailbackDisks, replica: &Replica) -> Result<Terms, Refusal> {
         let mut terms = self.local.start_terms(replica).await?;
-        terms.retired = self.archived_definition(rounds).await?;
+        terms.retired = self.archived_definition(failback).await?;
         terms.left_from_here = true;
-        terms.left_by = Some(rounds.id.to_string());
+        terms.left_by = Some(failback.id.to_string());
         Ok(terms)
     }
 
     /// Returns the directory into which the VM's definition is fetched. It may also hold files that the VM boots from.
-    pub(super) fn metadata_folder(&self, rounds: &FailbackDisks, replica: &Replica) -> Result<PathBuf, Refusal> {
-        let beside = self.replicas.folder(&replica.storage, rounds.vm)?;
-        Ok(beside.with_file_name(format!("home-{}-{}", rounds.vm, rounds.id)))
+    pub(super) fn metadata_folder(&self, failback: &FailbackDisks, replica: &Replica) -> Result<PathBuf, Refusal> {
+        let replica_folder = self.replicas.folder(&replica.storage, failback.vm)?;
+        Ok(replica_folder.with_file_name(format!("home-{}-{}", failback.vm, failback.id)))
     }
 
     /// Creates images for the metadata disks, which carry the VM's definition and boot files instead of guest data.
-    async fn add_metadata_images(&self, ActiveRound { rounds, point, .. }: &ActiveRound) -> Result<(), Refusal> {
-        let folder = self.metadata_folder(rounds, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
+    async fn add_metadata_images(&self, ActiveRound { rounds: failback, point, .. }: &ActiveRound) -> Result<(), Refusal> {
+        let folder = self.metadata_folder(failback, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
         let mut wanted = disk_specs(point);
         wanted.retain(|disk| !is_disk_of_guest(disk.target.as_str()));
-        let adding = rounds.with_disks(move |disks| {
+        let adding = failback.with_disks(move |disks| {
             for disk in wanted {
                 let path = folder.join(format!("{}.{}.qcow2", disk.target, disk.bytes));
-                if disks.disk(&disk.target).is_none_or(|known| known.image.path != path || !path.exists()) {
+                if disks.disk(&disk.target).is_none_or(|existing| existing.image.path != path || !path.exists()) {
                     std::fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
                     durable::sync_folder(durable::folder_of(&folder))?;
                     durable::remove(&path)?;
@@ -297,16 +297,16 @@ impl Failbacks {
 
     /// Fetches only the VM's definition, so that the preflight check can run before the old copy is read or
     /// overwritten.
-    async fn fetch_definition(&self, fetch: &ActiveRound) -> Result<(), Refusal> {
+    async fn fetch_definition(&self, round: &ActiveRound) -> Result<(), Refusal> {
         let this = self.clone();
-        let ActiveRound { rounds, point, mut session, .. } = fetch.clone();
-        let fetching = fetch.rounds.with_disks(move |disks| {
+        let ActiveRound { rounds: failback, point, mut session, .. } = round.clone();
+        let fetching = round.rounds.with_disks(move |disks| {
             let machine: DiskTarget = MACHINE_DISK.parse()?;
             disks.read(&machine, this.node.outside.clock.as_ref(), &mut |_| Ok(()))?;
             disks.begin_round(
                 point,
                 Scope::Disk(machine),
-                this.disks.reset_log(rounds.vm, &this.disks.best_log_location(&[])?)?,
+                this.disks.reset_log(failback.vm, &this.disks.best_log_location(&[])?)?,
             )?;
             disks.fetch(&mut session, &mut |_| Ok(()))?;
             disks.check()?;
@@ -318,52 +318,52 @@ impl Failbacks {
     /// Runs the preflight check with the definition from the current round (R19).
     pub(super) async fn preflight_definition(
         &self,
-        ActiveRound { rounds, point, .. }: &ActiveRound,
+        ActiveRound { rounds: failback, point, .. }: &ActiveRound,
     ) -> Result<(), Refusal> {
-        let vm = rounds.vm;
+        let vm = failback.vm;
         let replica = self.node.state().as_replica(point.vm.clone(), self.node.me)?;
-        let machine = rounds.images().into_iter().find(|image| image.target.as_str() == MACHINE_DISK);
+        let machine = failback.images().into_iter().find(|image| image.target.as_str() == MACHINE_DISK);
         let root = point.disks.iter().find(|(disk, _)| disk.target.as_str() == MACHINE_DISK).map(|(_, root)| *root);
         let (machine, root) = machine.zip(root).ok_or_else(|| Refusal::not_found("disk", MACHINE_DISK))?;
         let targets = point.disks.iter().map(|(disk, _)| disk.target.to_string()).collect();
-        let terms = self.terms_at_home(rounds, &replica).await?;
+        let terms = self.terms_at_home(failback, &replica).await?;
         let mut candidate = Candidate::new(
             point.vm.launch.command.clone(),
             terms,
-            self.metadata_folder(rounds, &replica)?,
+            self.metadata_folder(failback, &replica)?,
             Freshness::Now,
         );
         candidate.fetched = Some(FetchedDefinition { machine: machine.path, root, targets });
-        let mut is_same = false;
-        self.disks.update_state(vm, |home| {
-            is_same = home.candidate.replace(candidate.clone()) == Some(candidate) && home.status.fault.is_none()
+        let mut is_unchanged = false;
+        self.disks.update_state(vm, |write_state| {
+            is_unchanged = write_state.candidate.replace(candidate.clone()) == Some(candidate) && write_state.status.fault.is_none()
         });
         // Once the VM is stopping, attempting the real start is quicker than another check.
-        if (is_same && self.was_admitted_recently(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
+        if (is_unchanged && self.was_admitted_recently(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
         {
-            self.disks.update_state(vm, |home| home.status.fault = None);
+            self.disks.update_state(vm, |write_state| write_state.status.fault = None);
             return Ok(());
         }
         self.admit_locally(vm, point.was_off).await?;
-        self.disks.update_state(vm, |home| home.written_at = Some(self.node.outside.clock.now()));
+        self.disks.update_state(vm, |write_state| write_state.written_at = Some(self.node.outside.clock.now()));
         Ok(())
     }
 
     /// Adds notes to the failback's status on which images are new and where the old copy is saved.
-    pub(super) fn publish_notes(&self, rounds: &FailbackDisks) {
-        let disks = rounds.disks.lock();
-        let held = disks.holds().into_iter().flat_map(|whole| &whole.disks).filter(|disk| is_guest_image(&disk.image));
-        let new = held
+    pub(super) fn publish_notes(&self, failback: &FailbackDisks) {
+        let disks = failback.disks.lock();
+        let written_disks = disks.holds().into_iter().flat_map(|round| &round.disks).filter(|disk| is_guest_image(&disk.image));
+        let new = written_disks
             .filter_map(|disk| Some(new_image_note(&disk.image.target, &disk.image.path, disk.new_because.as_ref()?)));
         let branch = disks.branch().filter(|branch| !branch.was_sent).map(|branch| branch.id);
-        let kept = branch.zip(self.node.state().vm(rounds.vm).peer().cloned());
-        let kept = kept.map(|(branch, site)| {
+        let branch_note = branch.zip(self.node.state().vm(failback.vm).peer().cloned());
+        let branch_note = branch_note.map(|(branch, site)| {
             format!("the data that the VM's old copy wrote at the home site is kept at {site} as branch {branch}")
         });
-        let notes: Vec<String> = new.chain(kept).collect();
-        self.disks.update_state(rounds.vm, |home| {
-            home.status.branch = branch;
-            home.status.note = (!notes.is_empty()).then(|| notes.join("; "));
+        let notes: Vec<String> = new.chain(branch_note).collect();
+        self.disks.update_state(failback.vm, |write_state| {
+            write_state.status.branch = branch;
+            write_state.status.note = (!notes.is_empty()).then(|| notes.join("; "));
         });
     }
 }

@@ -106,9 +106,9 @@ impl Failbacks {
     }
 
     async fn open_failback_disks(&self, vm: VmId) -> Result<FailbackDisks, Refusal> {
-        let known = self.disks.write_states.lock().get(&vm).and_then(|home| home.rounds.clone());
-        if let Some(known) = known.filter(|known| self.inbound(vm).is_ok_and(|inbound| inbound.id == known.id)) {
-            return Ok(known);
+        let cached = self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.rounds.clone());
+        if let Some(cached) = cached.filter(|cached| self.inbound(vm).is_ok_and(|inbound| inbound.id == cached.id)) {
+            return Ok(cached);
         }
         // Catch up first: a host that replays the consensus log sees failbacks that finished long ago.
         self.node.proposer.commit(Command::Probe).await?;
@@ -123,30 +123,30 @@ impl Failbacks {
         });
         let disks = disks.await?;
         let choice = Arc::new(Mutex::new(ImageSelection::from_disks(&disks)));
-        let mut rounds =
+        let mut failback =
             FailbackDisks { vm, id, choice, volumes: disks.volumes.clone(), disks: Arc::new(Mutex::new(disks)) };
         // A dry run may have opened the disks in the meantime.
-        self.disks.update_state(vm, |home| match &home.rounds {
-            Some(known) if known.id == id => rounds = known.clone(),
-            _ => home.rounds = Some(rounds.clone()),
+        self.disks.update_state(vm, |write_state| match &write_state.rounds {
+            Some(cached) if cached.id == id => failback = cached.clone(),
+            _ => write_state.rounds = Some(failback.clone()),
         });
-        Ok(rounds)
+        Ok(failback)
     }
 
     /// Updates the disks of `vm` to its newest recovery point, then pauses if the round was short.
     pub(in crate::failover) async fn fetch_round(&self, vm: VmId) -> Result<(), Refusal> {
         self.tasks.set_step(vm, Step::Returning, None);
         self.complete_round(vm).await?;
-        let begun = Instant::now();
-        match Box::pin(self.run_next_round(vm, begun)).await {
+        let started_at = Instant::now();
+        match Box::pin(self.run_next_round(vm, started_at)).await {
             _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
             // The round's recovery point is gone, so the next round uses a newer one.
             Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
-            done => done.inspect_err(|_| self.disks.update_state(vm, |home| home.status.written_percent = None))?,
+            done => done.inspect_err(|_| self.disks.update_state(vm, |write_state| write_state.status.written_percent = None))?,
         }
         self.tasks.set_error(vm, Task::FetchRound, None);
-        let is_short = begun.elapsed() < SHORT_ROUND_LIMIT;
-        self.disks.update_state(vm, |home| home.status.written_percent = Some(if is_short { 100 } else { 99 }));
+        let is_short = started_at.elapsed() < SHORT_ROUND_LIMIT;
+        self.disks.update_state(vm, |write_state| write_state.status.written_percent = Some(if is_short { 100 } else { 99 }));
         let vm_runs = |state: &State| matches!(state.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared));
         if !vm_runs(&self.node.state()) {
             sleep(FINAL_ROUND_DELAY).await;
@@ -156,18 +156,18 @@ impl Failbacks {
         Ok(())
     }
 
-    async fn run_next_round(&self, vm: VmId, begun: Instant) -> Result<(), Refusal> {
-        let rounds = self.open_failback_disks(vm).await?;
+    async fn run_next_round(&self, vm: VmId, started_at: Instant) -> Result<(), Refusal> {
+        let failback = self.open_failback_disks(vm).await?;
         let primary = self.node.state().primaries.get(&vm).filter(|_| self.node.state().fetches_rounds(vm)).cloned();
         let session = self
             .disks
             .open_session(&primary.ok_or_else(run_ended_error)?, move |state| state.fetches_rounds(vm))
             .await?;
-        let point = open_point(&rounds, session.clone(), None).await?;
-        let mut fetch = ActiveRound { rounds, point, session, begun };
-        let point = fetch.point.clone();
+        let point = open_point(&failback, session.clone(), None).await?;
+        let mut active_round = ActiveRound { rounds: failback, point, session, begun: started_at };
+        let point = active_round.point.clone();
         let is_committed = self.inbound(vm)?.content == HomeContent::Written(point.round);
-        let is_redefined = match self.check_definition(&fetch.rounds).await {
+        let is_redefined = match self.check_definition(&active_round.rounds).await {
             // Reading another image can take hours, during which the VM must not be off.
             Err(why)
                 if why.code != codes::IMAGES_REDEFINED
@@ -177,51 +177,51 @@ impl Failbacks {
             }
             checked => checked.is_err(),
         };
-        if !is_committed || is_redefined || !fetch.rounds.with_disks(move |disks| Ok(disks.has(&point))).await? {
-            self.prepare_round(&fetch).await?;
+        if !is_committed || is_redefined || !active_round.rounds.with_disks(move |disks| Ok(disks.has(&point))).await? {
+            self.prepare_round(&active_round).await?;
             let _guard = self.log_permit.acquire().await;
-            let mut left_bytes = None;
-            while !self.stage_and_write(&mut fetch, &mut left_bytes).await? {}
+            let mut remaining_bytes = None;
+            while !self.stage_and_write(&mut active_round, &mut remaining_bytes).await? {}
         }
-        self.publish_notes(&fetch.rounds);
-        self.preflight_definition(&fetch).await
+        self.publish_notes(&active_round.rounds);
+        self.preflight_definition(&active_round).await
     }
 
     /// Stages and writes the round, or its next part (batch). Returns true if the round is complete.
-    async fn stage_and_write(&self, fetch: &mut ActiveRound, left_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
-        let vm = fetch.rounds.vm;
+    async fn stage_and_write(&self, active_round: &mut ActiveRound, remaining_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
+        let vm = active_round.rounds.vm;
         // Reopen the point: the other site may have lost or gained a replica copy since the last part.
-        let offered = open_point(&fetch.rounds, fetch.session.clone(), Some(fetch.point.round.point)).await?;
-        if offered.round != fetch.point.round {
+        let offered = open_point(&active_round.rounds, active_round.session.clone(), Some(active_round.point.round.point)).await?;
+        if offered.round != active_round.point.round {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::RUN_MOVED_ON,
                 "the failback transfer is restarting from a newer recovery point",
             ));
         }
-        fetch.point = offered;
+        active_round.point = offered;
         let this = self.clone();
-        let mut active = fetch.clone();
-        let known = *left_bytes;
-        let logged = fetch.rounds.with_disks(move |disks| this.stage_round(disks, &mut active, known)).await?;
-        *left_bytes = Some(logged.left_bytes);
+        let mut active = active_round.clone();
+        let known_bytes = *remaining_bytes;
+        let staged = active_round.rounds.with_disks(move |disks| this.stage_round(disks, &mut active, known_bytes)).await?;
+        *remaining_bytes = Some(staged.left_bytes);
         // Check again: another VM may have started to use an image while the log was fetched.
-        let uses = self.hold_round_images(&fetch.rounds).await?;
+        let uses = self.hold_round_images(&active_round.rounds).await?;
         // An image that was selected after the first round also needs its old content saved as a branch.
-        let is_first = self.inbound(vm)?.content == HomeContent::Old || !fetch.rounds.choice.lock().is_unchanged();
-        let mut session = fetch.session.clone();
+        let is_first = self.inbound(vm)?.content == HomeContent::Old || !active_round.rounds.choice.lock().is_unchanged();
+        let mut session = active_round.session.clone();
         let checking =
-            fetch.rounds.with_disks(|disks| Ok((ReservedGrowth::for_images(disks.check()?)?, disks.is_round_whole())));
+            active_round.rounds.with_disks(|disks| Ok((ReservedGrowth::for_images(disks.check()?)?, disks.is_round_whole())));
         let (growth, is_consistent) = checking.await?;
         if !is_consistent {
-            self.ensure_in_place_allowed(fetch, logged.left_bytes, None)?;
+            self.ensure_in_place_allowed(active_round, staged.left_bytes, None)?;
         }
         if is_first {
-            fetch.rounds.with_disks(move |disks| disks.announce_writing(&mut session)).await?;
+            active_round.rounds.with_disks(move |disks| disks.announce_writing(&mut session)).await?;
         }
-        let content = if is_consistent { HomeContent::Logged(fetch.point.round) } else { HomeContent::Torn };
+        let content = if is_consistent { HomeContent::Logged(active_round.point.round) } else { HomeContent::Torn };
         self.commit_home_step(vm, HomeStep::Holds(content)).await?;
-        self.write_verified_log(&fetch.rounds, uses, growth).await.map(|()| logged.is_whole)
+        self.write_verified_log(&active_round.rounds, uses, growth).await.map(|()| staged.is_whole)
     }
 
     /// Finds disk space for the log and fetches it. `known_bytes` is the amount remaining after the previous part, if
@@ -229,40 +229,40 @@ impl Failbacks {
     fn stage_round(
         &self,
         disks: &mut HomeDisks,
-        fetch: &mut ActiveRound,
+        active_round: &mut ActiveRound,
         known_bytes: Option<u64>,
     ) -> Result<StagedChanges, Refusal> {
-        let vm = fetch.rounds.vm;
-        let mut bytes = known_bytes.map_or_else(|| disks.estimate(&fetch.point, &mut fetch.session), Ok)?;
-        if disks.open_round().is_none_or(|open| open.round != fetch.point.round) {
+        let vm = active_round.rounds.vm;
+        let mut bytes = known_bytes.map_or_else(|| disks.estimate(&active_round.point, &mut active_round.session), Ok)?;
+        if disks.open_round().is_none_or(|open| open.round != active_round.point.round) {
             disks.drop_round()?;
-            let place = match known_bytes {
-                Some(_) => self.disks.best_log_location(&fetch.rounds.images())?,
-                None => self.disks.round_log_location(disks, &fetch.point, &mut fetch.session, &mut bytes)?,
+            let location = match known_bytes {
+                Some(_) => self.disks.best_log_location(&active_round.rounds.images())?,
+                None => self.disks.round_log_location(disks, &active_round.point, &mut active_round.session, &mut bytes)?,
             };
             // A VM with torn disks has priority, so it does not wait for other VMs' logs.
-            if bytes > place.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
+            if bytes > location.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
                 let message = "the failback is waiting for disk space, and continues once another VM's staged data has \
                      been written";
                 return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }
             // Thin images on the same file system may grow by as much as the log's size.
-            let is_tight = bytes > place.bytes / 2 && self.ensure_in_place_allowed(fetch, bytes, None).is_ok();
-            let scope = if bytes <= place.bytes && !is_tight {
+            let is_tight = bytes > location.bytes / 2 && self.ensure_in_place_allowed(active_round, bytes, None).is_ok();
+            let scope = if bytes <= location.bytes && !is_tight {
                 Scope::Whole
             } else {
-                self.ensure_in_place_allowed(fetch, bytes, Some(&place))?;
+                self.ensure_in_place_allowed(active_round, bytes, Some(&location))?;
                 if known_bytes.is_none() {
-                    ReservedGrowth::for_images(disks.certain_growth(&fetch.point, &mut fetch.session)?)?;
+                    ReservedGrowth::for_images(disks.certain_growth(&active_round.point, &mut active_round.session)?)?;
                 }
-                Scope::Part(place.part_bytes())
+                Scope::Part(location.part_bytes())
             };
-            disks.begin_round(fetch.point.clone(), scope, self.disks.reset_log(vm, &place)?)?;
+            disks.begin_round(active_round.point.clone(), scope, self.disks.reset_log(vm, &location)?)?;
         }
         let mut logged_bytes = 0;
-        let fetched = self.disks.fill_round_log(vm, disks, &mut fetch.session.clone(), &mut |length| {
+        let fetched = self.disks.fill_round_log(vm, disks, &mut active_round.session.clone(), &mut |length| {
             logged_bytes = length;
-            self.report_progress(fetch, length, bytes)
+            self.report_progress(active_round, length, bytes)
         });
         Ok(StagedChanges { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
     }
@@ -279,26 +279,26 @@ impl Failbacks {
     /// Fails unless an operator has allowed in-place writes and the other site has all copies of the replica.
     fn ensure_in_place_allowed(
         &self,
-        fetch: &ActiveRound,
+        active_round: &ActiveRound,
         bytes: u64,
-        place: Option<&super::staging_log::LogLocation>,
+        location: Option<&super::staging_log::LogLocation>,
     ) -> Result<(), Refusal> {
-        let inbound = self.inbound(fetch.rounds.vm)?;
+        let inbound = self.inbound(active_round.rounds.vm)?;
         // If the disks are already torn, writing in place adds no risk.
         if inbound.content == HomeContent::Torn {
             return Ok(());
         }
-        if !fetch.point.may_tear && !self.node.state().site.in_place.contains(&inbound.token) {
-            let found = place.map(|place| {
-                format!(", but has at most {} available in {}", format_size(place.bytes), place.folder.display())
+        if !active_round.point.may_tear && !self.node.state().site.in_place.contains(&inbound.token) {
+            let available_note = location.map(|location| {
+                format!(", but has at most {} available in {}", format_size(location.bytes), location.folder.display())
             });
             let message = format!(
                 "{} needs {} of disk space to stage the changes for the failback{}",
                 self.node.name,
                 format_size(bytes),
-                found.unwrap_or_default()
+                available_note.unwrap_or_default()
             );
-            let is_live = place.is_none() && fetch.point.round.point.sequence == UNSTORED;
+            let is_live = location.is_none() && active_round.point.round.point.sequence == UNSTORED;
             let message = if is_live {
                 "the site running the VM has no disk space for a recovery point, and the VM's disks changed \
                  while they were being read"
@@ -312,17 +312,17 @@ impl Failbacks {
                  failback finishes",
             ));
         }
-        if fetch.point.has_all_copies { Ok(()) } else { Err(single_copy_error()) }
+        if active_round.point.has_all_copies { Ok(()) } else { Err(single_copy_error()) }
     }
 
     /// Reports that `done` of `total` bytes are processed. Fails once the failback has stopped fetching rounds.
-    fn report_progress(&self, fetch: &ActiveRound, done: u64, total: u64) -> Result<(), Refusal> {
-        let vm = fetch.rounds.vm;
+    fn report_progress(&self, active_round: &ActiveRound, done: u64, total: u64) -> Result<(), Refusal> {
+        let vm = active_round.rounds.vm;
         let percent = Some((done / (total / 100).max(1)).min(99) as u8);
         self.tasks.set_error(vm, Task::FetchRound, None);
-        self.disks.update_state(vm, |home| {
-            if home.status.written_percent != Some(100) || fetch.begun.elapsed() >= SHORT_ROUND_LIMIT {
-                home.status.written_percent = percent;
+        self.disks.update_state(vm, |write_state| {
+            if write_state.status.written_percent != Some(100) || active_round.begun.elapsed() >= SHORT_ROUND_LIMIT {
+                write_state.status.written_percent = percent;
             }
         });
         if self.node.state().fetches_rounds(vm) { Ok(()) } else { Err(run_ended_error()) }
@@ -330,8 +330,8 @@ impl Failbacks {
 
     /// Finishes writing a staged round or part after an interruption. Does not need the other site.
     pub(in crate::failover) async fn complete_round(&self, vm: VmId) -> Result<(), Refusal> {
-        let rounds = self.open_failback_disks(vm).await?;
-        let is_checked = rounds.disks.lock().is_checked();
+        let failback = self.open_failback_disks(vm).await?;
+        let is_checked = failback.disks.lock().is_checked();
         if is_checked {
             // Catch up first: a proposal may have been committed even though no response arrived.
             self.node.proposer.commit(Command::Probe).await?;
@@ -342,37 +342,37 @@ impl Failbacks {
             return Ok(());
         }
         self.tasks.set_step(vm, Step::Returning, None);
-        let uses = match self.hold_round_images(&rounds).await {
+        let uses = match self.hold_round_images(&failback).await {
             Ok(uses) => uses,
-            Err(why) => return Err(self.explain_blocked_round(&rounds, why).await),
+            Err(why) => return Err(self.explain_blocked_round(&failback, why).await),
         };
-        self.write_verified_log(&rounds, uses, ReservedGrowth::default()).await
+        self.write_verified_log(&failback, uses, ReservedGrowth::default()).await
     }
 
     async fn write_verified_log(
         &self,
-        rounds: &FailbackDisks,
+        failback: &FailbackDisks,
         uses: Uses,
         growth: ReservedGrowth,
     ) -> Result<(), Refusal> {
-        let marker = restore_dir(&self.node, rounds.vm).join(WRITING_MARKER);
-        let logged =
-            Some(self.inbound(rounds.vm)?.content).filter(|content| !content.is_whole()).and_then(HomeContent::round);
+        let marker = restore_dir(&self.node, failback.vm).join(WRITING_MARKER);
+        let logged_round =
+            Some(self.inbound(failback.vm)?.content).filter(|content| !content.is_whole()).and_then(HomeContent::round);
         let growth = Mutex::new(growth);
-        let written = rounds.with_disks(move |disks| {
+        let written = failback.with_disks(move |disks| {
             durable::replace(&marker, b"")?;
             disks.write(&uses, &|_| growth.lock().release_written())?;
-            let whole = disks.holds().map(|whole| whole.point.round).filter(|round| Some(*round) == logged);
-            if whole.is_some() {
+            let complete = disks.holds().map(|complete| complete.point.round).filter(|round| Some(*round) == logged_round);
+            if complete.is_some() {
                 durable::remove(&marker)?;
                 durable::sync_folder(durable::folder_of(&marker))?;
             }
-            Ok(whole)
+            Ok(complete)
         });
         match written.await? {
-            Some(round) => self.commit_home_step(rounds.vm, HomeStep::Holds(HomeContent::Written(round))).await,
+            Some(round) => self.commit_home_step(failback.vm, HomeStep::Holds(HomeContent::Written(round))).await,
             // This host has lost the record of its log, so only the other site can complete the disks.
-            None if logged.is_some() => self.commit_home_step(rounds.vm, HomeStep::Holds(HomeContent::Torn)).await,
+            None if logged_round.is_some() => self.commit_home_step(failback.vm, HomeStep::Holds(HomeContent::Torn)).await,
             None => Ok(()),
         }
     }
@@ -388,12 +388,12 @@ struct StagedChanges {
 
 /// Opens the `wanted` recovery point, or else that of the open round. Falls back to the newest point if it is gone.
 async fn open_point(
-    rounds: &FailbackDisks,
+    failback: &FailbackDisks,
     mut session: HolderSession,
     wanted: Option<PointName>,
 ) -> Result<OfferedPoint, Refusal> {
-    let vm = rounds.vm;
-    let opening = rounds.with_disks(move |disks| {
+    let vm = failback.vm;
+    let opening = failback.with_disks(move |disks| {
         match session.ask_one(RoundRequest::Open(wanted.or(disks.open_round().map(|open| open.round.point))))? {
             RoundAnswer::Point(point)
                 if point.vm.id == vm && tree::content_root_of(&point.disks) == point.round.point.root =>

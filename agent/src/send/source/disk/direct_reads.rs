@@ -139,16 +139,16 @@ impl GuestMonitor {
 
     /// Throttles the readers until the VM no longer runs from these files on this host.
     async fn run(self) {
-        let (mut yielding, mut speed) = (None, Speed::Full);
+        let (mut throttle, mut speed) = (None, Speed::Full);
         let Ok(service) = self.node.vms.service() else { return };
-        while !self.is_bitmap_lost(yielding.is_some()) {
+        while !self.is_bitmap_lost(throttle.is_some()) {
             let (has_read, now) = (self.has_read.swap(false, Ordering::Relaxed), self.node.outside.clock.now());
             // A VM that is about to fail over skips the queue.
             let is_leaving = self.node.state().vm(self.vm).is_locked();
             let has_turn = self.ticket.as_ref().is_none_or(|ticket| ticket.has_turn(has_read, now)) || is_leaving;
             // If libvirt does not respond, the VM is still running, so keep reading at the current speed.
             match if has_turn { service.disk_waits(self.vm).await.ok() } else { None } {
-                Some(Some(waits)) => speed = yielding.get_or_insert_with(|| ReadThrottle::new(waits)).update(waits),
+                Some(Some(waits)) => speed = throttle.get_or_insert_with(|| ReadThrottle::new(waits)).update(waits),
                 Some(None) => return,
                 None => {}
             }

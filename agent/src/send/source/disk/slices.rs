@@ -120,10 +120,10 @@ impl ReadMethod {
         pass.reader(&disk.target).filter(|direct| direct.bytes() == disk.bytes).map_or(self, Self::Direct)
     }
 
-    /// Uses the slice history `sharing`, so that pauses carry over between the steps of a longer read.
-    pub fn with_slice_history(self, sharing: &Arc<Mutex<DutyCycle>>) -> Self {
+    /// Uses the slice history `history`, so that pauses carry over between the steps of a longer read.
+    pub fn with_slice_history(self, history: &Arc<Mutex<DutyCycle>>) -> Self {
         match self {
-            Self::Instants(config) => Self::Instants(SliceConfig { slice_history: Arc::clone(sharing), ..config }),
+            Self::Instants(config) => Self::Instants(SliceConfig { slice_history: Arc::clone(history), ..config }),
             other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
         }
     }

@@ -37,11 +37,11 @@ const SMALL_DISK_BYTES: u64 = 512 << 20;
 /// The maximum age of other hosts' VM reports before the disks are read. The hosts are queried again afterwards.
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 
-/// Returns true if the VM is off, or if no restart or image change since `then` could explain a lost dirty bitmap.
-fn is_same_run(then: &Frozen, now: &Frozen) -> bool {
-    let has_image = |image: &Image| then.images.iter().any(|old| old.target == image.target && old.path == image.path);
+/// Returns true if the VM is off, or if no restart or image change since `earlier` could explain a lost dirty bitmap.
+fn is_same_run(earlier: &Frozen, now: &Frozen) -> bool {
+    let has_image = |image: &Image| earlier.images.iter().any(|old| old.target == image.target && old.path == image.path);
     let mut guest_images = now.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-    now.method == FreezeMethod::Off || (then.run == now.run && guest_images.all(has_image))
+    now.method == FreezeMethod::Off || (earlier.run == now.run && guest_images.all(has_image))
 }
 
 /// Fails if the VM is off on this host but running on another, which would make its disks inconsistent. Accepts host
@@ -63,10 +63,10 @@ pub(crate) async fn ensure_not_running_elsewhere(
 impl SourceReader {
     /// Starts a new dirty bitmap that covers all disks, and adds the writes recorded so far to `backlog`.
     pub(crate) async fn renew_mark(&mut self, spool: &mut Spool, backlog: Backlog) -> Result<Backlog, SessionError> {
-        let hold = self.hold_timeout.timeout_for(&self.primary.vm.disks);
-        let (standstill, instant) = self.open_instant(spool, Asked::since(backlog.since), hold, false).await?;
+        let hold_time = self.hold_timeout.timeout_for(&self.primary.vm.disks);
+        let (standstill, instant) = self.open_instant(spool, Asked::since(backlog.since), hold_time, false).await?;
         let job = self.new_scan_job(instant, backlog, SpoolLimit::Never);
-        Ok(self.run_scan_job(spool, job, standstill, hold, 0).await?)
+        Ok(self.run_scan_job(spool, job, standstill, hold_time, 0).await?)
     }
 
     /// Takes a point-in-time view, and either spools its change set or adds its dirty blocks to `backlog`.
@@ -74,34 +74,34 @@ impl SourceReader {
         &mut self,
         spool: &mut Spool,
         mut backlog: Backlog,
-        closing: SpoolLimit,
-        available: u64,
+        spool_limit: SpoolLimit,
+        available_bytes: u64,
     ) -> Result<Backlog, SessionError> {
         if planted::is(Bug::BitmapArmedLate) && backlog.is_saved {
             backlog.since = set_mark(&self.node, self.primary.vm.id, backlog.mark_to_keep()).await?;
         }
         let mut request = Asked::since(backlog.since);
-        request.application = closing != SpoolLimit::Never && self.should_freeze_guest(spool).await;
+        request.application = spool_limit != SpoolLimit::Never && self.should_freeze_guest(spool).await;
         request.skips_unchanged = !request.application && {
-            let tracked = self.tracked_root.take();
-            self.may_skip_unchanged(tracked, &backlog).await?
+            let tracked_root = self.tracked_root.take();
+            self.may_skip_unchanged(tracked_root, &backlog).await?
         };
-        let hold = self.hold_timeout.timeout_for(&self.primary.vm.disks);
-        let (standstill, instant) = self.open_instant(spool, request, hold, backlog.is_saved).await?;
-        let just_marked = self.state_at_mark.as_ref().is_some_and(|then| is_same_run(then, &instant.frozen));
+        let hold_time = self.hold_timeout.timeout_for(&self.primary.vm.disks);
+        let (standstill, instant) = self.open_instant(spool, request, hold_time, backlog.is_saved).await?;
+        let just_marked = self.state_at_mark.as_ref().is_some_and(|earlier| is_same_run(earlier, &instant.frozen));
         self.record_lost_tracking(&instant, just_marked);
-        let unknown = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
-        self.sender_folder.update_untracked(unknown.collect(), instant.frozen.run, just_marked);
+        let untracked = instant.views.iter().filter(|view| !view.is_tracked()).map(|view| view.target.clone());
+        self.sender_folder.update_untracked(untracked.collect(), instant.frozen.run, just_marked);
         let suspect = self.find_suspect_disks(spool, &instant, &backlog).await?;
         // A full scan may find few enough changes for one spool, so do not switch to parts yet.
         let needs_scan = self.primary.vm.disks.iter().any(|disk| self.needs_full_scan(&instant, disk));
         backlog.in_round = !needs_scan;
-        let mut job = self.new_scan_job(instant.clone(), backlog, if needs_scan { SpoolLimit::Never } else { closing });
+        let mut job = self.new_scan_job(instant.clone(), backlog, if needs_scan { SpoolLimit::Never } else { spool_limit });
         job.skips_unchanged = request.skips_unchanged;
         if !needs_scan && !job.backlog.is_saved && !request.skips_unchanged {
             job.check_slice = self.slice_to_check(&instant).await?;
         }
-        let finished = self.run_scan_job(spool, job, standstill, hold, available).await;
+        let finished = self.run_scan_job(spool, job, standstill, hold_time, available_bytes).await;
         if request.application && (finished.is_err() || spool.in_flight.is_some()) {
             self.record_requested_freeze(&instant);
         }
@@ -112,13 +112,13 @@ impl SourceReader {
         Ok(backlog)
     }
 
-    fn new_scan_job(&self, instant: Instant, backlog: Backlog, closing: SpoolLimit) -> ScanJob {
+    fn new_scan_job(&self, instant: Instant, backlog: Backlog, spool_limit: SpoolLimit) -> ScanJob {
         ScanJob {
             sender_folder: self.sender_folder.clone(),
             clock: Arc::clone(&self.node.outside.clock),
             instant,
             backlog: Arc::new(backlog),
-            closing,
+            closing: spool_limit,
             check_slice: None,
             encoding: ExtentEncoding::default(),
             skips_unchanged: false,
@@ -126,18 +126,18 @@ impl SourceReader {
         }
     }
 
-    /// Runs `job` within the time limit `hold`, and records the outcome in the spool or the backlog.
+    /// Runs `job` within the time limit `hold_time`, and records the outcome in the spool or the backlog.
     async fn run_scan_job(
         &mut self,
         spool: &mut Spool,
         mut job: ScanJob,
         standstill: Standstill,
-        hold: Duration,
-        available: u64,
+        hold_time: Duration,
+        available_bytes: u64,
     ) -> Result<Backlog, Refusal> {
         let backlog = Arc::clone(&job.backlog);
         let instant = job.instant.clone();
-        let closing = job.closing;
+        let spool_limit = job.closing;
         // If the VM is paused for the capture, postpone compression until the upload.
         spool.is_compressed = instant.frozen.method != FreezeMethod::Stopped;
         job.encoding = if spool.is_compressed {
@@ -154,7 +154,7 @@ impl SourceReader {
         let mut backlog = Arc::unwrap_or_clone(backlog);
         match capture {
             Ok(CaptureOutcome::Point(captured)) => {
-                self.rounds.record_point(captured.bytes, available);
+                self.rounds.record_point(captured.bytes, available_bytes);
                 self.record_point(spool, &instant, captured);
                 if let Some(cursor) = next_cursor {
                     self.sender_folder.run_locked(move |folder| cursor.save(&folder.path)).await?;
@@ -169,16 +169,16 @@ impl SourceReader {
                 self.state_at_mark = Some(instant.frozen);
                 self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await
             }
-            Err(why) if closing == SpoolLimit::Only => Err(self.hold_timeout.handle_read_failure(
+            Err(why) if spool_limit == SpoolLimit::Only => Err(self.hold_timeout.handle_read_failure(
                 disk_space::with_upgrade_hint(why, &self.primary.to),
-                hold,
+                hold_time,
                 elapsed,
             )),
             Err(why) => {
-                if has_expired(hold, elapsed) || matches!(closing, SpoolLimit::Largest(_)) {
+                if has_expired(hold_time, elapsed) || matches!(spool_limit, SpoolLimit::Largest(_)) {
                     self.rounds.record_overflow();
                 }
-                Err(self.hold_timeout.handle_read_failure(why, hold, elapsed))
+                Err(self.hold_timeout.handle_read_failure(why, hold_time, elapsed))
             }
         }
     }
@@ -209,9 +209,9 @@ impl SourceReader {
     }
 
     /// Returns true if this cycle may skip the disks that are reported as unchanged. The replica must be at the point
-    /// that this sender `tracked` last, which guarantees that the disk sizes match their indexes.
-    async fn may_skip_unchanged(&self, tracked: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
-        let follows_tracked = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked);
+    /// that this sender `tracked_root` last, which guarantees that the disk sizes match their indexes.
+    async fn may_skip_unchanged(&self, tracked_root: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
+        let follows_tracked = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked_root);
         if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_locked() {
             return Ok(false);
         }
@@ -229,10 +229,10 @@ impl SourceReader {
                 |image: &Image| image.format == ImageFormat::Qcow2 || image.bytes > SMALL_DISK_BYTES;
             before.map_or(image.is_some_and(is_normally_tracked), |disk| disk.tracked)
         };
-        let unknown =
+        let untracked =
             instant.views.iter().filter(|view| !view.is_tracked() && !self.primary.excluded.contains(&view.target));
         let lost: Vec<&str> =
-            unknown.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
+            untracked.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
         if !lost.is_empty() && !just_marked {
             let disks = lost.join(", ");
             let why = format!(
@@ -249,12 +249,12 @@ impl SourceReader {
         &mut self,
         spool: &Spool,
         request: Asked,
-        hold: Duration,
+        hold_time: Duration,
         wait_if_busy: bool,
     ) -> Result<(Standstill, Instant), Refusal> {
         let service = Arc::clone(self.node.vms.service()?);
         let vm = self.primary.vm.id;
-        let begin = || Standstill::hold(&service, vm, hold, request);
+        let begin = || Standstill::hold(&service, vm, hold_time, request);
         loop {
             let (standstill, instant) =
                 if wait_if_busy { self.busy_wait().retry_while_busy(begin).await } else { begin().await }?;

@@ -84,14 +84,14 @@ pub(crate) async fn announce_disks(
     node: &Node,
     primary: &Primary,
     point: u64,
-    seen: Vec<SeenDisk>,
+    disks: Vec<SeenDisk>,
 ) -> Result<(), Refusal> {
     let (state, vm) = (node.state(), primary.vm.id);
     if Destination::from_primary(&state, primary).is_peer() {
-        return rewind::ask_replica_site(node, primary, RewindRequest::Disks(Form, point, seen)).await.map(drop);
+        return rewind::ask_replica_site(node, primary, RewindRequest::Disks(Form, point, disks)).await.map(drop);
     }
-    if state.are_new_disks(vm, point, &seen) {
-        node.proposer.commit(stay_command(vm, StayStep::Disks { point, seen })).await?;
+    if state.are_new_disks(vm, point, &disks) {
+        node.proposer.commit(stay_command(vm, StayStep::Disks { point, seen: disks })).await?;
     }
     Ok(())
 }

@@ -41,18 +41,18 @@ impl SourceReader {
         if !self.destination.allows_other_hosts() || !(instant.has_local_front || has_unwatched_volume(instant)) {
             return self.ensure_not_stale(spool, instant).await.map(|()| Some(standstill));
         }
-        let now = self.observe_hosts(instant).await;
-        let before = self.load_observation().await?;
+        let current = self.observe_hosts(instant).await;
+        let previous = self.load_observation().await?;
         if let Err(refusal) = self.ensure_not_stale(spool, instant).await {
-            let doubtful = Observation { other_hosts: OtherHosts::Unreachable, departure: None, ..now };
-            if before != Some(doubtful) {
+            let doubtful = Observation { other_hosts: OtherHosts::Unreachable, departure: None, ..current };
+            if previous != Some(doubtful) {
                 self.save_observation(doubtful).await?;
             }
             return Err(refusal);
         }
-        let is_stale = match before {
-            Some(before) if instant.has_local_front => now.may_have_used_other_front(&before),
-            Some(before) => now.may_have_run_unseen(&before),
+        let is_stale = match previous {
+            Some(previous) if instant.has_local_front => current.may_have_used_other_front(&previous),
+            Some(previous) => current.may_have_run_unseen(&previous),
             // Earlier versions recorded nothing, and may have missed writes already.
             None => {
                 instant.has_local_front
@@ -68,8 +68,8 @@ impl SourceReader {
             }
         }
         // Save the observation last, so that a crash cannot pair it with stale dirty bitmaps.
-        if before != Some(now) {
-            self.save_observation(now).await?;
+        if previous != Some(current) {
+            self.save_observation(current).await?;
         }
         Ok(standstill)
     }

@@ -149,9 +149,9 @@ impl ScanJob {
             stopped,
             began_nanos: unix_nanos(self.clock.as_ref()),
         });
-        let forgets = planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
+        let forgets_writes = planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
         let is_untouched =
-            forgets || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
+            forgets_writes || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
         let reported = dirty_blocks(&source, views, spec)?;
         let mut to_read = if is_untouched { Some(Blocks::default()) } else { reported.clone() };
         if let Some(to_read) = &mut to_read {
@@ -232,8 +232,8 @@ impl ScanJob {
                 root = indexes.keep_update(target, update)?;
             } else {
                 let _reservation = folder.reserve_full_index(target, source)?;
-                let new = indexes.begin(target, spec.bytes)?;
-                root = scan(source, number, Baseline::Index(&index), new, self.clock.as_ref(), &mut sink)?.root;
+                let index_writer = indexes.begin(target, spec.bytes)?;
+                root = scan(source, number, Baseline::Index(&index), index_writer, self.clock.as_ref(), &mut sink)?.root;
                 indexes.keep(target, &root)?;
                 is_replaced |=
                     self.detects_replaced && self.backlog.base.is_some() && !index.keeps_data_outside(&differing)?;

@@ -75,14 +75,14 @@ impl CheckCursor {
             let first = Self { started_at: now, position: None };
             return first.save(folder).map(|()| first);
         };
-        let at = words.next().and_then(|disk| disk.parse().ok()).zip(words.next().and_then(|at| at.parse().ok()));
-        Ok(Self { started_at: UnixMillis(began), position: at })
+        let position = words.next().and_then(|disk| disk.parse().ok()).zip(words.next().and_then(|offset| offset.parse().ok()));
+        Ok(Self { started_at: UnixMillis(began), position })
     }
 
     /// Saves the cursor durably in `folder`. Performs blocking I/O.
     pub(crate) fn save(&self, folder: &Path) -> Result<(), Refusal> {
-        let at = self.position.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
-        durable::replace(&folder.join(FILE), format!("{}{at}", self.started_at.0).as_bytes())
+        let position = self.position.as_ref().map(|(disk, offset)| format!(" {disk} {offset}")).unwrap_or_default();
+        durable::replace(&folder.join(FILE), format!("{}{position}", self.started_at.0).as_bytes())
     }
 
     pub(super) fn is_in_progress(&self) -> bool {

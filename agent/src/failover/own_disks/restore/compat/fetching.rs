@@ -60,9 +60,9 @@ impl OpenLog {
             return Ok(Some(Self { path: path.to_owned(), writer, order, _room: Some(room) }));
         }
         let writer = match ChangeSetWriter::resume(path, u64::MAX) {
-            Ok((_, found)) if found.complete => return Ok(None),
-            Ok((writer, found)) => {
-                order = found.order;
+            Ok((_, existing)) if existing.complete => return Ok(None),
+            Ok((writer, existing)) => {
+                order = existing.order;
                 writer
             }
             Err(_) => ChangeSetWriter::create(path, None)?,
@@ -74,41 +74,41 @@ impl OpenLog {
 }
 
 impl Restores {
-    /// Fetches the next log that `prepared` needs. For a part (batch), returns the position where the next part starts.
-    pub(super) async fn fetch_log(&self, vm: VmId, prepared: &LegacyPlan) -> Result<Option<FetchPlace>, Refusal> {
+    /// Fetches the next log that `legacy_plan` needs. For a part (batch), returns the position where the next part starts.
+    pub(super) async fn fetch_log(&self, vm: VmId, legacy_plan: &LegacyPlan) -> Result<Option<FetchPlace>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(restore_ended_error)?;
-        let late_to = prepared.ahead.filter(|ahead| *ahead != prepared.from);
-        let path = if late_to.is_some() { late_log(&self.disks.log_path(vm)) } else { self.disks.log_path(vm) };
-        let written = prepared.parts.as_ref().map(|parts| parts.written);
-        let parts = prepared.parts.clone();
+        let late_log_target = legacy_plan.ahead.filter(|ahead| *ahead != legacy_plan.from);
+        let path = if late_log_target.is_some() { late_log(&self.disks.log_path(vm)) } else { self.disks.log_path(vm) };
+        let written = legacy_plan.parts.as_ref().map(|parts| parts.written);
+        let parts = legacy_plan.parts.clone();
         let Some(log) = blocking(move || OpenLog::open(&path, parts.as_ref())).await? else { return Ok(None) };
         let request = Box::new(FetchHello {
             vm,
-            from: prepared.from,
-            to: late_to.unwrap_or(prepared.to),
-            disks: prepared.disks.iter().map(|disk| disk.image.target.clone()).collect(),
+            from: legacy_plan.from,
+            to: late_log_target.unwrap_or(legacy_plan.to),
+            disks: legacy_plan.disks.iter().map(|disk| disk.image.target.clone()).collect(),
             resume_at: log.writer.counts().extents,
         });
-        let used_for = match written {
+        let purpose = match written {
             None => FetchUse::Log,
             Some(place) if place == FetchPlace::default() => FetchUse::FirstPart,
             Some(_) => FetchUse::LaterPart,
         };
         let hello = match written.is_some() || state.level_with(&primary.to) >= feature::ROUNDS {
-            true => Hello::FetchFrom(Form, request, log.order.place(), used_for),
+            true => Hello::FetchFrom(Form, request, log.order.place(), purpose),
             false => Hello::Fetch(Form, request),
         };
         let (frame_sender, frames) = mpsc::channel(MAX_QUEUED_EXTENTS);
         let this = self.clone();
-        let plan = prepared.clone();
+        let plan = legacy_plan.clone();
         let writing = blocking(move || this.fill_log(vm, log, &plan, frames));
         // Half-written images need their remaining data even if the restore is gone from the committed state.
         let is_wanted = |state: &State| {
-            state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == prepared.token)
+            state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == legacy_plan.token)
                 || state.site.half_restored.contains(&vm)
         };
-        let receiving = self.run_while(is_wanted, self.receive_frames(primary, prepared.to, hello, frame_sender));
+        let receiving = self.run_while(is_wanted, self.receive_frames(primary, legacy_plan.to, hello, frame_sender));
         let (written, received) = tokio::join!(writing, receiving);
         let next = written?;
         received.map(|()| next)
@@ -119,29 +119,29 @@ impl Restores {
         &self,
         vm: VmId,
         OpenLog { path, mut writer, mut order, _room }: OpenLog,
-        prepared: &LegacyPlan,
+        legacy_plan: &LegacyPlan,
         mut frames: mpsc::Receiver<DataRequest>,
     ) -> Result<Option<FetchPlace>, Refusal> {
         let mut unpacker = Unpacker::default();
-        let sizes: Vec<u64> = prepared.disks.iter().map(|disk| disk.bytes).collect();
-        let mut left_bytes = prepared.parts.as_ref().map_or(u64::MAX, |parts| parts.bytes);
+        let sizes: Vec<u64> = legacy_plan.disks.iter().map(|disk| disk.bytes).collect();
+        let mut remaining_bytes = legacy_plan.parts.as_ref().map_or(u64::MAX, |parts| parts.bytes);
         let mut is_first = true;
         let next = loop {
             // The receiving task reports why the stream ended early.
             let Some(frame) = wait(frames.recv()) else { return writer.flush().map(|()| None) };
             match unpacker.whole(frame)? {
-                DataRequest::Extent(extent) if logged_bytes(&extent) > left_bytes => break Some(order.place()),
+                DataRequest::Extent(extent) if logged_bytes(&extent) > remaining_bytes => break Some(order.place()),
                 DataRequest::Extent(extent) => {
                     extent::check(&extent, &sizes)?;
                     order.check(&extent)?;
                     writer.append(&extent)?;
-                    left_bytes -= logged_bytes(&extent);
+                    remaining_bytes -= logged_bytes(&extent);
                     // Clear the last error now, since one percent of a large disk can take hours. Not for a part, which
                     // may fail again after its extents have arrived.
-                    if std::mem::take(&mut is_first) && prepared.parts.is_none() {
+                    if std::mem::take(&mut is_first) && legacy_plan.parts.is_none() {
                         self.tasks.set_error(vm, Task::Restore, None);
                     }
-                    self.disks.report_restore_percent(vm, prepared.percent(extent.disk, extent.offset));
+                    self.disks.report_restore_percent(vm, legacy_plan.percent(extent.disk, extent.offset));
                 }
                 DataRequest::End { extents } if extents == writer.counts().extents => break None,
                 _ => return Err(unexpected_response_error("the replica host")),
@@ -166,28 +166,28 @@ impl Restores {
         Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY)
     }
 
-    /// Requests the changed blocks from the replica host, and forwards its frames to `to` until the stream ends.
+    /// Requests the changed blocks from the replica host, and forwards its frames to `frame_sender` until the stream ends.
     async fn receive_frames(
         &self,
         primary: &Primary,
         target: PointName,
         hello: Hello,
-        to: mpsc::Sender<DataRequest>,
+        frame_sender: mpsc::Sender<DataRequest>,
     ) -> Result<(), Refusal> {
         // The replica may have moved to another host, which lacks a recovery point that was built from a rewind point.
         self.request_point(primary, Some(target)).await?;
         let mut session = self.disks.connect_to_holder(primary).await?;
         let max_frame = Alpn::Data.frame_max();
-        let broken = |error| fetch_session::connection_lost_error(&primary.to, &error);
-        frame::send(&mut session.send, &hello, max_frame).await.map_err(broken)?;
+        let lost_error = |error| fetch_session::connection_lost_error(&primary.to, &error);
+        frame::send(&mut session.send, &hello, max_frame).await.map_err(lost_error)?;
         loop {
             let next = timeout(FRAME_TIMEOUT, frame::receive(&mut session.receive, max_frame)).await;
-            match next.unwrap_or(Err(FrameError::Late(FRAME_TIMEOUT))).map_err(broken)? {
+            match next.unwrap_or(Err(FrameError::Late(FRAME_TIMEOUT))).map_err(lost_error)? {
                 FetchAnswer::Working => {}
                 FetchAnswer::Refused(refusal) => return Err(refusal),
                 FetchAnswer::Part(part) => {
                     let is_last = matches!(part, DataRequest::End { .. });
-                    if to.send(part).await.is_err() || is_last {
+                    if frame_sender.send(part).await.is_err() || is_last {
                         return Ok(());
                     }
                 }

@@ -20,24 +20,24 @@ use crate::node::half_written::{WRITING_MARKER, restore_dir};
 
 impl Restores {
     /// Blocks all VMs of the site from starting with the images, and opens them. Fails if anything but `vm` uses one.
-    async fn hold_legacy_images(&self, vm: VmId, prepared: &LegacyPlan) -> Result<(Uses, Volumes), Refusal> {
+    async fn hold_legacy_images(&self, vm: VmId, legacy_plan: &LegacyPlan) -> Result<(Uses, Volumes), Refusal> {
         let mut terms = Terms::default();
         terms.in_place = true;
         self.disks
             .hold_images(
                 vm,
-                prepared.token,
-                Reservation { images: images_of(&prepared.disks), terms },
+                legacy_plan.token,
+                Reservation { images: images_of(&legacy_plan.disks), terms },
                 Volumes::default(),
             )
             .await
     }
 
     /// Checks all preconditions of the first write, and reserves the disk space for it.
-    pub(super) async fn check_images(&self, restore: &Restore, prepared: &LegacyPlan) -> Result<(), Refusal> {
+    pub(super) async fn check_images(&self, restore: &Restore, legacy_plan: &LegacyPlan) -> Result<(), Refusal> {
         let vm = restore.vm();
         let report = self.local.wait_until_stopped(vm).await?;
-        if prepared.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
+        if legacy_plan.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::DISKS_CHANGED,
@@ -45,15 +45,15 @@ impl Restores {
             )
             .remedy("repeat the restore"));
         }
-        let (_, volumes) = self.hold_legacy_images(vm, prepared).await?;
+        let (_, volumes) = self.hold_legacy_images(vm, legacy_plan).await?;
         // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
         self.local.obstacle_to_stop(&restore.primary.vm).await?.map_or(Ok(()), Err)?;
-        if prepared.parts.is_some() {
-            return self.prepare_part(vm, prepared.clone(), &volumes).await.map(drop);
+        if legacy_plan.parts.is_some() {
+            return self.prepare_part(vm, legacy_plan.clone(), &volumes).await.map(drop);
         }
         let log = self.disks.log_path(vm);
         let sender = self.senders.sender_folder(vm);
-        let restored = prepared.disks.clone();
+        let restored = legacy_plan.disks.clone();
         let (disks, volumes) = blocking(move || {
             let _guard = sender.lock_blocking();
             let resync_hint = format!("run `landfall vm resync {vm}`, then repeat the restore");
@@ -70,22 +70,22 @@ impl Restores {
             Ok((disks, volumes))
         })
         .await?;
-        self.disks.update_state(vm, |home| home.growth = ReservedGrowth::default());
+        self.disks.update_state(vm, |write_state| write_state.growth = ReservedGrowth::default());
         let plan = self.disks.plan_disks(restore_request(&restore.primary, disks), volumes).await?.plan;
         let growth = blocking(move || ReservedGrowth::reserve(&plan)).await?;
-        self.disks.update_state(vm, |home| home.growth = growth);
+        self.disks.update_state(vm, |write_state| write_state.growth = growth);
         Ok(())
     }
 
-    /// Marks the images as half written, applies `prepared`, and clears the marker.
-    pub(super) async fn write_images(&self, vm: VmId, prepared: LegacyPlan) -> Result<(), Refusal> {
-        let (uses, volumes) = self.hold_legacy_images(vm, &prepared).await?;
-        let token = prepared.token;
-        let mark = restore_dir(&self.node, vm).join(WRITING_MARKER);
-        blocking(move || durable::replace(&mark, b"")).await?;
-        match prepared.parts {
-            Some(_) => Box::pin(self.write_parts(vm, prepared, uses, volumes)).await?,
-            None => self.write_whole_log(vm, prepared, uses, volumes).await?,
+    /// Marks the images as half written, applies `legacy_plan`, and clears the marker.
+    pub(super) async fn write_images(&self, vm: VmId, legacy_plan: LegacyPlan) -> Result<(), Refusal> {
+        let (uses, volumes) = self.hold_legacy_images(vm, &legacy_plan).await?;
+        let token = legacy_plan.token;
+        let marker = restore_dir(&self.node, vm).join(WRITING_MARKER);
+        blocking(move || durable::replace(&marker, b"")).await?;
+        match legacy_plan.parts {
+            Some(_) => Box::pin(self.write_parts(vm, legacy_plan, uses, volumes)).await?,
+            None => self.write_whole_log(vm, legacy_plan, uses, volumes).await?,
         }
         self.end_writing(vm, token).await
     }
@@ -93,18 +93,18 @@ impl Restores {
     async fn write_whole_log(
         &self,
         vm: VmId,
-        prepared: LegacyPlan,
+        legacy_plan: LegacyPlan,
         uses: Uses,
         volumes: Volumes,
     ) -> Result<(), Refusal> {
         let this = self.clone();
         let growth = Mutex::default();
-        self.disks.update_state(vm, |home| *growth.lock() = std::mem::take(&mut home.growth));
+        self.disks.update_state(vm, |write_state| *growth.lock() = std::mem::take(&mut write_state.growth));
         blocking(move || {
-            prepared.disks.iter().try_for_each(|disk| {
+            legacy_plan.disks.iter().try_for_each(|disk| {
                 let progress = |offset| {
                     growth.lock().release_written();
-                    this.disks.report_restore_percent(vm, prepared.percent(disk.number, offset));
+                    this.disks.report_restore_percent(vm, legacy_plan.percent(disk.number, offset));
                 };
                 disk.write(&this.disks.log_path(vm), &uses, &volumes, &progress)
             })

@@ -31,15 +31,15 @@ impl Restores {
         let (_, disks) = self.until_cancelled(restore, self.request_target(restore)).await?;
         self.describe_legacy_restore(restore.vm(), &disks).await?;
         // Stop the VM only after the other site has shown that it accepts recovery points.
-        let taken = self.until_cancelled(restore, self.senders.create_point(restore.vm(), false)).await?;
-        Box::pin(self.prefetch_changes(restore, taken, &disks)).await
+        let new_point = self.until_cancelled(restore, self.senders.create_point(restore.vm(), false)).await?;
+        Box::pin(self.prefetch_changes(restore, new_point, &disks)).await
     }
 
     /// Completes and verifies the staging log. Returns the notes for the operator.
     pub(super) async fn fetch_legacy(&self, restore: &Restore) -> Result<Vec<String>, Refusal> {
-        let prepared = self.legacy_plan_for(restore).await?;
-        Box::pin(self.complete_log(restore, &prepared)).await?;
-        Ok([prepared.left_alone, vec![restore.undo_note(prepared.from.sequence)]].concat())
+        let legacy_plan = self.legacy_plan_for(restore).await?;
+        Box::pin(self.complete_log(restore, &legacy_plan)).await?;
+        Ok([legacy_plan.left_alone, vec![restore.undo_note(legacy_plan.from.sequence)]].concat())
     }
 
     pub(super) async fn write_legacy(&self, restore: &Restore) -> Result<(), Refusal> {
@@ -51,34 +51,34 @@ impl Restores {
         self.write_images(vm, self.read_legacy_plan(vm).await?).await
     }
 
-    /// Stages the differences between the recovery point just `taken` and the `wanted` disks while the VM is running.
+    /// Stages the differences between the recovery point just `new_point` and the `wanted` disks while the VM is running.
     async fn prefetch_changes(
         &self,
         restore: &Restore,
-        taken: RequestedPoint,
+        new_point: RequestedPoint,
         wanted: &[(DiskSpec, Root)],
     ) -> Result<(), Refusal> {
         let vm = restore.vm();
         let Some(to) = restore.progress.point else { return Ok(()) };
         // Requesting a recovery point also retains it for a while.
-        let hold = |point| self.until_cancelled(restore, self.request_point(&restore.primary, Some(point)));
-        if let Ok(begun) = self.legacy_plan_for(restore).await {
-            match hold(begun.from).await {
+        let retain_point = |point| self.until_cancelled(restore, self.request_point(&restore.primary, Some(point)));
+        if let Ok(saved_plan) = self.legacy_plan_for(restore).await {
+            match retain_point(saved_plan.from).await {
                 Ok(_) => {
-                    drop(taken);
-                    return self.prefetch_log(restore, begun).await;
+                    drop(new_point);
+                    return self.prefetch_log(restore, saved_plan).await;
                 }
                 Err(why) if why.is_retryable() => return Err(why),
                 Err(_) => {}
             }
         }
-        let from = point_name(&taken.point);
+        let from = point_name(&new_point.point);
         let report = self.local.primary_report(vm).await?;
-        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), wanted);
-        let matching = self.until_cancelled(restore, matching).await?;
-        let plan = self.plan_matched(&matching, &restore.choices).await?;
-        let disks = matching.disks_to_write(&plan);
-        let mut prepared = LegacyPlan {
+        let mapping = self.match_disks(&restore.primary, &report, new_point.content.clone(), wanted);
+        let mapping = self.until_cancelled(restore, mapping).await?;
+        let plan = self.plan_matched(&mapping, &restore.choices).await?;
+        let disks = mapping.disks_to_write(&plan);
+        let mut legacy_plan = LegacyPlan {
             token: restore.token,
             from,
             to,
@@ -87,22 +87,22 @@ impl Restores {
             ahead: Some(from),
             parts: None,
         };
-        if self.plan_parts(restore, &plan, &prepared, false).await?.is_some() {
-            prepared = prepared.with_empty_part();
-        } else if prepared.has_grown_disk() || self.node.state().level_with(&restore.primary.to) < feature::ROUNDS {
+        if self.plan_parts(restore, &plan, &legacy_plan, false).await?.is_some() {
+            legacy_plan = legacy_plan.with_empty_part();
+        } else if legacy_plan.has_grown_disk() || self.node.state().level_with(&restore.primary.to) < feature::ROUNDS {
             return Ok(());
         }
-        hold(from).await?;
-        drop(taken);
-        self.save_legacy_plan(vm, prepared.clone()).await?;
-        self.prefetch_log(restore, prepared).await
+        retain_point(from).await?;
+        drop(new_point);
+        self.save_legacy_plan(vm, legacy_plan.clone()).await?;
+        self.prefetch_log(restore, legacy_plan).await
     }
 
     /// Prefetches the log. If disk space runs out, an in-place restore switches to parts (batches).
-    async fn prefetch_log(&self, restore: &Restore, prepared: LegacyPlan) -> Result<(), Refusal> {
-        match self.fetch_log(restore.vm(), &prepared).await {
-            Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place && prepared.parts.is_none() => {
-                let in_parts = prepared.with_empty_part();
+    async fn prefetch_log(&self, restore: &Restore, legacy_plan: LegacyPlan) -> Result<(), Refusal> {
+        match self.fetch_log(restore.vm(), &legacy_plan).await {
+            Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place && legacy_plan.parts.is_none() => {
+                let in_parts = legacy_plan.with_empty_part();
                 self.save_legacy_plan(restore.vm(), in_parts.clone()).await?;
                 self.fetch_log(restore.vm(), &in_parts).await.map(drop)
             }
@@ -111,24 +111,24 @@ impl Restores {
     }
 
     /// Fetches the rest of the log and verifies it. Starts over if the prefetched data is outdated.
-    async fn complete_log(&self, restore: &Restore, prepared: &LegacyPlan) -> Result<(), Refusal> {
-        let complete = async |prepared: &LegacyPlan| {
+    async fn complete_log(&self, restore: &Restore, legacy_plan: &LegacyPlan) -> Result<(), Refusal> {
+        let complete = async |legacy_plan: &LegacyPlan| {
             // Parts are fetched later, by `check_images`, once the images are open.
             let fetched =
-                if prepared.parts.is_none() { self.fetch_log(restore.vm(), prepared).await } else { Ok(None) };
+                if legacy_plan.parts.is_none() { self.fetch_log(restore.vm(), legacy_plan).await } else { Ok(None) };
             match fetched {
                 Err(why) if why.code == codes::NO_ROOM && restore.choices.in_place => {
-                    self.check_images(restore, &self.switch_to_parts(restore.vm(), prepared).await?).await
+                    self.check_images(restore, &self.switch_to_parts(restore.vm(), legacy_plan).await?).await
                 }
                 Err(why) => Err(why),
-                Ok(_) => self.check_images(restore, prepared).await,
+                Ok(_) => self.check_images(restore, legacy_plan).await,
             }
         };
         let is_outdated =
             |why: &Refusal| [codes::NOT_FOUND, codes::DISKS_CHANGED, codes::ROOT_MISMATCH].contains(&why.code.as_str());
-        match complete(prepared).await {
-            Err(why) if prepared.ahead.is_some() && is_outdated(&why) => {
-                let fresh = LegacyPlan { ahead: None, ..prepared.clone() };
+        match complete(legacy_plan).await {
+            Err(why) if legacy_plan.ahead.is_some() && is_outdated(&why) => {
+                let fresh = LegacyPlan { ahead: None, ..legacy_plan.clone() };
                 self.save_legacy_plan(restore.vm(), fresh.clone()).await?;
                 complete(&fresh).await
             }
@@ -140,16 +140,16 @@ impl Restores {
     pub(super) async fn stop_and_record_legacy(&self, restore: &Restore) -> Result<(), Refusal> {
         let vm = restore.vm();
         let (target, wanted) = self.stop_for_restore(restore).await?;
-        let (report, taken) = self.take_final_point(restore).await?;
-        let matching = self.match_disks(&restore.primary, &report, taken.content.clone(), &wanted);
-        let matching = self.until_cancelled(restore, matching).await?;
-        let plan = self.plan_matched(&matching, &restore.choices).await?;
-        self.label_undo_point(restore, &taken).await?;
-        let prepared = LegacyPlan {
+        let (report, new_point) = self.take_final_point(restore).await?;
+        let mapping = self.match_disks(&restore.primary, &report, new_point.content.clone(), &wanted);
+        let mapping = self.until_cancelled(restore, mapping).await?;
+        let plan = self.plan_matched(&mapping, &restore.choices).await?;
+        self.label_undo_point(restore, &new_point).await?;
+        let legacy_plan = LegacyPlan {
             token: restore.token,
-            from: point_name(&taken.point),
+            from: point_name(&new_point.point),
             to: point_name(&target),
-            disks: matching.disks_to_write(&plan),
+            disks: mapping.disks_to_write(&plan),
             left_alone: plan.skipped_disk_notes(),
             ahead: None,
             parts: None,
@@ -158,13 +158,13 @@ impl Restores {
         match earlier
             .as_ref()
             .filter(|earlier| earlier.ahead.is_some())
-            .and_then(|earlier| prepared.reusing_log_of(earlier))
+            .and_then(|earlier| legacy_plan.reusing_log_of(earlier))
         {
-            Some(after) => self.update_legacy_plan(vm, after).await,
+            Some(merged_plan) => self.update_legacy_plan(vm, merged_plan).await,
             None => {
                 let has_failed = earlier.is_some_and(|earlier| earlier.parts.is_some());
-                let parts = self.plan_parts(restore, &plan, &prepared, has_failed).await?;
-                self.save_legacy_plan(vm, LegacyPlan { parts, ..prepared }).await
+                let parts = self.plan_parts(restore, &plan, &legacy_plan, has_failed).await?;
+                self.save_legacy_plan(vm, LegacyPlan { parts, ..legacy_plan }).await
             }
         }
     }

@@ -53,8 +53,8 @@ fn verify_part(
         return disk.check(log, &index, volumes).map(|()| disk.clone());
     }
     // An index covers the whole image, including any growth since the target point.
-    let whole = RestoredDisk { bytes: disk.image.bytes, ..disk.clone() };
-    Ok(RestoredDisk { to: whole.index_after(log, indexes, volumes)?, ..disk.clone() })
+    let whole_image = RestoredDisk { bytes: disk.image.bytes, ..disk.clone() };
+    Ok(RestoredDisk { to: whole_image.index_after(log, indexes, volumes)?, ..disk.clone() })
 }
 
 impl Restores {
@@ -65,32 +65,32 @@ impl Restores {
         &self,
         restore: &Restore,
         plan: &Plan,
-        prepared: &LegacyPlan,
+        legacy_plan: &LegacyPlan,
         has_failed: bool,
     ) -> Result<Option<PartProgress>, Refusal> {
-        let place = self.disks.find_log_location(images_of(&prepared.disks)).await?;
-        let lacks_space = plan.differing_bytes().map_or(prepared.has_grown_disk(), |bytes| bytes > place.bytes);
+        let location = self.disks.find_log_location(images_of(&legacy_plan.disks)).await?;
+        let lacks_space = plan.differing_bytes().map_or(legacy_plan.has_grown_disk(), |bytes| bytes > location.bytes);
         if !restore.choices.in_place || !(lacks_space || has_failed) {
-            return log_space::check_space(&self.node.name, plan.differing_bytes(), &place.folder, place.bytes)
+            return log_space::check_space(&self.node.name, plan.differing_bytes(), &location.folder, location.bytes)
                 .map(|()| None);
         }
-        self.size_parts(prepared).await.map(Some)
+        self.size_parts(legacy_plan).await.map(Some)
     }
 
-    /// Deletes the log of `prepared` and switches to parts, sized for the disk space that is then free.
-    pub(super) async fn switch_to_parts(&self, vm: VmId, prepared: &LegacyPlan) -> Result<LegacyPlan, Refusal> {
-        let mut updated = LegacyPlan { ahead: None, ..prepared.clone() };
+    /// Deletes the log of `legacy_plan` and switches to parts, sized for the disk space that is then free.
+    pub(super) async fn switch_to_parts(&self, vm: VmId, legacy_plan: &LegacyPlan) -> Result<LegacyPlan, Refusal> {
+        let mut updated = LegacyPlan { ahead: None, ..legacy_plan.clone() };
         self.save_legacy_plan(vm, updated.clone()).await?;
         updated.parts = Some(self.size_parts(&updated).await?);
         self.update_legacy_plan(vm, updated.clone()).await.map(|()| updated)
     }
 
     /// Sizes the parts for the disk space that is currently free on this host.
-    async fn size_parts(&self, prepared: &LegacyPlan) -> Result<PartProgress, Refusal> {
+    async fn size_parts(&self, legacy_plan: &LegacyPlan) -> Result<PartProgress, Refusal> {
         // A partial block in the middle of an image has no index entry of its own.
         let is_unaligned =
             |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
-        if let Some(disk) = prepared.disks.iter().find(is_unaligned) {
+        if let Some(disk) = legacy_plan.disks.iter().find(is_unaligned) {
             let why = format!(
                 "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored \
                  in place",
@@ -101,42 +101,42 @@ impl Restores {
                      restore without --in-place",
             ));
         }
-        let place = self.disks.find_log_location(images_of(&prepared.disks)).await?;
-        Ok(PartProgress { bytes: place.part_bytes(), ..PartProgress::default() })
+        let location = self.disks.find_log_location(images_of(&legacy_plan.disks)).await?;
+        Ok(PartProgress { bytes: location.part_bytes(), ..PartProgress::default() })
     }
 
     /// Fetches, verifies and records the next part, unless one is already staged.
     pub(super) async fn prepare_part(
         &self,
         vm: VmId,
-        mut prepared: LegacyPlan,
+        mut legacy_plan: LegacyPlan,
         volumes: &Volumes,
     ) -> Result<LegacyPlan, Refusal> {
-        let Some(parts) = prepared.parts.clone().filter(|parts| parts.checked.is_none()) else { return Ok(prepared) };
-        let next = self.fetch_log(vm, &prepared).await?;
+        let Some(parts) = legacy_plan.parts.clone().filter(|parts| parts.checked.is_none()) else { return Ok(legacy_plan) };
+        let next = self.fetch_log(vm, &legacy_plan).await?;
         let log = self.disks.log_path(vm);
         let sender = self.senders.sender_folder(vm);
-        let disks = prepared.disks.clone();
+        let disks = legacy_plan.disks.clone();
         let volumes = volumes.clone();
         let checking = blocking(move || {
             let _guard = sender.lock_blocking();
             disks.iter().map(|disk| verify_part(disk, &log, &sender.indexes()?, &volumes, next.is_none())).collect()
         });
-        prepared.parts = Some(PartProgress { checked: Some(CheckedPart { disks: checking.await?, next }), ..parts });
-        self.update_legacy_plan(vm, prepared.clone()).await.map(|()| prepared)
+        legacy_plan.parts = Some(PartProgress { checked: Some(CheckedPart { disks: checking.await?, next }), ..parts });
+        self.update_legacy_plan(vm, legacy_plan.clone()).await.map(|()| legacy_plan)
     }
 
     /// Writes all remaining parts. The last part stays in the record, so it can be written again after a crash.
     pub(super) async fn write_parts(
         &self,
         vm: VmId,
-        mut prepared: LegacyPlan,
+        mut legacy_plan: LegacyPlan,
         uses: Uses,
         volumes: Volumes,
     ) -> Result<(), Refusal> {
         loop {
-            prepared = self.prepare_part(vm, prepared, &volumes).await?;
-            let Some(PartProgress { bytes, checked: Some(part), .. }) = prepared.parts.take() else { return Ok(()) };
+            legacy_plan = self.prepare_part(vm, legacy_plan, &volumes).await?;
+            let Some(PartProgress { bytes, checked: Some(part), .. }) = legacy_plan.parts.take() else { return Ok(()) };
             let log = self.disks.log_path(vm);
             let disks = part.disks.clone();
             let uses = uses.clone();
@@ -150,9 +150,9 @@ impl Restores {
             })
             .await?;
             let Some(written) = part.next else { return Ok(()) };
-            prepared.disks.iter_mut().zip(&part.disks).for_each(|(disk, now)| disk.from = now.to);
-            prepared.parts = Some(PartProgress { bytes, written, checked: None });
-            self.update_legacy_plan(vm, prepared.clone()).await?;
+            legacy_plan.disks.iter_mut().zip(&part.disks).for_each(|(disk, written_disk)| disk.from = written_disk.to);
+            legacy_plan.parts = Some(PartProgress { bytes, written, checked: None });
+            self.update_legacy_plan(vm, legacy_plan.clone()).await?;
             self.tasks.set_error(vm, Task::Restore, None);
         }
     }

@@ -18,10 +18,10 @@ use crate::send::spool::record::{PointContent, SenderRecord};
 impl DiskMapping<'_> {
     /// Returns true if the newest recovery point was read from the VM's current images.
     fn is_current(&self) -> bool {
-        let matches_image = |same: &SameDisk, image: &Image| {
-            image.target == same.now && same.image.is_none_or(|name| name == ImageName::of(&image.path, image.bytes))
+        let matches_image = |pair: &SameDisk, image: &Image| {
+            image.target == pair.now && pair.image.is_none_or(|name| name == ImageName::of(&image.path, image.bytes))
         };
-        let has_image = |same: &SameDisk| self.images.iter().any(|image| matches_image(same, image));
+        let has_image = |pair: &SameDisk| self.images.iter().any(|image| matches_image(pair, image));
         self.matches.iter().all(has_image) && self.images.iter().all(|image| self.is_replicated_or_excluded(image))
     }
 
@@ -52,9 +52,9 @@ impl Restores {
             None => {
                 let timed_out =
                     |_| not_replicated_error("no recovery point includes all of the VM's current disks yet");
-                let taken =
+                let new_point =
                     timeout(POINT_DEADLINE, self.senders.create_point(vm, false)).await.map_err(timed_out)??;
-                self.match_disks(primary, &report, taken.content.clone(), wanted).await?
+                self.match_disks(primary, &report, new_point.content.clone(), wanted).await?
             }
         };
         let plan = self.plan_matched(&mapping, &RunChoices::default()).await?;
@@ -68,6 +68,6 @@ pub(in crate::failover::own_disks::restore) fn match_by_name(
     wanted: &[(DiskSpec, Root)],
 ) -> Vec<SameDisk> {
     let targets = wanted.iter().map(|(disk, _)| &disk.target).filter(|target| is_disk_of_guest(target.as_str()));
-    let both = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));
-    both.map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None }).collect()
+    let common_targets = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));
+    common_targets.map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None }).collect()
 }

@@ -40,15 +40,15 @@ pub(super) struct LegacyPlan {
 impl LegacyPlan {
     /// Returns this plan adapted to reuse the log of `earlier`, or `None` if an image has been replaced or has grown.
     pub(super) fn reusing_log_of(&self, earlier: &Self) -> Option<Self> {
-        let mut others = self.disks.clone();
+        let mut remaining = self.disks.clone();
         let mut disks = Vec::new();
         for logged in &earlier.disks {
-            disks.push(others.extract_if(.., |disk| disk.image == logged.image && disk.to == logged.to).next()?);
+            disks.push(remaining.extract_if(.., |disk| disk.image == logged.image && disk.to == logged.to).next()?);
         }
         // Append the disks that the guest changed only after the prefetch.
-        disks.extend(others);
+        disks.extend(remaining);
         (0..).zip(&mut disks).for_each(|(number, disk)| disk.number = number);
-        Some(Self { disks, ahead: earlier.ahead, ..self.clone() }).filter(|after| !after.has_grown_disk())
+        Some(Self { disks, ahead: earlier.ahead, ..self.clone() }).filter(|plan| !plan.has_grown_disk())
     }
 
     /// Returns this plan with an empty part (batch). Fetching it tests whether the other site would serve real parts.
@@ -72,15 +72,15 @@ pub(super) fn images_of(disks: &[RestoredDisk]) -> Vec<Image> {
     disks.iter().map(|disk| disk.image.clone()).collect()
 }
 
-/// Atomically writes `prepared` to the record file in `folder`. Performs blocking I/O.
-fn write_record(folder: &Path, prepared: &LegacyPlan) -> Result<(), Refusal> {
-    let bytes = serde_json::to_vec(prepared).map_err(|error| fault("write", folder, &error.into()))?;
+/// Atomically writes `legacy_plan` to the record file in `folder`. Performs blocking I/O.
+fn write_record(folder: &Path, legacy_plan: &LegacyPlan) -> Result<(), Refusal> {
+    let bytes = serde_json::to_vec(legacy_plan).map_err(|error| fault("write", folder, &error.into()))?;
     durable::replace(&folder.join(LEGACY_RECORD_FILE), &bytes)
 }
 
 impl Restores {
     /// Writes a new record, and deletes the log of any earlier attempt.
-    pub(super) async fn save_legacy_plan(&self, vm: VmId, prepared: LegacyPlan) -> Result<(), Refusal> {
+    pub(super) async fn save_legacy_plan(&self, vm: VmId, legacy_plan: LegacyPlan) -> Result<(), Refusal> {
         let folder = restore_dir(&self.node, vm);
         let this = self.clone();
         let log = self.disks.log_path(vm);
@@ -88,16 +88,16 @@ impl Restores {
             remove_restore_files(&folder, &log)?;
             std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
-            this.disks.reset_log(vm, &this.disks.best_log_location(&images_of(&prepared.disks))?)?;
-            write_record(&folder, &prepared)
+            this.disks.reset_log(vm, &this.disks.best_log_location(&images_of(&legacy_plan.disks))?)?;
+            write_record(&folder, &legacy_plan)
         })
         .await
     }
 
     /// Replaces the record, and keeps the log that was fetched while the VM ran.
-    pub(super) async fn update_legacy_plan(&self, vm: VmId, prepared: LegacyPlan) -> Result<(), Refusal> {
+    pub(super) async fn update_legacy_plan(&self, vm: VmId, legacy_plan: LegacyPlan) -> Result<(), Refusal> {
         let folder = restore_dir(&self.node, vm);
-        blocking(move || write_record(&folder, &prepared)).await
+        blocking(move || write_record(&folder, &legacy_plan)).await
     }
 
     pub(super) async fn read_legacy_plan(&self, vm: VmId) -> Result<LegacyPlan, Refusal> {
@@ -110,9 +110,9 @@ impl Restores {
     }
 
     pub(super) async fn legacy_plan_for(&self, restore: &Restore) -> Result<LegacyPlan, Refusal> {
-        let prepared = self.read_legacy_plan(restore.vm()).await?;
-        if prepared.token == restore.token {
-            return Ok(prepared);
+        let legacy_plan = self.read_legacy_plan(restore.vm()).await?;
+        if legacy_plan.token == restore.token {
+            return Ok(legacy_plan);
         }
         let file = restore_dir(&self.node, restore.vm()).join(LEGACY_RECORD_FILE);
         Err(fault("read", &file, &std::io::Error::other("the file belongs to another restore")))
