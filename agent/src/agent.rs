@@ -185,7 +185,7 @@ impl Agent {
 
     /// Creates a cluster with this node as its only member.
     ///
-    /// `address` optionally gives the client access point (CAP) floating IP addresses on the named interface.
+    /// `cap` is the site's DNS name (client access point, CAP). `address` gives it floating IPs on an interface.
     pub async fn found(
         &self,
         cluster: ClusterName,
@@ -293,7 +293,7 @@ impl Agent {
         IdentityFiles::archive_leftovers(&*inner.seams.storage, &inner.config.data_dir, &archive_name)
     }
 
-    /// Checks that this node can hold the CAP's address, so that `cluster init` reports a problem immediately.
+    /// Checks that this node can hold the site's floating IP address, so that `cluster init` fails early if not.
     fn check_cap_address(&self, cap: CapAddress) -> Result<CapAddress, Refusal> {
         let config = &self.inner.config;
         for (field, host_address) in [("advertise", config.advertise), ("data_advertise", config.data_advertise)] {
@@ -382,7 +382,7 @@ impl Agent {
         }
     }
 
-    /// Recovers the cluster as a new incarnation whose only member is this node, `survivor`.
+    /// Implements `cluster recover`: starts a new incarnation of the cluster whose only member is this node.
     ///
     /// Stops the membership, rewrites the stored state and restarts the membership. Returns the new incarnation's
     /// initial state. On failure, the node continues in the old incarnation.

@@ -82,14 +82,14 @@ pub struct MemberSetup {
     pub supervisor: Supervisor,
     /// The consensus store.
     pub kv: Arc<dyn Kv>,
-    /// Access to the network interfaces, for assigning the CAP's address.
+    /// Access to the network interfaces, for assigning the site's floating IP address.
     pub hosts: Arc<dyn Hosts>,
     /// True if the node has just created or joined the cluster, so it cannot have lost log entries.
     pub new: bool,
 }
 
 impl MemberSetup {
-    /// Creates the manager of the CAP's floating IP address, if the cluster has such an address.
+    /// Starts the thread that manages the site's floating IP address, if the founding record `found` has one.
     async fn cap_address_keeper(&self, found: &Found) -> Result<Option<Arc<CapAddressKeeper>>, Refusal> {
         let Self { hosts, outside, config, events, .. } = self;
         let (hosts, clock, events) = (hosts.as_ref(), Arc::clone(&outside.clock), events.clone());
@@ -155,7 +155,7 @@ pub struct Membership {
 impl Membership {
     /// Opens the consensus log and starts all of the member's workers.
     pub async fn start(setup: MemberSetup, enrolment: Enrolment) -> Result<Self, Refusal> {
-        // Remove any leftover CAP address before consensus starts and this node votes again.
+        // Remove any leftover floating IP address before consensus starts and this node votes again.
         let cap_address = setup.cap_address_keeper(&enrolment.found).await?;
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
@@ -229,7 +229,7 @@ impl Membership {
     }
 
     /// Starts the lease worker and the store monitor. A failed lease or consensus is never restarted within the
-    /// process, because the promises that it made are unknown.
+    /// process, because it is unknown which votes or leases it has granted.
     fn start_vital_workers(&self, health: watch::Receiver<Health>) {
         let node = &self.control.node;
         let fatal_error = self.fatal_error.clone();
@@ -251,7 +251,7 @@ impl Membership {
         node.start_loop("certificate", node, move |node| renewal::run(node, files.clone()));
         let files = identity_files.clone();
         node.start_loop("trust", node, move |node| trust_view::sync_with_state(node, wire.clone(), files.clone()));
-        // If the founder has ever had other members, an empty log means data loss. Do not create a second cluster.
+        // If the cluster has ever had other members, an empty log means data loss. Do not create a second cluster.
         if node.me == Found::FOUNDER && saved_members.members.iter().all(|member| member.id == node.me) {
             let command = self.enrolment.found.clone();
             node.start_loop("founding", node, move |node| bootstrap_cluster(node, command.clone()));
@@ -360,7 +360,7 @@ fn fatal_component_error(component: &str, why: &str) -> Refusal {
         )
 }
 
-/// Runs on the founder until the cluster's first command is committed. Safe to repeat after a crash.
+/// Commits the founding record `found`, on the node that created the cluster. Safe to repeat after a crash.
 async fn bootstrap_cluster(node: Node, found: Found) {
     while node.state().found.is_none() {
         if node.consensus.status().last_log.is_none()
@@ -381,7 +381,7 @@ async fn bootstrap_cluster(node: Node, found: Found) {
 }
 
 /// Reports a fatal error if the store or consensus fails. After a failed sync, the node must not vote or lead, because
-/// its promises might not be durable (R8).
+/// its votes and log entries might not be on disk (invariant R8).
 async fn watch_store(node: Node, mut health: watch::Receiver<Health>, fatal_error: watch::Sender<Option<Refusal>>) {
     let poisoned = async {
         let failed = health.wait_for(|health| matches!(health, Health::Poisoned(_))).await;

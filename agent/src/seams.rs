@@ -27,7 +27,7 @@ pub struct Seams {
     pub outside: Outside,
     /// Storage for the agent's own state. Replicas and images are always real files, since QEMU and users read them.
     pub storage: Arc<dyn Storage>,
-    /// Access to the network interfaces, for assigning the CAP's address.
+    /// Access to the network interfaces, for assigning the site's floating IP address.
     pub hosts: Arc<dyn Hosts>,
 }
 

@@ -1,4 +1,4 @@
-//! Announces the CAP's address on an Ethernet interface, and detects other hosts that claim it.
+//! Announces the site's floating IP address on an Ethernet interface, and detects other hosts that claim it.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,4 +1,6 @@
-//! Starts the keeper thread, which manages the CAP's floating IP address on this host, and provides its handle.
+//! Starts the keeper thread, which manages the site's floating IP address on this host, and provides its handle.
+//!
+//! This is the address of the client access point (CAP), the name under which other sites reach this one.
 
 use std::io;
 use std::sync::Arc;

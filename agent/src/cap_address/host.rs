@@ -1,4 +1,5 @@
-//! The network operations needed to hold the CAP's address, behind a trait so that tests can simulate them.
+//! The network operations needed to hold the floating IP address of the site's client access point (CAP). They are
+//! behind a trait so that tests can simulate them.
 
 use std::io;
 
@@ -28,7 +29,7 @@ pub trait Host: Send {
     fn probe(&mut self) -> io::Result<()>;
     /// Returns the MAC addresses of other hosts that have claimed the addresses since the last call.
     fn claimants(&mut self) -> Vec<String>;
-    /// Closes the interface.
+    /// Stops announcing and detecting conflicts, and closes what `attend` opened.
     fn leave(&mut self);
 }
 

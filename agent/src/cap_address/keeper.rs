@@ -1,5 +1,5 @@
-//! The keeper thread, which adds, renews, announces and removes the CAP's address. The kernel calls run on this
-//! dedicated thread, so that a slow kernel blocks nothing else.
+//! The keeper thread, which adds, renews, announces and removes the floating IP address of the site's client access
+//! point (CAP). The kernel calls run on this dedicated thread, so that a slow kernel blocks nothing else.
 
 use std::io;
 use std::sync::Arc;
@@ -77,7 +77,8 @@ impl Mailbox {
         self.wakeup.notify_one();
     }
 
-    /// Takes the pending requests, waiting up to `max_wait` if there are none.
+    /// Takes the pending requests, waiting up to `max_wait` if there are none. `handled_drops` is the number of drop
+    /// requests that the thread has already carried out.
     fn take_requests(&self, handled_drops: u64, max_wait: Duration) -> Requests {
         let mut pending = self.pending.lock();
         let is_idle = |pending: &mut PendingRequests| {

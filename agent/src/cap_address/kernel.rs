@@ -30,7 +30,7 @@ const REPLY_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of datagrams in one reply. A machine with a thousand addresses needs a few dozen.
 const REPLY_DATAGRAMS_MAX: usize = 4096;
 
-/// The metric of the route to the CAP's subnet, high enough for other routes to take precedence.
+/// The metric of the route to the floating IP's subnet, high enough for other routes to take precedence.
 const ROUTE_METRIC: u32 = 7443;
 
 /// An IP address assigned to one of this machine's interfaces.

@@ -1,4 +1,4 @@
-//! The state of the CAP's address on this host, and the lease that permits holding the address.
+//! The state of the site's floating IP address on this host, and the lease that permits holding the address.
 
 use landfall_proto::seam::Time;
 

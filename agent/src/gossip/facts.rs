@@ -37,10 +37,10 @@ pub struct Facts {
     /// The protocol level that the node supports. Versions that omit this field support only the first level.
     #[serde(default)]
     pub level: Level,
-    /// The state of the CAP's IP address on this node.
+    /// The state of the site's floating IP address on this node.
     #[serde(default)]
     pub cap_address: CapAddressFacts,
-    /// The members that the node considers lost. Only the owner (leader) probes members and sets this field.
+    /// The members that the node considers lost. Only the leader probes members and sets this field.
     #[serde(default)]
     pub lost: Vec<MemberId>,
     /// Keys of other nodes that this node has seen in use at two addresses.
@@ -49,13 +49,13 @@ pub struct Facts {
     /// The entries that the node's consensus log has lost, if the log was rolled back.
     #[serde(default)]
     pub rolled_back: Option<LogLoss>,
-    /// The members in quarantine. Only the owner (leader) sets this field.
+    /// The members in quarantine. Only the leader sets this field.
     #[serde(default)]
     pub quarantined: Vec<QuarantineReport>,
     /// The resources that the node offers for running VMs of other sites.
     #[serde(default)]
     pub offer: Option<NodeCapacity>,
-    /// The largest disk size that the node's table of zero hashes covers, or `None` if building the table failed.
+    /// The largest disk size for which the node has precomputed the hashes of empty space, or `None` if that failed.
     #[serde(default)]
     pub zeroes_bytes: Option<u64>,
     /// The maximum file size at each storage location.
@@ -63,14 +63,14 @@ pub struct Facts {
     pub largest_files: BTreeMap<StorageName, u64>,
 }
 
-/// The state of the CAP's IP address on one node.
+/// The state of the floating IP address of the site's client access point (CAP) on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct CapAddressFacts {
     /// Whether the address is assigned to this node.
     pub held: bool,
     /// The error that prevents this node from taking the address.
     pub fault: Option<String>,
-    /// Another machine that is using the address.
+    /// The MAC address of another machine that is using the address.
     pub foreign: Option<String>,
     /// The error that prevents the address from being announced on the network.
     pub unannounced: Option<String>,

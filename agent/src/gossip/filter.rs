@@ -4,10 +4,11 @@
 //! dead node alive, make a live node look dead forever (with a heartbeat too high to exceed), change another node's
 //! status, fill memory with invented nodes, or crash the gossip loop by tripping an assertion.
 //!
+//! A *generation* is one start of a node, and a *digest* lists the versions that the sender has of each node's state.
 //! The filter accepts only bounded data about the sender's newest generation. Digest entries about other nodes tell
 //! chitchat what not to resend. They are kept, without heartbeats, if this node has had direct contact with those
-//! nodes. A member that sends no direct messages thus counts as unreachable whatever others report, and the owner
-//! (leader) probes it (R7).
+//! nodes. A member that sends no direct messages thus counts as unreachable whatever others report, and the leader
+//! probes it (invariant R7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Exchanges status and liveness information between the nodes of a cluster.
 //!
-//! Gossip is only a hint: it prompts the owner (leader) to probe a node, but only a commit changes anything (R7).
+//! Gossip is only a hint: it prompts the leader to probe a node, but only a Raft commit changes state (invariant R7).
 //! chitchat runs over the agent's QUIC connections, so only members take part, and each is trusted only about itself
 //! ([`filter`]). The result is the [`View`]: the liveness and status of each member. A *generation* is chitchat's term
 //! for one start of a node.

@@ -1,7 +1,7 @@
 //! Monitors the paired sites and produces alerts for `landfall notify`. Never starts a failover.
 //!
 //! A peer is unreachable ("silent") if it does not answer and no host of this site has heard from it. `landfall notify`
-//! runs outside the agent's sandbox and polls for notices. Delivery is committed afterwards, so a crash can repeat a
+//! runs outside the agent's sandbox and polls for notices. A delivery is recorded afterwards, so a crash can repeat a
 //! notice but never loses one.
 
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ pub async fn watch_peers(agent: Agent) {
                             ),
                         ));
                     }
-                    // Never move the time back: the only host that received the peer's last message may be down now.
+                    // Never make `since` earlier: the only host that received the peer's last message may be down now.
                     let since = previously_unreachable.get(&cap).map_or(since, |earlier| since.max(*earlier));
                     monitor_state.unreachable.insert(cap, since);
                 }

@@ -37,7 +37,8 @@ pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Ref
     Ok(entry)
 }
 
-/// Enables incoming replication and authorizes the site `cap`, unless an entry covers it. Idempotent, like pairing.
+/// Enables incoming replication, and authorizes the site named `cap` unless an existing authorization entry covers it.
+/// Idempotent, like pairing.
 pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), Refusal> {
     let state = node.state();
     if !state.peers.contains(cap) {
@@ -98,7 +99,7 @@ fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcom
     node.events.record(event.with("primary", &entry.primary));
 }
 
-/// Returns the VMs that would stop replicating without the entry, by removing it from a copy of the state.
+/// Returns the VMs that would stop replicating without the entry for `primary`. Removes it from a copy of the state.
 pub fn preview_removal(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
     let term = before.claim.map(|claim| claim.term).ok_or_else(no_quorum_error)?;

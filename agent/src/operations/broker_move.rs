@@ -1,4 +1,4 @@
-//! Implements `broker move`, which transfers site leadership, and with it the CAP, to another host.
+//! Implements `broker move`, which makes another host the leader. The site's floating IP address moves with the role.
 
 use std::time::Duration;
 

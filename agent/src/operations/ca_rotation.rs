@@ -41,7 +41,8 @@ pub async fn rotate(context: &AgentContext, request: ClusterRotateCa) -> Result<
     Ok(ClusterRotation { cluster, rotated: !request.dry_run, ca: status(&state), missed, given_up })
 }
 
-/// Starts a CA rotation, forwarding the request to the leader if necessary.
+/// Starts a CA rotation, forwarding the request to the leader if necessary. Returns the hosts that did not receive the
+/// new CA's key, and the rotation's log position.
 async fn start_rotation(context: &AgentContext, dry_run: bool) -> Result<(Vec<NodeName>, Position), Refusal> {
     let node = &context.node;
     confirm::catch_up(node).await?;

@@ -1,5 +1,5 @@
-//! Reports on the CAP's floating IP address for `cluster status`, `broker status` and `doctor`, from local state and
-//! gossip.
+//! Reports on the floating IP address of the site's client access point (CAP) for `cluster status`, `broker status` and
+//! `doctor`, from local state and gossip.
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;

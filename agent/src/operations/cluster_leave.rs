@@ -156,7 +156,8 @@ async fn drain_self(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusa
     Ok(())
 }
 
-/// Asks the leader to remove this host, with retries. Removal disconnects at once, so the close code may be the reply.
+/// Asks the leader to remove this host, with retries. A removed host is disconnected at once, so a connection that
+/// closes with the code `Removed` also counts as success.
 async fn remove_self(node: &Node) -> Result<(), Refusal> {
     let request = RequestId { session: node.outside.random.u128(), sequence: 1 };
     let deadline = Instant::now() + REMOVE_DEADLINE;

@@ -136,7 +136,7 @@ pub fn broker_status(node: &Node) -> Result<BrokerStatus, Refusal> {
     })
 }
 
-/// Returns the CAP's first address, for the status field that holds only one.
+/// Returns the site's first floating IP address, for the status field that holds only one.
 fn first_address(cap: &CapAddress) -> Option<IpAddr> {
     cap.addresses().first().map(HostAddress::ip)
 }
@@ -287,8 +287,8 @@ pub fn show_node(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     })
 }
 
-/// Fails if `member` runs a failed-over VM. The commit checks this too, but cannot tailor the remedy to whether the
-/// host is reachable.
+/// Fails if `member` runs a failed-over VM. `Command::Remove` checks this too, but cannot tailor the remedy to whether
+/// the host is reachable.
 fn ensure_no_failovers(node: &Node, member: &Member) -> Result<(), Refusal> {
     let state = node.state();
     let mut failed_over =

@@ -74,7 +74,7 @@ pub(super) async fn probe_all_hosts(
 
 async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str) -> HostProbe {
     let [control, data] = [Alpn::Control, Alpn::Data].map(|port| AgentPort::for_member(&list.cap, member, port));
-    // The clock query measures the round-trip time, which determines the timeout of the dial-back request.
+    // The clock query measures the round-trip time, which sets the timeout for the test in the reverse direction.
     let both_directions = async {
         let outbound = probe_control_port(node, &control.target).await;
         let inbound =

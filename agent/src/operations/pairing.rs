@@ -48,7 +48,8 @@ pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<
     create_code(node, request, TicketKind::PairAndAuthorize(Form)).await
 }
 
-/// Fails unless the site has the format level that `what` requires. Waits briefly for a new site to reach the level.
+/// Fails unless the site has reached the format `level`, and waits briefly for a new site to reach it. `what` names the
+/// feature in the error.
 async fn await_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
     drop(timeout(SETTLE_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
     require_level(node, what, level)
@@ -61,7 +62,8 @@ async fn create_code(node: &Node, request: PeerInvite, kind: TicketKind) -> Resu
     Ok(PeerInvited { code: invitation::to_text(Purpose::Pair, &invitation)?, expires_at: ticket.expires_at.into() })
 }
 
-/// Pairs with the site that created the code. A code without a ticket reconnects to an existing peer.
+/// Pairs with the site that created the code. `peer connect` passes a code without a ticket (the secret that permits
+/// pairing), which reconnects to an existing peer.
 pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
     let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
     if node.state().cap() == Some(&invitation.cap) {

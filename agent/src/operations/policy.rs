@@ -231,7 +231,7 @@ impl SettingsStream {
     }
 }
 
-/// Returns the status of all paired sites, ordered by CAP.
+/// Returns the status of all paired sites, ordered by DNS name.
 pub fn peer_list(AgentContext { node, monitor, .. }: &AgentContext) -> Vec<PeerStatus> {
     let status = |peer: &Peer| {
         let mut status = peer_status(node, peer);

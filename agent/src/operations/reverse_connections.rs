@@ -24,7 +24,7 @@ use crate::node::{Node, peers};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to rely on a peer's confirmation that it can connect to this host.
 const REACHABILITY_TTL: Duration = Duration::from_secs(3600);
-/// Pause before retrying when no host of a peer answered the dial-back request.
+/// Pause before retrying when no host of a peer answered the request to connect back to this host.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// How often connections that fell back to TCP try UDP again.
 const UDP_RETRY_INTERVAL: Duration = Duration::from_secs(300);
@@ -53,7 +53,7 @@ pub async fn stay_reachable(agent: Agent) {
     }
 }
 
-/// Returns this node and its record of the peer `cap`, or `None` if the sites are no longer paired.
+/// Returns this node and its record of the site named `cap`, or `None` if the sites are no longer paired.
 fn node_and_peer(agent: &Agent, cap: &Fqdn) -> Option<(Node, Peer)> {
     let node = agent.context().ok()?.node;
     let peer = node.state().peers.get(cap)?.clone();

@@ -1,4 +1,5 @@
-//! Implements the local API's [`SiteOperations`], and records `doctor` findings for the report of each run.
+//! Implements the local API's [`SiteOperations`], and records `doctor` findings for the report of each *run*: one
+//! failover, move, failback, drill or restore.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -30,7 +30,7 @@ pub(super) async fn init_from_host(node: &Node) {
 async fn commit_setting(node: &Node, command: Command) -> Result<(), Refusal> {
     let required_level = settings::level_of(&command);
     let mut states = node.consensus.watch_state();
-    // After a timeout, the commit reports the reason.
+    // Ignore a timeout: committing the setting then fails with the reason.
     drop(timeout(LEVEL_DEADLINE, states.wait_for(|state| state.level >= required_level)).await);
     node.proposer.commit(command).await.map(drop)
 }

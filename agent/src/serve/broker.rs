@@ -1,7 +1,8 @@
 //! Serves the broker requests of primary sites: `Probe`, `Place`, `TakeOver`, `Locate`, `Remove` and `Respecify`.
 //!
-//! Any agent answers queries from its applied state. Only the owner (leader) handles `Place`; other agents forward the
-//! request together with the caller's authenticated name. The owner replies once the chosen node's VM service has
+//! The *broker* decides which host of this site stores each replica, and tells primary sites where it is.
+//! Any agent answers queries from its applied state. Only the leader handles `Place`; other agents forward the
+//! request together with the caller's authenticated name. The leader replies once the chosen node's VM service has
 //! registered the replica, and tries another node if that fails.
 
 use std::time::Duration;
@@ -53,7 +54,7 @@ const FORWARD_DEADLINE: Duration = Duration::from_secs(20);
 /// The timeout for querying the replica host's recovery points. Shorter than the client's timeout per agent.
 const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Answers one broker request. `primary` is the site name (CAP or FQDN) authenticated by the caller's certificate.
+/// Answers one broker request. `primary` is the DNS name of the calling site, authenticated by its certificate.
 pub async fn answer(node: &Node, primary: &Fqdn, request: BrokerRequest) -> BrokerAnswer {
     answer_with_replicas(node, None, primary, request).await
 }

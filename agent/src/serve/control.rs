@@ -178,7 +178,7 @@ impl AgentContext {
     }
 
     /// Commits a command proposed by `from`, if that member is allowed to. An already committed request gets its
-    /// original answer, even if it has since changed the proposer's rights (R6).
+    /// original answer, even if it has since changed the proposer's rights (invariant R6).
     async fn answer_proposal(&self, from: &Member, request: Option<RequestId>, command: Command) -> ControlAnswer {
         let node = &self.node;
         address_change::record_announcement(node, from, &command);

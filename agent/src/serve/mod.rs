@@ -52,7 +52,7 @@ pub struct Services {
 }
 
 /// Accepts connections until `endpoint` shuts down. A failed endpoint is restarted, which does not affect the node's
-/// consensus state or its ownership of the CAP.
+/// consensus state or its role as the leader.
 pub async fn accept_connections(endpoint: Endpoint, services: Arc<Services>) {
     loop {
         match endpoint.accept().await {

@@ -1,4 +1,5 @@
-//! Commits a staged change set on the replica host, once the whole in-sync set has staged it (R13).
+//! Commits a change set on the replica host, once every node with an up-to-date copy (the *in-sync set*) has staged it,
+//! that is, written it durably to its log (invariant R13).
 //!
 //! A fully staged change set may already have been acknowledged, by this node or the previous replica host. A new
 //! replica host therefore commits it on the whole in-sync set without waiting for the primary, so that a failover finds
@@ -32,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed reconciliation. Each attempt can block the sender while a second copy is unreachable.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How often a session polls whether a joining node has finished copying a frozen replica.
+/// How often a session checks whether its replica is still frozen, that is, closed to changes while a node copies it.
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A callback that fails if the session may no longer acknowledge a recovery point.
@@ -144,7 +145,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Locks a session's store, waiting while a node that joins the in-sync set has it frozen. Blocks the thread.
+    /// Locks a session's store. Waits while it is frozen (closed to changes) for a new second copy. Blocks the thread.
     ///
     /// After [`COPY_TIMEOUT`] the store is thawed, and the joining node must repeat its final pass. During a replica
     /// transfer the store is returned still frozen.

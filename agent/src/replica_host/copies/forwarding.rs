@@ -110,7 +110,7 @@ impl Forwarder {
         self.send_all(&PassRequest::Extent(extent));
     }
 
-    /// Tells the second copies that the current change set is complete.
+    /// Tells the second copies that the current change set is complete and has `extents` extents.
     pub fn end_change_set(&mut self, extents: u64) {
         self.send_all(&PassRequest::End { extents });
     }
@@ -205,7 +205,7 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Tells a second copy when `tip` started to arrive here, if the rewind journal is enabled.
+    /// Tells a second copy when the change set `tip` started to arrive here, if the rewind journal is enabled.
     async fn send_arrival_time(&self, stream: &mut CopyStream, store: &ReplicaStore, tip: Tip) -> Result<(), Refusal> {
         let Some(at) = self.node.state().rewind_span().and(store.date_of(tip)) else { return Ok(()) };
         stream.send(&PassRequest::Dated(Form, tip, at)).await

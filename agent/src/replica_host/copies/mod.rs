@@ -52,7 +52,8 @@ impl PendingCopies {
         self.with_lock(|inner| inner.joining.entry(vm).or_default().insert(member));
     }
 
-    /// Stops tracking `member` once its proposal is answered and applied here. The committed in-sync set then decides.
+    /// Stops treating `member` as joining, once the proposal to add it is answered and applied here. From then on,
+    /// only the committed in-sync set counts.
     pub fn remove_joiner(&self, vm: VmId, member: MemberId) {
         self.with_lock(|inner| {
             if let Some(joining) = inner.joining.get_mut(&vm) {

@@ -23,7 +23,7 @@ use crate::node::blocking::blocking;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 
-/// How long to wait for a log entry that the replica host has already applied.
+/// How long to wait for a Raft log entry that the replica host has already applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often to check for progress while other work has the store locked.
@@ -125,7 +125,7 @@ impl CopySession<'_> {
         let has_newest =
             guard.has_fork(newest.sequence) || guard.state().staged.is_some_and(|local| local.tip == newest);
         if !has_newest && state.knows_own_points() {
-            // The replica host may have committed a fork that this node has not applied yet.
+            // The replica host may have committed a fork (an older point becomes the newest) that is not applied here.
             let mut states = self.node.consensus.watch_state();
             let is_newest = |fork: Fork| fork.number == newest.sequence;
             drop(

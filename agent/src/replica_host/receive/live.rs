@@ -19,11 +19,11 @@ pub trait LiveRounds: Send + Sync {
     /// Switches the failback of `vm` to reading the live disks if storage is too full for recovery points.
     async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal>;
 
-    /// Opens the next failback round, or reopens the round `wanted`.
+    /// Opens the next failback round (one pass that updates the home site's disks), or reopens the round `wanted`.
     async fn open_live(&self, vm: VmId, outbound: Outbound, wanted: Option<PointName>)
     -> Result<OfferedPoint, Refusal>;
 
-    /// Locks the disks of `vm`. Fails unless they still serve the state identified by `root`.
+    /// Locks the disks of `vm`. Fails unless they still serve the content with the root hash `root`.
     async fn live_disks_at(&self, vm: VmId, root: Root) -> Result<LockedSource, Refusal>;
 
     /// Releases the disks of `vm` at the end of a session.

@@ -90,7 +90,7 @@ struct AdmittedSession {
     key: Fingerprint,
     epochs: Epochs,
     store: SharedStore,
-    /// The fork number, if the session comes from a failed-over VM on this host instead of from a primary.
+    /// For a session from a failed-over VM on this host, the number under which its start point is listed again.
     local_fork: Option<u64>,
 }
 
@@ -227,7 +227,7 @@ impl Receiver {
         }
     }
 
-    /// Admits a sender. The error is the redirect or rejection to send back.
+    /// Admits a sender, which knows the points `sender_points`. The error is the redirect or rejection to send back.
     async fn admit(
         &self,
         request: SessionRequest<'_>,
@@ -396,7 +396,7 @@ impl Receiver {
         replaced
     }
 
-    /// Returns the committed record of the session's replica.
+    /// Returns the session's replica from the cluster's committed state.
     fn session_replica(&self, admitted: &AdmittedSession) -> Result<Replica, Refusal> {
         if admitted.local_fork.is_some() {
             return self.check_local_session(admitted);

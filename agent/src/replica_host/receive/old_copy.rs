@@ -1,7 +1,7 @@
 //! Saves the disks that a VM left at its home site (the *old copy*) before a failback overwrites them.
 //!
-//! The home site uploads the disks. This node stores them as a branch of the replica, and forwards them to the second
-//! copy.
+//! The home site uploads the disks. This node stores them as a *branch* of the replica (a saved, diverged version), and
+//! forwards them to the second copy.
 
 use std::sync::Arc;
 use std::time::Duration;

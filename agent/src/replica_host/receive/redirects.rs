@@ -23,7 +23,7 @@ impl Receiver {
         let state = self.node.state();
         state.cap().map_or(Ok(()), |site| check_limits(&larger, site, state.level))?;
         larger.iter().try_for_each(|disk| zeroes::check_local(&self.node, disk))?;
-        // The other hosts precompute the hashes of empty space only for disks in the committed state.
+        // Other hosts precompute the hashes of empty space only for disks in the cluster's record of the replica.
         let Some(replica) = state.replicas.get(&store.manifest().vm) else { return Ok(()) };
         for disk in larger.iter().filter(|disk| replica.vm.disks.contains(disk)) {
             replica.in_sync.iter().try_for_each(|member| zeroes::check_member(&self.node, *member, disk))?;
@@ -57,7 +57,7 @@ impl Receiver {
     }
 
     /// Returns the replica's location for a redirect. The test option `drop_moved_notices` hides other nodes, which
-    /// forces the sender to ask the CAP.
+    /// forces the sender to ask this site's leader.
     pub(super) fn redirect_location(&self, state: &State, replica: &Replica) -> Option<Location> {
         let is_suppressed = self.node.config.testing.drop_moved_notices && replica.receiver() != self.node.me;
         if is_suppressed { None } else { assignment::receiver_location(state, replica).ok() }

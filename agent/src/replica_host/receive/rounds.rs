@@ -1,6 +1,6 @@
 //! Serves a VM's data to its home site in *rounds*, each of which brings the home disks up to one recovery point.
 //!
-//! Access requires a failback that this site has committed (R17), or a recovery point pinned for a restore.
+//! Access requires a failback that this site has committed (invariant R17), or a recovery point pinned for a restore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

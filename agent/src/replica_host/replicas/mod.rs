@@ -60,7 +60,7 @@ pub struct Replicas {
     stats_cache: Arc<Mutex<BTreeMap<VmId, HolderFigures>>>,
     /// Replicas that could not be opened, with the time and error of the last try.
     open_errors: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
-    /// Replicas whose last staging failed because the disk was full or faulty.
+    /// Replicas whose last change set could not be stored because the disk was full or faulty.
     staging_errors: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
     listed_by_service: Arc<Mutex<BTreeSet<VmId>>>,
     /// Replicas with a change set that is fully staged but not yet a recovery point.
@@ -268,7 +268,7 @@ impl Replicas {
         }
     }
 
-    /// Caches the state of `store` for [`Replicas::figures`], so that queries do not wait for the disk.
+    /// Caches the state of `store` for `stats`, so that queries do not wait for the disk.
     pub fn refresh_stats(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
         self.arrival_times.update(&self.node.state(), vm, &points, self.node.outside.clock.wall());
@@ -307,8 +307,8 @@ impl Replicas {
         if let Some((_, refusal)) = self.open_errors.lock().get(&vm) {
             return Some(error_stats(replica.epoch, refusal));
         }
-        // Bypass the cache until the committed fork is applied here: the newest cached point may be the wrong one to
-        // use.
+        // A fork makes an older point the newest. Bypass the cache until a committed fork is applied here, because the
+        // newest cached point may be the wrong one to use.
         let has_fork = |stats: &HolderFigures| {
             let newest = stats.points.last().map_or(u64::MAX, |point| point.sequence);
             state.fork_of(vm).is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
@@ -328,8 +328,8 @@ impl Replicas {
         let mut stats = self.stats_cache.lock().get(&vm).cloned()?;
         points::forks::hide_cancelled(&self.node.state(), vm, &mut stats.points);
         let staging_error = || self.staging_errors.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
-        // Report a start obstacle only if there is a point to start from. For a failed-over VM, the failover reports
-        // it.
+        // Report why the VM could not start only if there is a point to start from. For a failed-over VM, the failover
+        // reports this itself.
         let could_run = !stats.points.is_empty() && !self.node.state().vm(vm).is_failed_over();
         let obstacle = || self.obstacles.get(vm).filter(|_| could_run).map(|error| error.to_string());
         let space_error = || self.quotas.shortage_error(vm).filter(|_| !self.node.state().vm(vm).is_failed_over());

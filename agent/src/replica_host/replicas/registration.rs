@@ -20,7 +20,7 @@ use crate::node::changes::{Changed, Changes};
 /// How often all registrations are checked, even if the committed state has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns the VMs whose replica or failover has changed since the state `before`.
+/// Returns the VMs whose replica or failover differs between the earlier state `before` and `state`.
 fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
     let mut changed = state.replicas.changed_since(&before.replicas);
     changed.extend(state.runs_changed_since(before));

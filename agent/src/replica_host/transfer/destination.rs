@@ -1,6 +1,6 @@
 //! The destination side of a replica transfer: fetches the files in passes and verifies every recovery point.
 //!
-//! Replication is frozen only for the final pass. The `replica_moved` event reports its duration as `frozen_ms`.
+//! Replication is frozen (paused) only for the final pass, whose duration `replica_moved` events report as `frozen_ms`.
 
 use std::path::Path;
 use std::pin::pin;

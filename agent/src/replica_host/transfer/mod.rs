@@ -1,12 +1,12 @@
 //! Copies a replica's files to another node of the cluster, either to move the replica or to add a second copy.
 //!
 //! The committed state names the destination. It copies and verifies every point that it lacks while replication
-//! continues. The source then freezes the replica, and the destination copies and verifies the rest. Finally, the
-//! source commits that the destination is in sync and, for a move, that it is the new replica host (R13).
+//! continues. The source then stops accepting changes, and the destination copies and verifies the rest. Finally, the
+//! source commits that the destination is in sync and, for a move, that it is the new replica host (invariant R13).
 //!
 //! No data can be acknowledged that the destination lacks. While the outcome of a move is unknown, the source
 //! acknowledges nothing. While a node is joining the in-sync set, the source treats it as a member
-//! ([`Pending`](crate::replica_host::copies::PendingCopies)).
+//! ([`PendingCopies`](crate::replica_host::copies::PendingCopies)).
 
 mod destination;
 pub(crate) mod former_points;

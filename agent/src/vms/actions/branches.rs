@@ -109,7 +109,7 @@ impl StoredBranch {
         Err(Refusal::new(Class::Refused, codes::OTHER_NODE, message).field("branch").remedy(remedy))
     }
 
-    /// Tells the branch's node to start the test or failover `run` from this branch.
+    /// Tells the branch's node to use this branch for the test or failover with the ID `run`.
     pub(super) async fn use_for_run(&self, context: &AgentContext, vm: VmId, run: PromotionId) -> Result<(), Refusal> {
         if self.member == context.node.me {
             return context.replicas.begin_run_from_branch(vm, self.id, run).await;

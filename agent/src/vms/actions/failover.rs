@@ -50,7 +50,7 @@ struct PreparedAction {
     verify_on: Option<MemberId>,
     /// The former replica that stores the chosen point, if the VM itself is now at this site.
     former_replica: Option<Replica>,
-    /// True if the failover marks the VM's home site as suspect.
+    /// True if the failover is forced or uses an older point, which marks the home site as possibly compromised.
     is_recovery: bool,
 }
 
@@ -91,7 +91,7 @@ pub async fn run_action(
     }
 }
 
-/// Pins the newest point for this failover if the primary may still be sending. Returns `None` if that is unnecessary,
+/// Pins the newest point if the primary may still be sending, and returns its number. `None` if that is unnecessary,
 /// or the replica host is unreachable, busy or too old; the newest listed point is then used.
 pub(crate) async fn hold_newest_point(
     context: &AgentContext,
@@ -290,7 +290,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepared.blockers.extend(result.err());
         }
     }
-    // Dry-run the commit last, so that the more specific blockers above take precedence.
+    // Check the step against the committed state last, so that the more specific blockers above take precedence.
     if prepared.blockers.is_empty() && request.action != FailoverAction::Discard {
         let checked = history::build_step(&state, vm, request.action, &prepared).and_then(|(step, history_step)| {
             match history_step {
@@ -434,7 +434,7 @@ fn describe_start(replica: &Replica, action: FailoverAction, plan: &mut Failover
     plan.warnings.extend(naming::note(&replica.vm.launch));
 }
 
-/// Returns why the committed state does not allow failing `replica` over, if so. The commit checks this again.
+/// Returns why the committed state does not allow failing `replica` over, if so. Applying the step rechecks this.
 fn state_blocker(state: &State, replica: &Replica, action: FailoverAction) -> Option<Refusal> {
     let (vm, name) = (replica.vm.id, &replica.vm.name);
     let refuse =

@@ -61,7 +61,7 @@ pub(crate) async fn existing_retention(context: &AgentContext, vm: VmId, to: &Fq
     let query = rpc::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
     let mut answer = peers::ask_peer_within(node, peer, &query, LOCATE_DEADLINE).await;
     if answer.is_err() {
-        // A timeout does not mean that there are no points. Wait longer if the broker confirms that a replica exists.
+        // A timeout does not mean that there are no points. Wait longer if that site confirms that a replica exists.
         match context.senders.locate(to, vm).await {
             Ok(_) => answer = peers::ask_peer_within(node, peer, &query, PLACE_DEADLINE).await,
             Err(why) if is_inconclusive(&why) => return Err(why),
@@ -103,7 +103,7 @@ pub(crate) async fn place_replica(
             Err(unreachable) if unreachable.code == codes::BROKER_UNREACHABLE => unreachable,
             answer => return answer,
         };
-        // The broker answers only once the VM service has registered the replica, which takes long on an overloaded host.
+        // That site answers only once its VM service has registered the replica, which is slow on an overloaded host.
         let Some(location) = locate_replica(context, request, vm).await else { return Err(unreachable) };
         if Instant::now() >= deadline {
             let (to, host) = (&request.to, location.node);

@@ -1,7 +1,7 @@
 //! Detects a failed-over VM whose host or images are lost.
 //!
-//! Such a VM must be restarted before it is adopted, detached or moved, since ending its failover drops its second
-//! copy.
+//! Such a VM (a *lost run*) must be restarted before it is adopted, detached or moved, since ending its failover drops
+//! its second copy.
 
 use std::time::Duration;
 

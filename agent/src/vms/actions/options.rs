@@ -20,7 +20,7 @@ use crate::vms::status::show;
 
 /// Changes a VM's replication interval, number of recovery points or bandwidth limit.
 ///
-/// The replica site is updated first, so that a rejection changes nothing locally. If the local commit then fails,
+/// The replica site is updated first, so that a rejection changes nothing locally. If saving them here then fails,
 /// repeating the command completes the change.
 pub async fn set_options(context: &AgentContext, vm: &VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
     let VmSet { frequency_seconds, recovery_points, limit } = request;
@@ -37,7 +37,7 @@ pub async fn set_options(context: &AgentContext, vm: &VmSelector, request: VmSet
     check_frequency(&context.node, state.vm(id).peer().unwrap_or(&primary.to), frequency)?;
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
     if (frequency_seconds.is_some() || recovery_points.is_some()) && !state.vm(id).is_failed_over() {
-        // Send the options even if they are unchanged: a replica created from an old copy has that copy's options.
+        // Send the options even if they are unchanged: a replica made from the VM's old disks has its old options.
         let placed = context.senders.place(&primary.to, &primary.vm, frequency, points).await;
         if (frequency, points) != (primary.frequency, primary.recovery_points) {
             placed?;

@@ -99,7 +99,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
         )));
     }
     check_frequency(node, &request.to, request.frequency_seconds)?;
-    // The commit checks this too, but by then the other side would have placed a replica.
+    // `Command::Enable` checks this too, but by then the other site would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let started_at = Instant::now();
     if request.recovery_points.get() == 0 {
@@ -359,7 +359,7 @@ pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMo
         if let (Outcome::Epoch(epoch), _) = node.proposer.commit(command).await?
             && epoch != replica.epoch
         {
-            // The target was already in sync, so the commit alone completed the move.
+            // The target was already in sync, so committing `Handover` completed the move without copying.
             let message = format!(
                 "{} is now the replica host of {}; it already had every recovery point",
                 target.node, replica.vm.name

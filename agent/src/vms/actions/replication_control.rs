@@ -83,7 +83,8 @@ pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) 
         .remedy("run `landfall vm enable VM --to CAP` to enable replication first"))
 }
 
-/// Returns the sending record of `vm`, which may be failed over to this site. Fails if this site only has a replica.
+/// Returns the committed record of how this site replicates `vm`, which may be failed over to this site. Fails if this
+/// site only has a replica.
 pub(crate) async fn sending_record(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let id = resolve_replicated(context, vm).await?;
     let state = context.node.state();
@@ -96,7 +97,7 @@ pub(crate) async fn sending_record(context: &AgentContext, vm: &VmSelector) -> R
     })
 }
 
-/// Returns the sending record of `vm` for a command that needs an active sender. Fails if the VM is failed over to the
+/// Like `sending_record`, for a command that needs an active sender. Fails if the VM is failed over to the
 /// other site, or if replication has not resumed since `cluster recover`.
 async fn active_sending_record(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let sending = sending_record(context, vm).await?;

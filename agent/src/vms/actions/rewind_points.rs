@@ -156,7 +156,7 @@ pub(crate) async fn send_to_member(
 }
 
 async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<(), Refusal> {
-    // Hold the lock until the commit, or the next change set could replace this point.
+    // Hold the store's lock until the label is committed, or the next change set could replace this point.
     let store = context.replicas.store(&context.replicas.find_replica(vm).await?).await?.lock_owned().await;
     if store.points().last().map(point_name) != Some(label.point) {
         let message = format!("a newer recovery point arrived before point {} could be labelled", label.point.sequence);
@@ -194,6 +194,7 @@ fn into_listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
 }
 
 /// Fails if the replica site cannot accept another label. Checked up front, so that the VM is not disturbed in vain.
+/// `undoes` is true for the label of an undo point, which may also use the labels reserved for restores.
 pub(crate) async fn check_label_capacity(
     context: &AgentContext,
     primary: &Primary,

@@ -1,4 +1,4 @@
-//! `failover resolve` for a VM whose right to run is unknown since `cluster recover`.
+//! `failover resolve` after `cluster recover`, when this site no longer knows which site may run a VM.
 
 use landfall_api::shapes::failover::FailoverPlan;
 use landfall_proto::id::VmId;

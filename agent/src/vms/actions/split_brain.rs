@@ -101,7 +101,7 @@ pub(crate) async fn prepare_resolve(
             plan.point = Some(promotion.point.sequence);
             plan.node = Some(member_name(state, promotion.holder));
             if request.dry_run && keep == Side::Here && takeover_at_home(state, vm).is_none() {
-                // The other site must answer, and must not have chosen its own branch.
+                // The other site must answer, and must not have chosen to keep its own version.
                 let blockers = request_reverse_replica(&context.node, state, vm, promotion, true).await?;
                 let is_fatal = |blocker: &Refusal| {
                     matches!(
@@ -131,8 +131,8 @@ pub(crate) async fn prepare_resolve(
     Ok(())
 }
 
-/// Fails if the other site suspects this one and would not give up its version of the VM. If that site is unreachable
-/// now, it rejects the choice later, and the operator must choose again.
+/// Fails if the other site suspects that this one is compromised, and would not give up its version. If that site is
+/// unreachable now, it rejects the choice later, and the operator must choose again.
 async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
     let Some(peer) = state.peers.get(other) else { return Ok(()) };
     match peers::ask_peer(&context.node, peer, &rpc::site_done(SiteRequest::Obeys(Form, vm))).await {

@@ -57,7 +57,7 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm} for {from}"))
             .field("vm")
     })?;
-    // After `cluster recover`, do not even report the outcome, because its record may be lost.
+    // After `cluster recover`, do not even report the handoff's outcome, because this site may have lost that decision.
     state.refuse_unknown(vm)?;
     let is_taking = action == HandOffRequest::Take;
     let status = state.hand_off(vm, from, id, order);

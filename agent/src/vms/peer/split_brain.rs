@@ -101,7 +101,8 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
     Ok(Vec::new())
 }
 
-/// Records that `from` now runs a branch that another site reported. Only the site that runs a VM asks for a reversal.
+/// Records that the site `from` now runs the VM's other version, even if a different site first reported it. This is
+/// safe to conclude because only the site that runs a VM asks for a reversal.
 async fn update_branch_site(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<(), Refusal> {
     let (vm, state) = (request.vm, context.node.state());
     let rival = state.vm(vm).rival.filter(|rival| rival.id == request.back.id && state.may_claim_branch(vm, from));
@@ -250,10 +251,10 @@ pub async fn handle_abandon(
 }
 
 /// Returns the status of the branch `id`: `Declined` if it has ended, `Open` if it is active, and `Taken` if it is
-/// being abandoned or has left the replication relationship.
+/// being abandoned or its VM is no longer replicated from the site `from`.
 fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_only: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
-        // A detached VM is outside the relationship: the cluster that keeps the other branch continues alone.
+        // This site has detached the VM (ended its replication), so the site with the other version continues alone.
         let is_known_branch = state.lineage(vm) == Some(id) || state.knows_old_copy(vm, from, id);
         let still_exists = state.has_vm_itself(vm) || (query_only && is_known_branch);
         return if still_exists { HandOff::Taken } else { HandOff::Declined };

@@ -179,7 +179,7 @@ async fn fetch_progress(
 }
 
 /// Describes what remains on `host` of the stopped test failover `id`. Returns `None` if nothing remains or the host is
-/// unreachable. A host below level 8 reports only the test VM, not its files.
+/// unreachable. A host below protocol level 8 reports only the test VM, not its files.
 pub(crate) async fn test_leftovers(
     context: &AgentContext,
     host: MemberId,

@@ -1,4 +1,5 @@
-//! Asks every node for the history of a VM: the points of a former replica, and branches.
+//! Asks every node for the history of a VM: the points of a former replica (one whose replication has ended), and
+//! branches (saved, diverged versions of its disks).
 
 use std::time::Duration;
 

@@ -197,7 +197,7 @@ async fn replica_status(
     let newest = newest_reachable(points);
     reports.seconds_without_point =
         newest.and_then(|point| failed_over::seconds_without_point(state, vm.id, point.taken_at, now));
-    // Detect a point that a reversal created from the disks of the stopped old copy.
+    // Detect a point that a reversal of replication created from the stopped VM's old disks at this site.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
     (reports.seen.may_be_down, reports.failover_loss) = (is_down, rpo.map(|age| (age, loss_if_died)));

@@ -17,7 +17,7 @@ use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};
 
-/// How long the other site may take to check a failback. It queries the old copy's host while `vm list` waits.
+/// How long the other site may take to check a failback. It queries the VM's former host while `vm list` waits.
 const FAILBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Collects the reports about a VM's failover. Sends no requests during normal operation.

@@ -1,6 +1,6 @@
 //! Repairs damage in a replica's local files from its other copies, over `landfall-data/1`.
 //!
-//! Data is fetched in *leaves* of 64 KiB without locking the replica. Each leaf is verified against its hash, and the
+//! Data is fetched in hash tree *leaves* of 64 KiB without locking the replica. Each leaf is verified, and the
 //! whole batch is then written. Damage that no other copy can repair remains reported, and the repair is retried
 //! periodically.
 

@@ -15,8 +15,8 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 
-/// The most bytes read from one recovery point per slice. A slice locks the store, which delays replication, instead of
-/// pinning the point: a pin that lasts for days would keep old points from being pruned.
+/// The most bytes read from one recovery point per slice (one step of a scrub). A slice locks the store, which delays
+/// replication. Pinning the point instead would last for days, and keep old points from being pruned.
 const SLICE_BYTES: u64 = 16 << 20;
 
 /// The minimum time per slice. A slice of holes reads no data but still uses CPU.
@@ -28,7 +28,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The scrub status of one replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScrubStatus {
-    /// When the least recently verified data was last verified, or else written.
+    /// The oldest verification time of any of the replica's data. Unverified data counts from when it was written.
     pub(crate) verified_at: UnixMillis,
     /// A recovery point whose files another program has modified.
     suspect: Option<u64>,

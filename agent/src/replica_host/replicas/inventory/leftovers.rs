@@ -2,7 +2,7 @@
 //!
 //! The `decide` crate determines whether files may be deleted: first from this node's applied state, and again after
 //! the grace period, once a quorum has confirmed that state. The files are moved away under the lock of the replica's
-//! folder, so nothing can open or replace them in between. The next sweep finishes a deletion that a crash interrupted.
+//! folder, so nothing can open or replace them in between. The next scan finishes a deletion that a crash interrupted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::node::workers::Wake;
 use crate::node::{Node, confirm};
 use crate::replica_host::replicas::Replicas;
 
-/// The time between sweeps: a fraction of the grace period, and long enough to read each replica's manifest.
+/// The time between scans: a fraction of the grace period, and long enough to read each replica's manifest.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the worker that deletes superseded replica files.

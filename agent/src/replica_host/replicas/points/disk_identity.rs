@@ -44,7 +44,8 @@ impl PointPair {
     }
 }
 
-/// Returns the guest disks of the newest point, and whether each still has data of `parent`. Performs blocking I/O.
+/// Returns the guest disks of the newest point, and whether each still shares data with the older point number
+/// `parent`. Performs blocking I/O.
 pub(crate) fn newest_disks(store: &ReplicaStore, parent: Option<u64>) -> Result<Vec<SeenDisk>, Refusal> {
     let newest = store.pin(None)?;
     let parent = parent.and_then(|parent| store.pin(Some(parent)).ok());

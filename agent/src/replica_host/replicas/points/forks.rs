@@ -41,7 +41,7 @@ impl Replicas {
         // A node that is receiving a new full copy has no earlier point to fork from.
         let Some(fork) = fork.filter(|_| replica.seeding.is_none()) else { return Ok(()) };
         let result = match is_relisting(&fork) {
-            // A copy that lacks the target gets the restored blocks from the primary instead.
+            // A copy that lacks the restored point gets the restored blocks from the primary instead.
             true => relist(store, fork.from, fork.number, fork.at)
                 .or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) }),
             false => store.fork(fork.from, fork.number),
@@ -91,8 +91,8 @@ impl Replicas {
         stats
     }
 
-    /// Materializes `point` on this node if it is a rewind point. Errors are ignored, and surface when the point is
-    /// used.
+    /// If `point` is a rewind point (tick), builds a recovery point from it here. Errors are ignored, and surface when
+    /// the point is used.
     pub(crate) async fn materialize_if_tick(&self, vm: VmId, point: PointName) {
         if self.node.state().rewind_span().is_some() {
             let which = Which::Number(point.sequence);

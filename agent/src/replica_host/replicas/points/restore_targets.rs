@@ -1,4 +1,4 @@
-//! Pins, releases and relists the recovery point to which a primary restores its VM. See
+//! Pins and releases the recovery point to which a primary restores its VM, and *relists* it as the newest point. See
 //! `store/src/state/restore_targets.rs`.
 
 use std::time::Duration;
@@ -64,7 +64,7 @@ impl Replicas {
 
     /// Retains the newest point for a week, unless it has the content of the restore's `target`.
     pub(crate) async fn keep_newest(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
-        // Do not wait for the store's lock: the upload that the restore skips may hold it.
+        // Do not wait for the store's lock: a transfer that the restore does not wait for may hold it.
         if let Some(newest) = self.newest_listed_name(vm).await {
             if newest.root == target.root {
                 return Ok(());
@@ -87,7 +87,7 @@ impl Replicas {
     pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
         let replica = self.find_replica(vm).await?;
         let busy_error = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
-        // Hold the store's lock across the commit, or a change set could take the same sequence number.
+        // Hold the store's lock until `Relist` is committed, or a change set could take the same sequence number.
         let lock_and_number = async {
             let mut store = self.lock_with_fork(&replica).await?;
             blocking(move || store.fork_number().map(|number| (store, number))).await

@@ -28,7 +28,7 @@ use crate::replica_host::replicas::Replicas;
 
 /// The number of replication intervals without a rewind point that counts as a gap.
 const GAP_INTERVALS: u64 = 3;
-/// Rewind journals leave the quota divided by this value free, because a replica host that needs space cannot prune the
+/// Rewind journals leave one twentieth of the quota free, because a replica host that needs space cannot prune the
 /// journals on other nodes.
 const QUOTA_HEADROOM_DIVISOR: u64 = 20;
 

@@ -23,7 +23,7 @@ pub(crate) struct ArrivalTimes(Arc<Mutex<BTreeMap<VmId, Arrivals>>>);
 
 #[derive(Debug, Default)]
 struct Arrivals {
-    /// The listed points, oldest first, except undated points that arrived while the clock was behind.
+    /// The listed points, oldest first. Omits those that arrived while the clock was behind and have no committed time.
     listed: Vec<SeenPoint>,
     /// The most recent arrival, whose point may no longer be listed.
     last: Option<SeenPoint>,
@@ -41,7 +41,7 @@ impl ArrivalTimes {
             |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == point_name(point));
         let arrival_of = |point: &Point| {
             let recorded_arrival = before.listed.iter().find(|arrival| arrival.point == point_name(point)).copied();
-            // Track a point with a committed date even while the clock is behind, or that date would be dropped.
+            // Track a point with a committed arrival time even while the clock is behind, or that time would be lost.
             let new_arrival = || SeenPoint::new(point, if is_behind { UnixMillis(u64::MAX) } else { now }, !was_open);
             recorded_arrival.or_else(|| (!is_behind || is_dated(point)).then(new_arrival))
         };

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::decide::vms::verb::no_replica_error;
 use crate::replica_host::replicas::Replicas;
 
-/// How long a failover's point stays pinned after it was chosen or verified. Allows for a commit across an election.
+/// How long a failover's point stays pinned after it was chosen or verified. Allows for a leader election.
 const FAILOVER_PIN_TTL: Duration = Duration::from_secs(20);
 
 /// How long a point requested by time or for a restore stays pinned. Allows the operator to inspect it before use.
@@ -53,7 +53,7 @@ impl TemporaryPins {
         pins.push((sequence, now + REQUEST_PIN_TTL));
     }
 
-    /// Returns the unexpired pins on the point `sequence` as holds. `wall` is the wall-clock time at `now`.
+    /// Returns the unexpired pins on the point `sequence` as reasons to retain it. `wall` is the wall time at `now`.
     pub(in crate::replica_host::replicas) fn holds(
         &self,
         vm: VmId,

@@ -18,7 +18,7 @@ use super::merge::{MergeQueue, SLICE_BYTES};
 use crate::decide::replica_host::{holds, reserve};
 use crate::replica_host::replicas::Replicas;
 
-/// How long after startup a node that has not caught up with the log retains every point. Longer than an election.
+/// How long after startup a node that is behind the Raft log retains every point. Longer than an election.
 /// After this time it prunes anyway, or the points would pile up.
 const STARTUP_GRACE: Duration = Duration::from_secs(30);
 
@@ -33,7 +33,7 @@ pub(in crate::replica_host::replicas) struct StorePolicy {
     pulse: Pulse,
     pins: TemporaryPins,
     merge_queue: MergeQueue,
-    /// The newest point when the store was opened. Until the log has caught up, points up to this one count as kept.
+    /// The newest point when the store was opened. Points up to it are retained until the Raft log has caught up.
     pub(in crate::replica_host::replicas) newest_at_open: OnceLock<u64>,
 }
 

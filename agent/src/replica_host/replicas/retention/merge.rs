@@ -1,4 +1,5 @@
-//! Merges old recovery points in the background. The store is unlocked between turns for failovers and change sets.
+//! Merges old recovery points in the background. A merge works in short *turns*, and unlocks the store between them so
+//! that failovers and change sets can proceed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

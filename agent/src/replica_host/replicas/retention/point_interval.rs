@@ -22,7 +22,7 @@ pub struct PointTimers(Arc<Mutex<BTreeMap<VmId, LastRetained>>>);
 struct LastRetained {
     sequence: u64,
     at: Time,
-    /// The time that counts as elapsed before `at`, although this node did not observe it.
+    /// The point's estimated age at `at`. Zero if this node applied the point itself.
     credited: Duration,
 }
 

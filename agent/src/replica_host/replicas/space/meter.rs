@@ -65,6 +65,7 @@ impl SpaceMeter {
     }
 
     /// Resets the meter for a change set of which `staged` bytes are already stored. Pass 0 when a change set ends.
+    /// `growth_max` limits the extra space needed to apply the change set, if such a limit is known.
     pub(crate) fn reset(&mut self, staged: u64, growth_max: Option<u64>) {
         self.staged = staged;
         self.padding = 0;

@@ -33,7 +33,7 @@ const SHORTAGE_TTL: Duration = Duration::from_secs(3600);
 /// The disk space reserved by this node's sessions, and the replicas that are waiting for space.
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica_host::replicas) struct QuotaState {
-    /// The reserved bytes per VM. Quotas need this, because the file system's ledger does not track VMs.
+    /// The reserved bytes per VM. Quotas need this, because a file system's reservations are not tracked by VM.
     pub(in crate::replica_host::replicas) reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
     shortages: Arc<Mutex<BTreeMap<VmId, Shortage>>>,
     /// Serializes the pruning of rewind journals. A concurrent caller would count logs being deleted, and prune too
@@ -112,7 +112,8 @@ impl Replicas {
         refusal
     }
 
-    /// Rejects change sets on `fork` until `needed` bytes are free, because new points would only be pruned again.
+    /// Rejects a failed-over VM's change sets until `needed` bytes are free, because new points would only be pruned
+    /// again. `fork` is the number under which the point that the VM started from was listed again.
     pub(in crate::replica_host::replicas) fn record_pruned_fork(
         &self,
         vm: VmId,
@@ -150,7 +151,7 @@ impl Replicas {
         limits.chain(self.space_above_reserve(&state, replica)).min_by_key(|room| room.bytes)
     }
 
-    /// Prunes rewind journals until `replica` has `wanted(limit)` bytes available under each of its limits.
+    /// Prunes rewind journals until `replica` has `bytes_needed(limit)` bytes available under each of its limits.
     pub(in crate::replica_host::replicas) fn prune_trails(
         &self,
         replica: &Replica,
@@ -231,8 +232,8 @@ impl Replicas {
             .min(reserve::reserve_bytes(state.settings_values(), balance.total) / 2)
     }
 
-    /// Fails if uploading `bytes` of an old copy would exceed its site's quota or use the failover reserve. Prunes
-    /// nothing.
+    /// Fails if uploading `bytes` of an old copy (a VM's disks at its home site) would exceed that site's quota or use
+    /// the failover reserve. Prunes nothing.
     pub(crate) fn check_upload(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
         let state = self.node.state();
         let mut limits =
