@@ -69,6 +69,7 @@ impl VmTasks {
             .unwrap_or_else(|_| Err(super::failed_over::runs::service_timeout_error(action)))
     }
 
+    /// Publishes the current `step` of `vm`. `run_vm` is the VM that its failover runs here: `vm` or its test copy.
     pub(in crate::failover) fn set_step(&self, vm: VmId, step: Step, run_vm: Option<VmId>) {
         let mut status = self.node.failover_progress.lock();
         let status = status.entry(vm).or_default();

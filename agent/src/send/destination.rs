@@ -8,8 +8,8 @@ use landfall_store::State;
 
 /// The site that stores a sender's replica.
 ///
-/// It is fixed for the life of a sender: a site never changes its name, and a sender is restarted when its VM gets another
-/// destination.
+/// It is fixed for the life of a sender: a site never changes its name, and a sender is restarted when its VM gets
+/// another destination.
 #[derive(Clone, Debug)]
 pub(crate) enum Destination {
     /// A paired site. This is ordinary replication.

@@ -1,5 +1,5 @@
-//! Admission control (R19): before a running VM is stopped to start elsewhere, its next host must confirm that the VM
-//! would start.
+//! Admission control: before a running VM is stopped to start elsewhere, its next host must confirm that the VM
+//! would start (rule R19 in ARCHITECTURE.md).
 //!
 //! `Admissions` queries the hosts of this site, `host` runs the preflight check on each, and `peer` queries the other
 //! site. `decide::failover::admission` evaluates the results. `compat` handles sites below format level 7.
@@ -81,6 +81,7 @@ impl Admissions {
     }
 
     /// Runs a fresh preflight check for each of `starts`, adding up their memory. Returns one result per start.
+    /// With `overcommit`, a lack of memory is not an obstacle.
     pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
         self.evaluate_starts(starts, overcommit, Freshness::Now, PREFLIGHT_TIMEOUT).await
     }

@@ -201,6 +201,7 @@ impl Failover {
         }
     }
 
+    /// Returns the sender's backlog error, but only while `vm` is still running.
     fn backlog_if_running(&self, vm: VmId) -> Option<Refusal> {
         self.senders
             .backlog_error(vm)
@@ -223,7 +224,7 @@ impl Failover {
         Ok(())
     }
 
-    /// Waits for a recovery point with the final content of all `disks` of the `stopped_report` VM.
+    /// Waits for a recovery point with the final content of all `disks` of the stopped VM.
     ///
     /// Returns `None` if the failover has changed or this host is no longer the sender. Fails if replication is paused
     /// or keeps failing.

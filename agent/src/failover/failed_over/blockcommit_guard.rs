@@ -74,8 +74,8 @@ impl FailedOverVms {
         .await
     }
 
-    /// Refreshes the locks of the VMs in `with_runs` and of those already guarded. For the replicas in `with_overwrites`,
-    /// reclaims overwritten files that no VM uses any more.
+    /// Refreshes the locks of the VMs in `with_runs` and of those already guarded. For the replicas in
+    /// `with_overwrites`, reclaims overwritten files that no VM uses any more.
     pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, with_overwrites: &BTreeSet<VmId>) {
         let guarded: BTreeSet<VmId> = self.guards.locked.lock().keys().copied().collect();
         for vm in guarded.union(with_runs) {

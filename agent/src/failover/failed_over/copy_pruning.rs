@@ -15,6 +15,7 @@ use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 
 impl FailedOverVms {
+    /// Returns true if this host has already pruned its copy of the replica for the current failover of `vm`.
     pub(in crate::failover) fn has_retained_point(&self, vm: &VmRecord<'_>) -> bool {
         vm.promotion.is_some_and(|failover| self.pruned_copies.lock().get(&vm.id) == Some(&failover.id))
     }
@@ -23,6 +24,7 @@ impl FailedOverVms {
         self.pruned_copies.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
     }
 
+    /// Prunes this host's copy down to `point`, which the failover `id` started from, and the VM's later points.
     pub(in crate::failover) async fn prune_to_start_point(
         &self,
         replica: &Replica,

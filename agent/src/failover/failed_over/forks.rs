@@ -45,6 +45,7 @@ fn required_points(state: &State, vm: VmId) -> RequiredPoints {
 struct ForkWorkerState {
     tasks: JoinSet<(VmId, Option<RequiredPoints>)>,
     busy: BTreeSet<VmId>,
+    /// The required points that each local copy is already known to have.
     met: BTreeMap<VmId, RequiredPoints>,
 }
 
@@ -101,7 +102,7 @@ impl FailedOverVms {
         if let Some(start) = required.start.filter(|_| replica.holder != self.node.me) {
             self.replicas.materialize_if_tick(vm, start).await;
         }
-        // Hold the store's lock across the commit, or an incoming change set could take the same number.
+        // Keep the store locked until the fork is committed, or an incoming change set could take its number.
         let mut store = self.replicas.lock_with_fork(replica).await?;
         let state = self.node.state();
         if !self.must_fork(&state, replica) {

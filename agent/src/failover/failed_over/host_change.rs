@@ -134,8 +134,8 @@ impl FailedOverVms {
         self.node.proposer.commit(failback_command(vm, offer)).await.map(drop)
     }
 
-    /// Waits until a lack of disk space makes this host serve the VM's disks directly. That can happen during any
-    /// point.
+    /// Waits until a lack of disk space makes this host serve the VM's disks directly. Space can run out while any
+    /// recovery point is being taken.
     async fn until_disks_are_served(&self, vm: VmId) -> Result<(), Refusal> {
         while !serves_disks(&self.node.state(), vm) {
             tokio::time::sleep(Duration::from_secs(1)).await;

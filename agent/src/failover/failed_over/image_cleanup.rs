@@ -1,5 +1,5 @@
 //! Cleans up the images of finished failovers and expired branches on this host. Files are deleted only if the VM
-//! service and the files themselves show that it is safe (R15).
+//! service and the files themselves show that it is safe (rule R15 in ARCHITECTURE.md).
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

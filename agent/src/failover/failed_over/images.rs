@@ -110,7 +110,7 @@ impl FailedOverVms {
         .await
     }
 
-    /// Repairs the run's recovery point, and fails if damage remains. If `known_damage` is empty, verifies the whole point.
+    /// Repairs the run's recovery point, and fails if damage remains. Without `known_damage`, verifies the whole point.
     async fn repair_start_point(
         &self,
         run: &DesiredRun,

@@ -12,7 +12,7 @@ use crate::decide::vms::verb::change_command;
 use crate::failover::hosts::LocalVms;
 use crate::node::Node;
 
-/// Commits whether `vm` should stay off. Does nothing unless it is failed over and all hosts support the record.
+/// Commits whether `vm` should stay off. Does nothing unless it is failed over and all hosts support this flag.
 pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
     let state = node.state();
     let should_commit = state.level >= feature::FAILED_OVER_RECORDS && state.stays_off(vm) != stays_off;
@@ -27,7 +27,8 @@ impl LocalVms {
         Ok(reports.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
     }
 
-    /// Returns true if the VM should not be started in this `boot`, because it arrived off or was stopped on purpose.
+    /// Returns true if the VM should not be started, because it arrived off or was stopped on purpose. `boot` is the
+    /// host's current boot ID.
     pub(super) async fn should_stay_off(
         &self,
         run: &DesiredRun,

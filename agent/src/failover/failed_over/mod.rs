@@ -62,7 +62,7 @@ pub struct FailedOverVms {
     pub(super) local: Arc<LocalVms>,
     restores: Arc<Restores>,
     pub(super) failbacks: Arc<Failbacks>,
-    /// The runs that have reached their desired state, each with whether its failover was complete at the time.
+    /// The runs that have reached their desired state, each with its `DesiredRun::completed` flag at that time.
     settled_runs: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// Failovers completed on another host for which the local replica copy has been pruned.
     pruned_copies: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,

@@ -32,8 +32,8 @@ pub(in crate::failover) struct StartAttempts {
     may_have_started: bool,
     failures: u32,
     failing_since: Option<Instant>,
-    /// The reason for the rollback, once proposed. No start may follow, because an unanswered proposal may be
-    /// committed.
+    /// The reason for the rollback, once it is proposed. The VM must not start after that, because the rollback may be
+    /// committed even if the proposal gets no answer.
     rollback_reason: Option<Refusal>,
 }
 

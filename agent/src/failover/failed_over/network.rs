@@ -33,7 +33,7 @@ struct StoredConfig {
     seeded: bool,
 }
 
-/// Loads the stored network configuration, or creates it. The seed image is written before the record that needs it.
+/// Loads the stored network configuration, or creates it. The seed image is written first, as the file refers to it.
 pub(in crate::failover) fn load_or_create(
     state: &State,
     replica: &Replica,

@@ -1,7 +1,7 @@
 //! Starts a VM from a recovery point on its replica host, for a real or test failover.
 //!
-//! A host of kind `directory` executes the launch command that the primary site supplies, which authorizing that site
-//! permits. A host of kind `libvirt` never does.
+//! A host of kind `directory` executes the launch command that the primary site supplies: authorizing a site permits
+//! that. A host of kind `libvirt` never does.
 //!
 //! A failed-over VM stays on its host until an operator restarts it on another. An unreachable host may only be
 //! partitioned, so an automatic restart could cause split brain.
@@ -205,7 +205,7 @@ impl FailedOverVms {
         let folder = self.shorten_chains(&run, &store, folder).await?;
         self.lock_backing_files(vm).await?;
         if !test {
-            // This commit tells a host that was partitioned whether the failover has been cancelled or moved.
+            // Committing this step shows a host that was partitioned whether the failover was cancelled or moved.
             self.tasks.commit_step(vm, FailoverStep::Start { id: run.failover }).await?;
             if self.node.state().moves_in_as(vm).is_some() || !run.is_current(&self.node.state()) {
                 return Ok(());

@@ -34,7 +34,7 @@ use crate::node::vm_locations;
 const INCARNATIONS_DIR: &str = "failovers";
 
 impl FailedOverVms {
-    /// Records the current cluster incarnation before a failover starts `vm` on this host.
+    /// Records the cluster's incarnation, which `cluster recover` changes, before a failover starts `vm` on this host.
     pub(in crate::failover) async fn record_incarnation(&self, vm: VmId) -> Result<(), Refusal> {
         let (folder, current_incarnation) =
             (self.node.config.data_dir.join(INCARNATIONS_DIR), self.node.state().incarnation);
@@ -64,8 +64,8 @@ impl FailedOverVms {
         .await
     }
 
-    /// Stops and cleans up the local instance of `vm` whose end is committed, regardless of the failover's current
-    /// state.
+    /// Stops and cleans up the local instance of `vm` that the committed state lists as ended, whatever state the
+    /// failover is in now.
     pub(in crate::failover) async fn clean_up_ended_run(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
@@ -120,6 +120,7 @@ impl FailedOverVms {
     }
 
     /// Stops the failed-over `vm`, even if its storage is lost. Returns true if this host still has failover files.
+    /// `is_in_points` says that recovery points hold all its writes, so a failure to save its definition is ignored.
     pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId, is_in_points: bool) -> Result<bool, Refusal> {
         let stop_result = self.stop_vm(self.node.vms.service()?.as_ref(), vm).await;
         let has_files = self.has_failover_files(vm).await?;
@@ -130,7 +131,7 @@ impl FailedOverVms {
         Ok(has_files)
     }
 
-    /// Stops a VM whose failover was cancelled or moved without a committed end for this host. This happens if the VM
+    /// Stops a VM whose failover was cancelled or moved, but that is not listed as ended here. This happens if the VM
     /// was migrated here, or if the site has a host with an older version.
     pub(in crate::failover) async fn stop_superseded_vm(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;

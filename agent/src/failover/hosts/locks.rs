@@ -1,5 +1,5 @@
 //! Blocks a replicated VM from starting on each host, unless this site has the right to run the VM or a failover runs
-//! it on that host (R18).
+//! it on that host (rule R18 in ARCHITECTURE.md).
 //!
 //! A lock is set as soon as the commit that requires it is applied. It is removed only after a new commit has confirmed
 //! that this host's state is current: a host that was offline must not unlock a VM that was handed over.

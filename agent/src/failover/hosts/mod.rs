@@ -1,4 +1,4 @@
-//! Keeps each host from running VMs that it has no right to run (R18).
+//! Keeps each host from running VMs that it has no right to run (rule R18 in ARCHITECTURE.md).
 //!
 //! | module | type | purpose |
 //! |---|---|---|

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a VM is locked | the VM is replicated |
 //! | an image is half written | a failback or restore can still complete the image |
-//! | another host is writing a volume | the volume's bar is in the committed state |
+//! | another host is writing a volume | the committed state lists the volume as blocked |
 //! | a disk is open for this agent | the VM's failback or restore is in progress |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +104,7 @@ impl Failover {
     }
 
     /// Returns the local VMs whose images may be half written by a restore that is no longer in the committed state.
-    /// Resumes each restore for which this host has a record, and locks the other VMs.
+    /// Resumes each restore whose plan is saved on this host, and locks the other VMs.
     fn complete_lost_restores(&self, state: &State, reserved: &[VmId]) -> BTreeSet<VmId> {
         let half_written = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
         let is_here = |vm: &&VmId| self.node.vms.vm(**vm).is_some_and(|report| report.role == VmRole::Primary);

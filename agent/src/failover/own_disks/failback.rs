@@ -111,7 +111,7 @@ impl Failbacks {
         }
     }
 
-    /// Returns true if the original images of `vm` were updated recently, or will not be used.
+    /// Returns true if the original images of `vm` were updated recently, or if the VM will not use them.
     pub(in crate::failover) fn are_images_fresh(&self, vm: VmId) -> bool {
         self.write_status(vm).note.is_some() || self.was_admitted_recently(vm)
     }
@@ -210,7 +210,7 @@ impl Failbacks {
         Ok(())
     }
 
-    /// Deletes the record of the old images once `vm` has started from its `own_disks` disks. Until then the VM may be rolled
+    /// Deletes the record of the old images once `vm` has started from `own_disks`. Until then the VM may be rolled
     /// back, and the next failback must write the same images.
     pub(in crate::failover) async fn forget_old_images(&self, vm: VmId, own_disks: &OwnDisks) -> Result<(), Refusal> {
         if own_disks.disks.len() <= own_disks.excluded.len() {

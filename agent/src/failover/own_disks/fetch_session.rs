@@ -30,6 +30,7 @@ pub(super) fn connection_lost_error(site: &Fqdn, error: &FrameError) -> Refusal 
     Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the connection to {site} was lost: {error}"))
 }
 
+/// A batch of requests to the replica host, with the channel for its answers.
 struct Exchange {
     requests: Vec<RoundRequest>,
     answers: oneshot::Sender<Result<Vec<RoundAnswer>, Refusal>>,

@@ -71,8 +71,8 @@ impl OwnImages {
         images.iter().filter(|_| state.homes.contains(&vm)).filter(is_own).cloned().collect()
     }
 
-    /// Builds the request to plan writing the `wanted_disks` disks into the `old_images` images. `regained` disks are left
-    /// unchanged.
+    /// Builds the request to plan writing `wanted_disks` into `old_images`. The `regained` disks are excluded disks
+    /// that get their original images back, and are left unchanged.
     pub(super) async fn failback_request(
         &self,
         vm: &VmSpec,

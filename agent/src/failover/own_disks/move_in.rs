@@ -82,7 +82,7 @@ impl FailedOverVms {
         let (folder, _) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
         self.tasks.set_step(vm, Step::Returning, Some(vm));
         self.tasks.set_error(vm, Task::MoveIn, None);
-        // Holding `final_point` keeps it the newest recovery point until the commit.
+        // Holding `final_point` keeps it the newest recovery point until the move is committed.
         let final_point = if self.can_send_final_cycle(vm) { Some(self.send_last_writes(run).await?) } else { None };
         let sent_point = final_point.as_ref().map(|final_point| point_name(&final_point.point));
         let epochs = assignment::local_sender_epochs(&self.node.state(), &run.replica)?;

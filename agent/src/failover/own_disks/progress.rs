@@ -25,6 +25,7 @@ pub(in crate::failover) struct WriteState {
     pub(in crate::failover) status: Signs,
     /// Whether the failback will start the VM on this host, so that its memory counts as reserved.
     pub(in crate::failover) will_start: bool,
+    /// When the images were last updated from a replica or, in a direct failback, the preflight check last passed.
     pub(super) written_at: Option<Time>,
     /// The recovery point that the images match. Pinning it lets the next pass find changes without reading them.
     pub(in crate::failover) base: Option<PinnedPoint>,

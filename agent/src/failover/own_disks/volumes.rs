@@ -92,7 +92,8 @@ impl OwnImages {
         volumes.into_iter().map(objection).collect()
     }
 
-    /// Asks the other hosts to block exactly these `volumes` of `vm`, without waiting for confirmation.
+    /// Asks the other hosts to block exactly these `volumes` of `vm`, without waiting for confirmation. `left_by`
+    /// identifies the failover by which the VM left, or the restore or failback that writes the volumes.
     pub(in crate::failover) async fn commit_bar(
         &self,
         vm: VmId,
@@ -166,7 +167,7 @@ impl OwnImages {
         self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
-    /// Asks the VM service to export an indirect disk of `vm`. With `terms`, the export is writable.
+    /// Asks the VM service to export a network or encrypted disk of `vm`. With `terms`, the export is writable.
     pub(in crate::failover) async fn open_image(
         &self,
         vm: VmId,
@@ -179,7 +180,7 @@ impl OwnImages {
         Ok(Export { socket: view.socket, name: view.export, changed: None })
     }
 
-    /// Opens the indirect disks among `images` for writing, and adds them to `volumes`.
+    /// Opens the network and encrypted disks among `images` for writing, and adds them to `volumes`.
     pub(super) async fn open_for_writing(
         &self,
         vm: VmId,

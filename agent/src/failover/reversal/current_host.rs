@@ -15,7 +15,7 @@ use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::{Node, peers, rpc};
 
-/// Asks the other site to store a replica of `vm`, or with `check_only` only whether it could. Returns any obstacles.
+/// Asks the other site to store a replica of `vm` or, with `check_only`, whether it could. Returns any obstacles.
 pub(crate) async fn request_reverse_replica(
     node: &Node,
     state: &State,

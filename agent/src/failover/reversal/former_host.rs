@@ -194,7 +194,7 @@ impl Failover {
 /// Describes the recovery point imported from the old disks, if the site's level records that. Performs blocking I/O.
 fn imported_point(state: &State, store: &ReplicaStore, reversal: Return) -> Result<Option<TakenIn>, Refusal> {
     let Some(newest) = store.manifest().newest().filter(|_| state.level >= feature::STAYS) else { return Ok(None) };
-    // If the VM made its own points here, its stay at this site counts from the last point before the import.
+    // If the VM made its own points here, its time at this site counts from the last point before the import.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
     let first_point = |from: u64| if from > newest.sequence { before } else { from };
     let began_with = state.present_stay(store.manifest().vm).map(|stay| first_point(stay.from));

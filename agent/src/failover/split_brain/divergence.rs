@@ -175,11 +175,12 @@ pub(crate) async fn commit_peer_step(node: &Node, vm: VmId, step: FailoverStep) 
     node.proposer.commit(command).await.map(drop)
 }
 
-/// Returns true if `promotion` created a branch (it had no handover) and is not being ended.
+/// Returns true if the failover `promotion` created a branch (it had no handover) and is not being ended.
 pub(crate) fn is_active_branch(promotion: &Promotion) -> bool {
     promotion.order.is_none() && !promotion.state.is_over()
 }
 
+/// Removes `vm` from the branch requests in flight when it is dropped.
 struct NoticeGuard {
     this: Failover,
     vm: VmId,

@@ -1,8 +1,8 @@
 //! Determines which site has the right to run each VM after `cluster recover`, and answers other sites that ask.
 //!
 //! The leader keeps asking while a right is unknown, or until the other site has learned of an operator's decision. The
-//! responding site commits its answer, so the answer is never older than the question. That commit also closes the
-//! handovers of the asking site's earlier incarnations.
+//! responding site commits its answer, so the answer is never older than the question. Committing it also closes the
+//! handovers that the asking site began before its last `cluster recover`.
 
 use std::time::Duration;
 

@@ -36,8 +36,8 @@ pub(crate) async fn commit_takeover(
     node.proposer.commit(Command::Site(Form, Box::new(SiteChange::TakenOver(Form, vm, run.id, at)))).await.map(drop)
 }
 
-/// Handles a takeover query from the site `from`. If the takeover `is_known` there, a denial unlocks the VM, so this
-/// host first catches up with the committed state.
+/// Handles a takeover query from the site `from`. If that site has recorded a takeover (`is_known`), a denial makes it
+/// unlock the VM, so this host first catches up with the committed state.
 pub(crate) async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, is_known: bool) -> Result<SiteAnswer, Refusal> {
     if is_known && takeover_here(&node.state(), vm).is_none() {
         confirm::catch_up(node).await?;

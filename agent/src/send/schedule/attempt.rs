@@ -15,7 +15,8 @@ use crate::send::transport::transfer_slots::TransferSlot;
 
 /// The result of sending a change set.
 struct SendOutcome {
-    /// The acknowledged point, and whether the replica host confirmed its role. Older hosts do not acknowledge parts.
+    /// The acknowledged point, and whether the host confirmed that it is still the replica host. Older hosts do not
+    /// acknowledge parts (batches).
     acknowledgement: Option<(Point, bool)>,
     /// The next part (batch), if one was read during the transfer.
     next_part: Option<Part>,

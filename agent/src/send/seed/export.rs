@@ -106,8 +106,8 @@ async fn run_blocking<T: Send + 'static>(
     blocking(move || work(&writer)).await
 }
 
-/// Copies the writes after the mark `since` in rounds, until they are few or stop shrinking, and returns the final
-/// point-in-time view. Preserves the mark `sender_mark`.
+/// Copies the writes in the dirty bitmap `since` in rounds, until they are few or stop shrinking, and returns the final
+/// point-in-time view. Preserves the sender's dirty bitmap, `sender_mark`.
 async fn copy_until_converged(
     node: &Node,
     vm: VmId,

@@ -1,6 +1,6 @@
 //! Creates recovery points of a failed-over VM by replicating it into the local replica from which it was started.
 //!
-//! Such a VM has no other destination. It uses an ordinary sender and an ordinary record ([`State::sending`]).
+//! Such a VM has no other destination. It uses an ordinary sender and replication settings ([`State::sending`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const BOOT_GRACE_MS: u64 = 120_000;
 /// The delay after a rejected layout commit. Every attempt adds an entry to the consensus log.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// Returns the replication record of `vm` with its current disks, if the VM is failed over to this node. No other site
+/// Returns the replication settings of `vm` with its current disks, if it is failed over to this node. No other site
 /// has to approve the disks.
 pub(super) fn sender_config(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
     let primary = state

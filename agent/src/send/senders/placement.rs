@@ -1,4 +1,4 @@
-//! Asks another site's broker to place, locate or remove a replica.
+//! Asks another site's broker (its leader, in the role of answering other sites) to place, locate or remove a replica.
 
 use std::time::Duration;
 

@@ -59,6 +59,7 @@ impl Senders {
     }
 
     /// Labels the `requested` recovery point, so that the replica site retains it for `millis` milliseconds.
+    /// `is_undo_point` marks it as the state before a restore.
     pub(crate) async fn label_point(
         &self,
         primary: &Primary,

@@ -85,9 +85,9 @@ impl Senders {
 
     /// Returns true if this node should remain the sender of a VM that is defined here but not running.
     ///
-    /// The node yields only to a rival host that runs the VM, because 0.3 agents become rivals just by having a
-    /// definition. It never yields after the VM was released to another site, since any instance running here is then
-    /// an old copy.
+    /// The node yields only to a rival (another host that claims the VM) that runs it: for 0.3 agents, a claim needs
+    /// only a definition. It never yields after the VM was released to another site, since any instance running here
+    /// is then an old copy.
     async fn should_keep_role(&self, primary: &Primary) -> bool {
         let vm = primary.vm.id;
         if primary.sender != Some(self.node().me) || self.node().vms.presence(vm) == Some(None) {

@@ -40,8 +40,8 @@ use crate::send::transport::session::{Session, SessionError};
 /// For each known disk, whether it replaces the same-named disk in the replica. The flag survives a resize.
 type ReplacedDisks = BTreeMap<DiskTarget, bool>;
 
-/// Returns true if the replica's `newest` content matches `known_tip`. A fork raises the sequence number but keeps the
-/// root.
+/// Returns true if the replica's `newest` content matches `known_tip`. A fork, which lists an earlier point again as
+/// the newest, raises the sequence number but keeps the root hash.
 fn is_same_content(known_tip: Option<Tip>, newest: Option<Tip>) -> bool {
     known_tip.zip(newest).is_some_and(|(known_tip, newest)| known_tip.root == newest.root && known_tip.sequence <= newest.sequence)
 }

@@ -155,7 +155,7 @@ impl LiveDisks {
         let disks: Vec<_> = self.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
         let round = Round { point: PointName { sequence: UNSTORED, root: content_root_of(&disks) }, taken_at };
         self.is_new = true;
-        // Claim all copies: there is no second copy to catch up, so waiting for one would never end.
+        // Set `has_all_copies`: there is no second copy to catch up, so waiting for one would never end.
         Ok(self
             .offered
             .insert(OfferedPoint { round, disks, vm, was_off, has_all_copies: true, may_tear: false })
@@ -183,7 +183,7 @@ impl LiveDisks {
             if is_final {
                 self.read_instant(indexes, &instant, &mut sink)?;
             }
-            // Keep the old mark in case the VM service's reply is lost.
+            // Keep the old dirty bitmap in case the VM service's reply is lost.
             self.mark = Some(wait(release_with_new_mark(node, standstill, self.mark))?);
             for disk in &mut self.disks {
                 if !is_final {

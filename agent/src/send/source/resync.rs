@@ -37,7 +37,7 @@ fn session_ended_error() -> Refusal {
 }
 
 impl SourceReader {
-    /// Resyncs `backlog`, so that each index matches the replica and `left` holds every block that differs.
+    /// Resyncs `backlog`, so that each index matches the replica and each disk's `left` holds every block that differs.
     pub(super) async fn resync_backlog(
         &mut self,
         spool: &mut Spool,
@@ -84,7 +84,8 @@ impl SourceReader {
         Ok(backlog)
     }
 
-    /// Aligns the index of the disk at `position` on a blocking thread, relaying its hash queries through `session`.
+    /// Updates the index of the disk at `position` to match the replica. Runs on a blocking thread, and relays its hash
+    /// queries through `session`.
     async fn align_index(
         &self,
         spool: &Spool,

@@ -28,12 +28,14 @@ const MAGIC: &[u8] = b"LFBL2\n";
 /// The backlog of one VM.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Backlog {
+    /// When replication was enabled. Identifies the replication relationship to which the backlog belongs.
     relationship: UnixMillis,
     /// The log position of the latest resync request when this backlog was created.
     pub resync: Option<Position>,
-    /// The replica's current content. `None` if that content has no tip yet, so that it is known only within one
-    /// session.
+    /// The replica's current content. `None` if that content has no sequence number and root hash yet, and so is known
+    /// only within one session.
     pub base: Option<Tip>,
+    /// The dirty bitmap that records the guest's writes which are not in the backlog yet.
     pub since: Option<Mark>,
     /// Whether a disk was added that the current dirty bitmap does not cover.
     pub needs_mark: bool,
@@ -56,6 +58,7 @@ pub(crate) struct DiskBacklog {
     pub is_aligned: bool,
     /// The offset from which the disk must still be scanned for changes.
     pub unread_from: Option<u64>,
+    /// The blocks that remain to be sent.
     #[serde(skip)]
     pub left: Blocks,
     /// Whether a scan or a hash comparison has found a difference.

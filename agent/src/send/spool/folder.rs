@@ -183,7 +183,8 @@ impl SenderFolder {
         self.off_since.lock().filter(|(off_run, _)| *off_run == run).map(|(_, first)| first)
     }
 
-    /// Updates the set of untracked disks. Disks with `unknown_disks` writes are added only if the mark was `is_new_mark`.
+    /// Updates the set of untracked disks. The `unknown_disks`, whose writes are unknown, are added only if the dirty
+    /// bitmap was just started (`is_new_mark`).
     pub(crate) fn update_untracked(&self, unknown_disks: BTreeSet<DiskTarget>, run: u64, is_new_mark: bool) {
         let mut untracked = self.untracked.lock();
         match is_new_mark {

@@ -1,7 +1,8 @@
 //! The spool stage: everything that a sender stores on disk.
 //!
-//! That is the change set in flight, the `backlog` of blocks that did not fit into it, the indexes of the holder's content, and
-//! the `record` of acknowledged points. The source stage fills the spool, and the transport stage sends it.
+//! That is the change set in flight, the `backlog` of blocks that did not fit into it, the indexes of the
+//! replica's content, and the `record` of acknowledged points. The source stage fills the spool, and the transport
+//! stage sends it.
 
 pub(super) mod backlog;
 pub(crate) mod disk_space;

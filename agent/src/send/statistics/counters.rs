@@ -113,7 +113,7 @@ impl Counters {
         }
     }
 
-    /// Counts `wire_bytes` bytes on the wire that carry `data_bytes` bytes of disk data.
+    /// Counts `wire_bytes` on the wire that carry `data_bytes` of disk data.
     pub fn count_traffic(&self, data_bytes: u64, wire_bytes: u64) {
         let mut values = self.state.lock();
         values.traffic = values.traffic.and(Traffic { sent_bytes: data_bytes, wire_bytes });

@@ -82,6 +82,7 @@ impl Reporter {
         tracing::debug!(%vm, point, sent_bytes, wire_bytes, took_us, failures, "point acknowledged");
     }
 
+    /// Publishes how this cycle finds the changes: "initial", "compare" (a resync) or "index".
     pub(super) fn set_source(&self, source: &str) {
         self.status.send_modify(|status| status.source = Some(source.to_owned()));
     }

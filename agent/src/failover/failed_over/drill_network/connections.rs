@@ -27,10 +27,10 @@ const LOCAL_PORTS: Range<u16> = 8_192..10_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times a port is probed before the test VM counts as unreachable.
 const MAX_PROBES: u32 = 10;
-/// Idle times after which a connection may be closed: the first at the connection limit, the second otherwise.
+/// How long a connection may be idle before it can be closed: (when at `CONNECTIONS_MAX`, when below it).
 const IDLE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
 
-/// A connection to a test VM. Each direction counts the bytes transferred so far.
+/// A connection to a test VM. `sending` and `receiving` each hold the bytes transferred so far, and their stream.
 pub(super) struct Connection {
     number: u64,
     pub(super) arrivals: mpsc::Sender<Vec<u8>>,

@@ -52,11 +52,13 @@ struct Network {
     switch: Switch,
     /// The local VMs that have an adapter on this network.
     plugged: BTreeSet<VmId>,
+    /// The queue of frames for each local adapter, by its port number on the switch.
     cables: BTreeMap<usize, mpsc::Sender<Vec<u8>>>,
     /// Open `site connect` connections, by local port.
     connections: BTreeMap<u16, Arc<Connection>>,
     /// Notified whenever an adapter sends a frame.
     heard: watch::Sender<()>,
+    /// The queue of frames for other hosts, each with the name of its network segment.
     to_nodes: mpsc::Sender<(String, Vec<u8>)>,
     /// Background tasks, aborted when the network is dropped.
     tasks: JoinSet<()>,

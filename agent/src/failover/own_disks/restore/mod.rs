@@ -1,4 +1,4 @@
-//! `Restores` carries out `vm restore` on the VM's host. Each step ends in a commit, and restarts from its beginning
+//! `Restores` carries out `vm restore` on the VM's host. Each step is committed when done, and starts over
 //! after a crash.
 //!
 //! | step | what this host does |

@@ -47,6 +47,7 @@ pub(super) struct DiskMapping<'a> {
     pub(super) images: Vec<Image>,
     present: PointContent,
     wanted: &'a [(DiskSpec, Root)],
+    /// Pairs each disk's name in the target point (`then`) with its current name (`now`).
     pub(super) matches: Vec<SameDisk>,
     /// The damaged disks, which get new images.
     pub(super) damaged: Objections,

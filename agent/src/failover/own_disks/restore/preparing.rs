@@ -191,7 +191,7 @@ impl Restores {
         let damaged =
             self.check_restorable(&restore.primary, &self.local.primary_report(vm).await?, &restore.choices).await?;
         let has_undo = damaged.is_empty() && !restore.choices.no_undo;
-        // Save a record now: the sender forgets its read errors when it stops, and a cancel needs it to unpin the
+        // Save the plan now: the sender forgets its read errors when it stops, and a cancel needs it to unpin the
         // target.
         let record = RestoreRecord {
             token: restore.token,

@@ -44,7 +44,7 @@ impl Restores {
         [LEGACY_RECORD_FILE, PLAN_FILE].iter().any(|name| restore_dir(&self.node, vm).join(name).exists())
     }
 
-    /// Returns true if this host has a valid record of a restore of `vm`. The record is invalid once the site has
+    /// Returns true if this host has a valid saved plan of a restore of `vm`. The plan is invalid once the site has
     /// lifted the start block, as `vm unbar` can while this host is down, because the VM may have written its images
     /// since.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {

@@ -255,7 +255,7 @@ impl Restores {
                         && disks.disk(&disk.image.target).is_some_and(|chosen| chosen.image == disk.image)
                 };
                 let saved: Vec<&RestoredDisk> = job.record.written_disks().filter(is_saved).collect();
-                // The check compares each block that is overwritten with the index of the undo point (R15).
+                // `disks.check` compares each block to be overwritten with the undo point's hash index (R15).
                 saved.iter().try_for_each(|disk| disks.confirm(&disk.image.target))?;
                 this.read_job_images(disks, job)?;
                 if saved.iter().any(|disk| disks.content(&disk.image.target) != Some(disk.from)) {
@@ -285,7 +285,7 @@ impl Restores {
             .await?;
         // Fetching may have taken days, during which the definition could be edited.
         self.check_definition(&job).await?;
-        // Points arrive until the first write, so only now is it known which is the last.
+        // New recovery points may arrive until the first write, so the newest one is known only now.
         if job.record.undo.is_none() {
             let step = RestoreRequest::KeepNewest(job.record.target);
             self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await?;

@@ -90,6 +90,7 @@ impl FailbackDisks {
 /// The failback round in progress.
 #[derive(Clone)]
 struct ActiveRound {
+    /// The failback's disks, which are shared by all its rounds.
     rounds: FailbackDisks,
     point: OfferedPoint,
     session: HolderSession,
@@ -187,7 +188,8 @@ impl Failbacks {
         self.preflight_definition(&active_round).await
     }
 
-    /// Stages and writes the round, or its next part (batch). Returns true if the round is complete.
+    /// Stages and writes the round, or its next part (batch). Returns true if the round is complete. `remaining_bytes`
+    /// carries the estimate of the data still to be fetched from one part to the next.
     async fn stage_and_write(&self, active_round: &mut ActiveRound, remaining_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
         let vm = active_round.rounds.vm;
         // Reopen the point: the other site may have lost or gained a replica copy since the last part.

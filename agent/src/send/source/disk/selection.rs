@@ -45,7 +45,7 @@ impl SourceReader {
         self.node.vms.vm(self.primary.vm.id).ok_or_else(vm_gone_error)
     }
 
-    /// Returns the disks that can be read directly. Only a view that is requested without a mark lists all of them.
+    /// Returns the disks that can be read directly. Only a view opened without a dirty bitmap lists them all.
     pub(crate) async fn find_direct_disks(&mut self) -> Result<DirectDisks, Refusal> {
         if self.kind == SourceKind::Points {
             return Ok(DirectDisks::default());

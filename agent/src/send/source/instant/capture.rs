@@ -27,7 +27,7 @@ use crate::send::source::marks::release_with_new_mark;
 /// The result of capturing a point-in-time view.
 pub(super) enum CaptureOutcome {
     Point(CapturedPoint),
-    /// No change set was spooled. `written` lists each disk's dirty blocks up to the new `mark`.
+    /// No change set was spooled. `written` lists each disk's dirty blocks, and the bitmap `mark` records later writes.
     Deferred {
         written: Vec<Option<Blocks>>,
         mark: Mark,
@@ -88,7 +88,7 @@ impl SourceReader {
                 return Err(refusal);
             }
         };
-        // Set the mark as the last operation on the VM, so that a following migration carries it along.
+        // Start the new dirty bitmap as the last operation on the VM, so that a following migration carries it along.
         let tip = Tip { sequence, root: content_root_of(&scanned.results.disks) };
         let thawed = standstill.end_as(Mark(tip.root), backlog.mark_to_keep()).await?;
         sender_folder.record_instant(sequence, (method == FreezeMethod::Off).then_some(run));

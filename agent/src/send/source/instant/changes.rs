@@ -209,7 +209,7 @@ impl SourceReader {
     }
 
     /// Returns true if this cycle may skip the disks that are reported as unchanged. The replica must be at the point
-    /// that this sender `tracked_root` last, which guarantees that the disk sizes match their indexes.
+    /// that this sender tracked last (`tracked_root`), which guarantees that the disk sizes match their indexes.
     async fn may_skip_unchanged(&self, tracked_root: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
         let follows_tracked = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked_root);
         if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_locked() {
@@ -219,7 +219,8 @@ impl SourceReader {
         Ok(!blocking(move || CheckCursor::load(&folder, now)).await?.is_due(now))
     }
 
-    /// Reports a loss of change tracking if normally tracked disks are about to be read in full.
+    /// Reports a loss of change tracking if normally tracked disks are about to be read in full. `just_marked` says
+    /// that this sender has just started the dirty bitmap, in which case no tracking was lost.
     fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
         let was_tracked = |target: &DiskTarget| {
             let status = self.reporter.status.borrow();

@@ -1,7 +1,7 @@
 //! Reads a VM's changes from an instant: a point-in-time view of all its disks.
 //!
-//! `changes` takes the instant, `scan` spools the blocks that differ, and `capture` seals the change set. The other modules
-//! freeze the guest, identify its disks, and check that the instant can be trusted.
+//! `changes` takes the instant, `scan` spools the blocks that differ, and `capture` seals the change set. The other
+//! modules freeze the guest, identify its disks, and check that the instant can be trusted.
 
 pub(crate) mod capture;
 pub(crate) mod changes;

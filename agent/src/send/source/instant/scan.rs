@@ -35,6 +35,7 @@ pub(super) struct ScanJob {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) instant: Instant,
     pub(super) backlog: Arc<Backlog>,
+    /// How large a change set may be spooled. Larger changes are deferred to the backlog.
     pub(super) closing: SpoolLimit,
     pub(super) encoding: ExtentEncoding,
     /// The range that this cycle reads for the weekly tracking check.

@@ -74,7 +74,7 @@ impl OpenLog {
 }
 
 impl Restores {
-    /// Fetches the next log that `legacy_plan` needs. For a part (batch), returns the position where the next part starts.
+    /// Fetches the next log that `legacy_plan` needs. For a part (batch), returns where the next part starts.
     pub(super) async fn fetch_log(&self, vm: VmId, legacy_plan: &LegacyPlan) -> Result<Option<FetchPlace>, Refusal> {
         let state = self.node.state();
         let primary = state.primaries.get(&vm).ok_or_else(restore_ended_error)?;
@@ -166,7 +166,7 @@ impl Restores {
         Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY)
     }
 
-    /// Requests the changed blocks from the replica host, and forwards its frames to `frame_sender` until the stream ends.
+    /// Requests the changed blocks from the replica host, and forwards its frames to `frame_sender` until they end.
     async fn receive_frames(
         &self,
         primary: &Primary,

@@ -46,12 +46,12 @@ impl Restores {
         self.write_images(restore.vm(), self.legacy_plan_for(restore).await?).await
     }
 
-    /// Writes the images of a restore that is gone from the committed state, from this host's record alone.
+    /// Writes the images of a restore that is gone from the committed state, from this host's saved plan alone.
     pub(super) async fn write_lost_legacy(&self, vm: VmId) -> Result<(), Refusal> {
         self.write_images(vm, self.read_legacy_plan(vm).await?).await
     }
 
-    /// Stages the differences between the recovery point just `new_point` and the `wanted` disks while the VM is running.
+    /// Stages the differences between `new_point`, which was just taken, and the `wanted` disks while the VM runs.
     async fn prefetch_changes(
         &self,
         restore: &Restore,

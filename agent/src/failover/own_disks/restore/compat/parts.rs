@@ -126,7 +126,7 @@ impl Restores {
         self.update_legacy_plan(vm, legacy_plan.clone()).await.map(|()| legacy_plan)
     }
 
-    /// Writes all remaining parts. The last part stays in the record, so it can be written again after a crash.
+    /// Writes all remaining parts. The last part stays in the saved plan, so it can be written again after a crash.
     pub(super) async fn write_parts(
         &self,
         vm: VmId,

@@ -23,13 +23,14 @@ pub(super) struct LegacyPlan {
     pub(super) token: PromotionId,
     /// The undo point, which holds the VM's state before the restore.
     pub(super) from: PointName,
+    /// The recovery point to restore.
     pub(super) to: PointName,
     pub(super) disks: Vec<RestoredDisk>,
     /// Notes about the disks that are not restored.
     #[serde(default)]
     pub(super) left_alone: Vec<String>,
-    /// The recovery point against which the log was prefetched while the VM ran. A second, *late* log then leads from
-    /// `from` back to this point.
+    /// The recovery point against which the log was prefetched while the VM ran. A second, *late* log then holds the
+    /// changes that turn `from` back into this point.
     #[serde(default)]
     pub(super) ahead: Option<PointName>,
     /// The progress of an in-place restore.
@@ -79,7 +80,7 @@ fn write_record(folder: &Path, legacy_plan: &LegacyPlan) -> Result<(), Refusal> 
 }
 
 impl Restores {
-    /// Writes a new record, and deletes the log of any earlier attempt.
+    /// Saves a new plan, and deletes the log of any earlier attempt.
     pub(super) async fn save_legacy_plan(&self, vm: VmId, legacy_plan: LegacyPlan) -> Result<(), Refusal> {
         let folder = restore_dir(&self.node, vm);
         let this = self.clone();
@@ -94,7 +95,7 @@ impl Restores {
         .await
     }
 
-    /// Replaces the record, and keeps the log that was fetched while the VM ran.
+    /// Replaces the saved plan, and keeps the log that was fetched while the VM ran.
     pub(super) async fn update_legacy_plan(&self, vm: VmId, legacy_plan: LegacyPlan) -> Result<(), Refusal> {
         let folder = restore_dir(&self.node, vm);
         blocking(move || write_record(&folder, &legacy_plan)).await
