@@ -49,8 +49,8 @@ pub(super) fn spawn_tasks(inner: &Arc<Inner>, cables: Option<UnixListener>) -> V
 impl Inner {
     /// Aborts the jobs left by a previous service process and its guard, and deletes their scratch files.
     async fn remove_leftovers(&self) -> Result<(), Failure> {
-        let used = clean_up_leftovers(&self.host.virsh).await?;
-        self.host.scratch.remove_unused(&used);
+        let files_in_use = clean_up_leftovers(&self.host.virsh).await?;
+        self.host.scratch.remove_unused(&files_in_use);
         Ok(())
     }
 
@@ -141,22 +141,22 @@ async fn watch_events(inner: Arc<Inner>) {
 /// Relocates bitmaps as soon as internal snapshots change, because a user can revert before the next cycle.
 async fn watch_snapshots(inner: Arc<Inner>) {
     let mut polls = inner.catalog.polls();
-    let mut waits = BTreeMap::new();
+    let mut delays = BTreeMap::new();
     while polls.changed().await.is_ok() {
-        let mut before = std::mem::take(&mut waits);
+        let mut previous_delays = std::mem::take(&mut delays);
         for entry in inner.catalog.all() {
             let vm = entry.domain.id;
             if !entry.images.iter().flatten().any(|disk| bitmap_relocation::is_due(&inner.host, &entry.domain, disk)) {
                 continue;
             }
             let wait = |time| RelocationDelay::new(&entry, time);
-            let next = match before.remove(&vm).filter(|last: &RelocationDelay| last.applies_to(&entry)) {
+            let next = match previous_delays.remove(&vm).filter(|last: &RelocationDelay| last.applies_to(&entry)) {
                 Some(last) if Instant::now() < last.until => last,
                 None if entry.domain.run.is_none() => wait(SNAPSHOT_SETTLE_TIME),
                 _ if inner.instants.relocate_bitmaps(vm).await => wait(RELOCATION_RETRY_DELAY),
                 _ => wait(Duration::ZERO),
             };
-            waits.insert(vm, next);
+            delays.insert(vm, next);
         }
     }
 }
@@ -195,11 +195,11 @@ async fn reconcile_pacemaker(inner: Arc<Inner>) {
 async fn yield_to_pacemaker(inner: Arc<Inner>) {
     loop {
         sleep(PACEMAKER_POLL_INTERVAL).await;
-        let mut open = inner.instants.offline_views();
-        open.retain(|_, vm| inner.pacemaker.has_resource(*vm));
-        if !open.is_empty() && is_stopping_storage().await {
+        let mut offline_views = inner.instants.offline_views();
+        offline_views.retain(|_, vm| inner.pacemaker.has_resource(*vm));
+        if !offline_views.is_empty() && is_stopping_storage().await {
             tracing::info!("Pacemaker is stopping a resource; postponing reads of VMs that are off");
-            join_all(open.into_keys().map(|id| inner.instants.thaw(id, None))).await;
+            join_all(offline_views.into_keys().map(|id| inner.instants.thaw(id, None))).await;
         }
     }
 }

@@ -111,29 +111,29 @@ impl Catalog {
         };
         let running = ids(lists.get(1));
         destroy_orphaned_helpers(host, &running);
-        let mut all = ids(lists.first());
-        all.retain(|vm| *vm != hook::PROBE_VM && !hook::is_helper(*vm));
+        let mut defined_vms = ids(lists.first());
+        defined_vms.retain(|vm| *vm != hook::PROBE_VM && !hook::is_helper(*vm));
         let invalid = std::mem::take(&mut *self.invalid.lock());
-        let before = self.vms.lock().clone();
-        let is_due = self.polls.borrow().is_multiple_of(POLLS_PER_REREAD);
+        let old_entries = self.vms.lock().clone();
+        let rereads_all = self.polls.borrow().is_multiple_of(POLLS_PER_REREAD);
         let changed = |vm: &VmId| {
-            is_due
+            rereads_all
                 || invalid.contains_key(vm)
-                || before.get(vm).is_none_or(|entry| entry.domain.run.is_some() != running.contains(vm))
+                || old_entries.get(vm).is_none_or(|entry| entry.domain.run.is_some() != running.contains(vm))
         };
-        let changed: Vec<VmId> = all.iter().copied().filter(changed).collect();
+        let changed: Vec<VmId> = defined_vms.iter().copied().filter(changed).collect();
         // If the read fails, keep the VMs flagged for the next poll.
-        let restore = |_: &Refusal| invalid.iter().for_each(|(vm, ran)| self.flag_for_reread(*vm, *ran));
-        let mut fresh = read_domains(host, &changed).await.inspect_err(restore)?;
-        let refreshes = all.iter().filter_map(|vm| {
-            let entry = before.get(vm);
-            let domain = fresh.remove(vm).or_else(|| entry.map(|entry| entry.domain.clone()))?;
-            let ran = invalid.get(vm).is_some_and(|ran| *ran);
+        let restore = |_: &Refusal| invalid.iter().for_each(|(vm, has_run)| self.flag_for_reread(*vm, *has_run));
+        let mut reread_domains = read_domains(host, &changed).await.inspect_err(restore)?;
+        let refreshes = defined_vms.iter().filter_map(|vm| {
+            let entry = old_entries.get(vm);
+            let domain = reread_domains.remove(vm).or_else(|| entry.map(|entry| entry.domain.clone()))?;
+            let may_have_run = invalid.get(vm).is_some_and(|flag| *flag);
             // A VM found by the first poll may have booted months ago.
             if *self.polls.borrow() > 0 && entry.and_then(|entry| entry.domain.run) != domain.run {
                 self.boot_times.lock().insert(*vm, Instant::now());
             }
-            Some(refresh_entry(host, entry.cloned(), domain, ran))
+            Some(refresh_entry(host, entry.cloned(), domain, may_have_run))
         });
         let entries = join_all(refreshes).await;
         let vms = entries.into_iter().map(|entry| entry.map(|entry| (entry.domain.id, Arc::new(entry))));
@@ -163,9 +163,9 @@ impl Catalog {
         }
         let mentions = |words: &[&str]| words.iter().any(|word| rest.contains(word));
         // Record the start, in case the VM stops again before the next poll.
-        let ran = kind == "lifecycle" && mentions(&["': Started"]);
+        let has_started = kind == "lifecycle" && mentions(&["': Started"]);
         let is_change = match kind {
-            "lifecycle" => ran || mentions(&["': Defined", "': Undefined", "': Stopped", "': Crashed"]),
+            "lifecycle" => has_started || mentions(&["': Defined", "': Undefined", "': Stopped", "': Crashed"]),
             "device-added" | "device-removed" | "disk-change" => true,
             "block-job" => mentions(&[" completed"]) && !mentions(&["': Backup"]),
             // Every cycle rewrites the tracking marks, but the catalog only needs to know whether any exist.
@@ -190,7 +190,7 @@ impl Catalog {
         }
         if is_change {
             if let Some(entry) = &entry {
-                self.flag_for_reread(entry.domain.id, ran);
+                self.flag_for_reread(entry.domain.id, has_started);
             }
             self.wake.notify_one();
         }
@@ -210,8 +210,8 @@ impl Catalog {
                 && let Some(output) = child.stdout.take()
             {
                 // `virsh event` would outlive this process, so register it for cleanup.
-                let armed = Cleanup::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
-                _ = host.guard.arm(&armed);
+                let cleanup = Cleanup::Server(child.id().unwrap_or_default().cast_signed(), "--loop".to_owned());
+                _ = host.guard.arm(&cleanup);
                 // Events may have been missed, so the next poll rereads every VM.
                 self.all().iter().for_each(|entry| self.flag_for_reread(entry.domain.id, true));
                 self.rebooted.lock().extend(self.all().iter().map(|entry| entry.domain.id));
@@ -226,15 +226,15 @@ impl Catalog {
                 self.shutdowns.forget_all();
                 kill_group(&child);
                 _ = child.wait().await;
-                host.guard.disarm(&armed);
+                host.guard.disarm(&cleanup);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the number of the view since which no event of `vm` was missed, starting at `now` on the first call.
-    pub(super) fn watch(&self, vm: VmId, now: u64) -> Option<u64> {
-        self.watched_since.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(now))
+    /// Returns the number of the view since which no event of `vm` was missed, starting at `view_number` on the first call.
+    pub(super) fn watch(&self, vm: VmId, view_number: u64) -> Option<u64> {
+        self.watched_since.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(view_number))
     }
 
     /// Returns the VMs whose guests may have rebooted since the last call.
@@ -257,8 +257,8 @@ impl Catalog {
         self.flag_for_reread(vm, false);
     }
 
-    fn flag_for_reread(&self, vm: VmId, ran: bool) {
-        *self.invalid.lock().entry(vm).or_default() |= ran;
+    fn flag_for_reread(&self, vm: VmId, may_have_run: bool) {
+        *self.invalid.lock().entry(vm).or_default() |= may_have_run;
     }
 }
 
@@ -293,17 +293,17 @@ async fn write_machine(host: &Host, vm: VmId) -> Result<Vec<Image>, Refusal> {
 
 async fn refresh_entry(
     host: &Arc<Host>,
-    before: Option<Arc<Entry>>,
+    old_entry: Option<Arc<Entry>>,
     domain: Domain,
-    ran: bool,
+    may_have_run: bool,
 ) -> Result<Entry, Refusal> {
-    let run = match &before {
+    let run = match &old_entry {
         // A start event can arrive after the poll that already showed the VM as running.
-        Some(entry) if entry.domain.run == domain.run && (domain.run.is_some() || !ran) => entry.run,
+        Some(entry) if entry.domain.run == domain.run && (domain.run.is_some() || !may_have_run) => entry.run,
         _ => host.numbers.next()?,
     };
-    let inspection_token = before.as_ref().map_or_else(Arc::default, |entry| entry.inspection_token.clone());
-    let images = match &before {
+    let inspection_token = old_entry.as_ref().map_or_else(Arc::default, |entry| entry.inspection_token.clone());
+    let images = match &old_entry {
         // A replica's XML deliberately names nonexistent disks, so that it cannot be started.
         _ if domain.role == VmRole::Replica => Vec::new(),
         // The old entry and this call hold two references. A third is a hung inspection, so do not start another.
@@ -330,8 +330,8 @@ impl Entry {
     /// Builds the VM's report for the agent.
     pub(super) fn report(&self) -> Result<VmReport, Refusal> {
         let Self { domain, run, images, machine, .. } = self;
-        let found = images.iter().flatten().map(|found| &found.image);
-        let mut images: Vec<Image> = found.chain(machine).cloned().collect();
+        let disk_images = images.iter().flatten().map(|disk| &disk.image);
+        let mut images: Vec<Image> = disk_images.chain(machine).cloned().collect();
         images.sort_by(|a, b| a.target.cmp(&b.target));
         let spec = |target: &String| {
             let target = target.parse().ok()?;

@@ -25,8 +25,8 @@ const MIN_QEMU_VERSION: (u32, u32) = (6, 2);
 
 /// Returns an error for each prerequisite of the `libvirt` service that this host lacks. Changes nothing.
 pub async fn missing(config: &LibvirtConfig) -> Vec<Refusal> {
-    let found = [check_libvirt(&Virsh::new(&config.uri)).await.map(drop), check_qemu_nbd().await, check_hooks()];
-    found.into_iter().filter_map(Result::err).collect()
+    let results = [check_libvirt(&Virsh::new(&config.uri)).await.map(drop), check_qemu_nbd().await, check_hooks()];
+    results.into_iter().filter_map(Result::err).collect()
 }
 
 fn check_hooks() -> Result<(), Refusal> {
@@ -47,7 +47,7 @@ pub(super) fn reload_daemon() {
     for name in ["libvirtd", "virtqemud"] {
         let pid = fs::read_to_string(format!("/run/{name}.pid")).ok().and_then(|pid| pid.trim().parse::<i32>().ok());
         let is_daemon =
-            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|found| found.trim() == name);
+            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|process_name| process_name.trim() == name);
         if let Some(pid) = pid.filter(is_daemon).and_then(Pid::from_raw) {
             tracing::info!("reloading {name} so that it picks up Landfall's hook");
             _ = kill_process(pid, Signal::HUP);
@@ -86,13 +86,13 @@ pub(super) async fn check_host(host: &Host) -> Result<(), Refusal> {
     owner.map_or(Ok(()), |owner| host.scratch.check_reachable(owner))
 }
 
-/// Fails if the version `found` is older than `minimum`.
-fn check_version(program: &str, found: &str, minimum: (u32, u32)) -> Result<(), Refusal> {
-    if parse_version(found) >= minimum {
+/// Fails if `version` is older than `minimum`.
+fn check_version(program: &str, version: &str, minimum: (u32, u32)) -> Result<(), Refusal> {
+    if parse_version(version) >= minimum {
         return Ok(());
     }
     let message = format!(
-        "{program} {found} is too old to replicate running VMs; version {}.{} or newer is required",
+        "{program} {version} is too old to replicate running VMs; version {}.{} or newer is required",
         minimum.0, minimum.1
     );
     Err(Refusal::new(Class::Refused, codes::LIBVIRT_TOO_OLD, message)

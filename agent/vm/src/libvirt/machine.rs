@@ -58,13 +58,13 @@ impl Definitions {
             Some(&self.running).filter(|xml| xml.contains("<mirror")).and_then(|xml| Element::domain(xml).ok())?;
         let disk = domain.all("devices/disk").into_iter().find(|disk| disk.child("mirror").is_some())?;
         let target = disk.of_child("target", "dev")?;
-        let (state, first) = match disk.of_child("mirror", "ready") {
+        let (state, first_step) = match disk.of_child("mirror", "ready") {
             Some(_) => ("is ready and waiting to be completed", "complete the job"),
             None => ("is running", "once it is ready, complete the job"),
         };
         let message = format!("the VM cannot be replicated while a block job on disk {target} {state}");
         let remedy =
-            format!("{first} with `virsh blockjob {vm} {target} --pivot`, or use --abort to keep the current image");
+            format!("{first_step} with `virsh blockjob {vm} {target} --pivot`, or use --abort to keep the current image");
         Some(Refusal::new(landfall_proto::Class::Failed, codes::VM_BUSY, message).field("vm").remedy(remedy))
     }
 
@@ -95,11 +95,11 @@ impl Host {
 
     /// Returns a note that lists the host files last replicated with `vm`.
     pub(super) fn boot_note(&self, vm: VmId) -> Option<Note> {
-        let carried = fs::read_to_string(self.machine_file(vm, "carried")).ok().filter(|text| !text.is_empty())?;
+        let file_list = fs::read_to_string(self.machine_file(vm, "carried")).ok().filter(|text| !text.is_empty())?;
         Some(Note {
             vm,
             code: BOOT_FILES.to_owned(),
-            message: format!("the VM's recovery points include these files from the host: {carried}"),
+            message: format!("the VM's recovery points include these files from the host: {file_list}"),
             remedy: "no action is needed if the other site runs Landfall 0.2.0 or newer on all its hosts".to_owned(),
         })
     }
@@ -118,7 +118,7 @@ impl Host {
         let mut domain = Element::domain(&description.stored)?;
         merge_live_devices(&mut domain, &Element::domain(&description.running)?);
         self.resolve_media_volumes(&mut domain).await;
-        let [path, boot, carried] = ["img", "boot", "carried"].map(|extension| self.machine_file(vm, extension));
+        let [path, boot, file_list_path] = ["img", "boot", "carried"].map(|extension| self.machine_file(vm, extension));
         let origin = Origin::new(&self.private_dir.join(REPLICAS_FOLDER), vm);
         blocking(move || {
             let folder = path.parent().unwrap_or(Path::new("/"));
@@ -128,8 +128,8 @@ impl Host {
             let zone = clock::guest_time_zone(&domain, time_zone(Path::new("/")));
             let features = cpu_features::guest_features(Path::new("/"), &domain);
             let labels = write_boot_disk(&boot, domain, &machine)?;
-            if fs::read_to_string(&carried).unwrap_or_default() != labels {
-                fs::write(&carried, labels).map_err(|error| access_error(&carried.display().to_string(), &error))?;
+            if fs::read_to_string(&file_list_path).unwrap_or_default() != labels {
+                fs::write(&file_list_path, labels).map_err(|error| access_error(&file_list_path.display().to_string(), &error))?;
             }
             origin.restore_original(&mut machine)?;
             for (name, text) in [(clock::TIME_ZONE_FILE, zone), (cpu_features::FEATURES_FILE, features)] {
@@ -158,17 +158,17 @@ impl Host {
 
 /// Updates the `boot` disk, and returns a readable list of all replicated boot files. Performs blocking I/O.
 fn write_boot_disk(path: &Path, mut domain: Element, machine: &Machine) -> Result<String, Refusal> {
-    let (mut large, mut labels) = (BTreeMap::new(), Vec::new());
+    let (mut large_files, mut labels) = (BTreeMap::new(), Vec::new());
     files::visit_boot_files(&mut domain, |file, path| {
         if file.kind == BootFileKind::Large {
-            large.insert(file.name.clone(), PathBuf::from(&path));
+            large_files.insert(file.name.clone(), PathBuf::from(&path));
         } else if machine.files.contains_key(&file.name) {
             labels.push(file.label.clone());
         }
         true
     });
-    if boot_disk::update(path, &large)? {
-        labels.extend(large.into_keys());
+    if boot_disk::update(path, &large_files)? {
+        labels.extend(large_files.into_keys());
     }
     Ok(labels.join(", "))
 }

@@ -27,11 +27,11 @@ pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
     }
     let note =
         |code: &str, message: String, remedy: String| Note { vm: domain.id, code: code.to_owned(), message, remedy };
-    let bound = domain.bound_devices.iter().map(|device| {
+    let bound_device_notes = domain.bound_devices.iter().map(|device| {
         let message = format!("{device} is not replicated, so the VM starts without it after a failover");
         note(codes::STAYS_BEHIND, message, "if the VM needs it, attach a replacement after a failover".to_owned())
     });
-    let absent = domain.host_devices.iter().filter(|_| !domain.marks.is_empty()).filter_map(|device| {
+    let absent_device_notes = domain.host_devices.iter().filter(|_| !domain.marks.is_empty()).filter_map(|device| {
         let message = format!(
             "this host lacks the VM's device {}, so a failback would start the VM without it",
             device.name_if_missing()?
@@ -39,20 +39,20 @@ pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
         let remedy = format!("connect the device, or remove it from the definition with `virsh edit {}`", domain.id);
         Some(note(codes::DEVICE_LEFT_OUT, message, remedy))
     });
-    let found = || entry.images.iter().flatten();
-    let full_reads = found().filter(|found| found.is_untracked()).map(|found| {
-        let refusal = untracked_disk_error(domain, &found.image);
+    let disks = || entry.images.iter().flatten();
+    let full_reads = disks().filter(|disk| disk.is_untracked()).map(|disk| {
+        let refusal = untracked_disk_error(domain, &disk.image);
         note(codes::UNTRACKED_DISK, refusal.message, refusal.remedy.unwrap_or_default())
     });
     let idle_volumes =
-        found().filter(|found| found.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
+        disks().filter(|disk| disk.modified.is_none() && domain.run.is_none() && !domain.marks.is_empty());
     let idle_volumes =
-        idle_volumes.filter(|found| found.in_memory && !stored_in(&found.image.path).is_file()).map(|found| {
+        idle_volumes.filter(|disk| disk.in_memory && !stored_in(&disk.image.path).is_file()).map(|disk| {
             let message = format!(
                 "the VM is off, so disk {} {} are detected only at the VM's next start, by the weekly check, or \
              before a planned failover",
-                quoted(found.image.target.as_str()),
-                match network_name(&found.image.path) {
+                quoted(disk.image.target.as_str()),
+                match network_name(&disk.image.path) {
                     Some(_) => "is not read again. Writes by other programs",
                     None => "is read again only if this host writes to it. Writes by another host",
                 }
@@ -65,7 +65,7 @@ pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
         note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, then shut the VM down and start it again", domain.id))
     });
     let snapshots = snapshot_notes(entry).chain(snapshot_loss_note(entry));
-    bound.chain(absent).chain(generation).chain(snapshots).chain(full_reads).chain(idle_volumes).collect()
+    bound_device_notes.chain(absent_device_notes).chain(generation).chain(snapshots).chain(full_reads).chain(idle_volumes).collect()
 }
 
 /// Warns that snapshots in a failover's overlays are lost when the VM moves, even if the failover is final.
@@ -108,9 +108,9 @@ fn snapshot_notes(entry: &Entry) -> impl Iterator<Item = Note> {
             "{prefix}. While the image holds Landfall's dirty bitmaps, reverting to a snapshot fails and leaves \
                  the VM off"
         );
-        let is_out_of_reach = domain.run.is_none() && disk.modified.is_none();
-        let first = if is_out_of_reach { "start the VM, and " } else { "" };
-        let remedy = format!("before you revert, {first}run `landfall vm pause {vm} --drop-bitmaps --for 1h`");
+        let needs_running_vm = domain.run.is_none() && disk.modified.is_none();
+        let first_step = if needs_running_vm { "start the VM, and " } else { "" };
+        let remedy = format!("before you revert, {first_step}run `landfall vm pause {vm} --drop-bitmaps --for 1h`");
         Some(Note { vm, code: codes::INTERNAL_SNAPSHOTS.to_owned(), message, remedy })
     })
 }

@@ -222,8 +222,8 @@ impl Replicas {
             return Err(Refusal::from(failure).field("vm").remedy(LONG_CHAIN_REMEDY));
         }
         let (refusal, user) = (Refusal::from(failure).field("vm"), self.cached_host().await?.user);
-        let closed = domain.role.and_then(|role| inaccessible_dir(Path::new(&role.folder), user));
-        Err(match closed {
+        let blocked_dir = domain.role.and_then(|role| inaccessible_dir(Path::new(&role.folder), user));
+        Err(match blocked_dir {
             Some(folder) => refusal.remedy(run_files::access_remedy(&folder, user)),
             None => refusal,
         })
@@ -285,9 +285,9 @@ impl Replicas {
         let Some(domain) = domain else { return Ok(()) };
         self.domains.check_stopped(vm).await?;
         let (file, xml) = (crate::retired::definition_path(&self.folder, vm, id), domain.xml.clone());
-        let stopped = self.hook.stopped_file(vm);
+        let stopped_marker = self.hook.stopped_file(vm);
         blocking(move || {
-            remove(&stopped)?;
+            remove(&stopped_marker)?;
             hook::create_folder(folder_of(&file))?;
             hook::write_atomic(&file, &xml, 0o600)
         })
@@ -314,13 +314,13 @@ impl Replicas {
         }
         let hook = self.hook.clone();
         blocking(move || hook.lock(vm, locked)).await?;
-        let stopped = self.hook.stopped_file(vm);
-        if locked || !stopped.exists() {
+        let stopped_marker = self.hook.stopped_file(vm);
+        if locked || !stopped_marker.exists() {
             return Ok(());
         }
         let is_primary = self.domains.find(vm).await?.is_some_and(|domain| domain.role.is_none());
         let started = if is_primary && !self.domains.has_migrated(vm).await? { start.await } else { Ok(()) };
-        blocking(move || remove(&stopped)).await.and(started)
+        blocking(move || remove(&stopped_marker)).await.and(started)
     }
 
     /// Flags a running, blocked VM for a restart when its block is cleared, as after a cancelled failover.
@@ -364,8 +364,8 @@ impl Replicas {
         blocking(move || {
             let files = fs::read_dir(folder.join("notes")).into_iter().flatten().flatten();
             let texts = files.filter_map(|file| fs::read(file.path()).ok());
-            let kept = texts.filter_map(|text| serde_json::from_slice::<Vec<Note>>(&text).ok()).flatten();
-            Ok(kept.chain(snapshots::notes(&folder)).collect())
+            let saved_notes = texts.filter_map(|text| serde_json::from_slice::<Vec<Note>>(&text).ok()).flatten();
+            Ok(saved_notes.chain(snapshots::notes(&folder)).collect())
         })
         .await
     }
@@ -377,7 +377,7 @@ impl Replicas {
     async fn set_notes(&self, vm: VmId, notes: Vec<Note>) -> Result<(), Refusal> {
         let file = self.notes_file(vm);
         blocking(move || match serde_json::to_string(&notes) {
-            Ok(text) if fs::read(&file).is_ok_and(|known| known == text.as_bytes()) => Ok(()),
+            Ok(text) if fs::read(&file).is_ok_and(|saved| saved == text.as_bytes()) => Ok(()),
             Ok(text) if !notes.is_empty() => {
                 hook::create_folder(folder_of(&file))?;
                 hook::write_atomic(&file, &text, 0o600)
@@ -414,8 +414,8 @@ impl Replicas {
 
     /// Returns host capabilities that are read once. Use only the stable ones, such as domain types and QEMU's user.
     async fn cached_host(&self) -> Result<&Host, Refusal> {
-        let any = Element::default();
-        self.cached_host.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &any)).await
+        let empty_domain = Element::default();
+        self.cached_host.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &empty_domain)).await
     }
 }
 

@@ -134,9 +134,9 @@ impl Obstacles {
             let may_move = |role| matches!(role, VmRole::Primary | VmRole::FailedOver);
             let ids = catalog.all().into_iter().filter(|entry| may_move(entry.domain.role));
             let ids: Vec<VmId> = ids.map(|entry| entry.domain.id).collect();
-            if let Ok(mut found) = find_obstacles(host, &ids).await {
-                found.retain(|note| note.code != MIGRATED_AWAY);
-                *self.0.lock() = found;
+            if let Ok(mut obstacles) = find_obstacles(host, &ids).await {
+                obstacles.retain(|note| note.code != MIGRATED_AWAY);
+                *self.0.lock() = obstacles;
             }
             if changes.changed().await.is_err() {
                 return;
@@ -168,9 +168,9 @@ pub(super) async fn find_obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note
         // A VM that has disappeared yields empty output.
         let (answers, _) = host.virsh.each_undiagnosed(ASK, &commands).await?;
         for ((vm, _), answers) in batch.iter().zip(answers.chunks(4)) {
-            if let [information, state, live, next] = answers {
+            if let [information, state, live, persistent] = answers {
                 notes.extend(state_obstacle(*vm, information, state.trim()));
-                notes.extend(disk_obstacles(*vm, live, next));
+                notes.extend(disk_obstacles(*vm, live, persistent));
             }
         }
     }
@@ -216,10 +216,10 @@ fn state_obstacle(vm: VmId, information: &str, state: &str) -> Option<Note> {
 
 /// Returns a note for each attached disk that the persistent definition lacks. The agent relies on the message starting
 /// with the disk's name.
-fn disk_obstacles(vm: VmId, live: &str, next: &str) -> Vec<Note> {
-    let (Ok(live), Ok(next)) = (Domain::parse(live), Domain::parse(next)) else { return Vec::new() };
+fn disk_obstacles(vm: VmId, live: &str, persistent: &str) -> Vec<Note> {
+    let (Ok(live), Ok(persistent)) = (Domain::parse(live), Domain::parse(persistent)) else { return Vec::new() };
     let disk_key = |disk: &super::domain::Disk| (disk.target.clone(), disk.source.clone());
-    let lost = live.disks.iter().filter(|disk| next.disks.iter().all(|next| disk_key(next) != disk_key(disk)));
+    let lost = live.disks.iter().filter(|disk| persistent.disks.iter().all(|other| disk_key(other) != disk_key(disk)));
     lost.map(|disk| Note {
         vm,
         code: codes::DISK_NOT_DEFINED.to_owned(),

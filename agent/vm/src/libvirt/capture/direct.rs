@@ -13,14 +13,14 @@ use crate::service::{Image, ImageFormat};
 /// Returns a `DirectFile` for each of `images` that can be read directly. QEMU must have the same file open, because
 /// after a rename the configured path leads to other data. Performs blocking I/O.
 pub(super) fn readable_files(vm: VmId, images: &[Image]) -> Vec<Option<DirectFile>> {
-    let open = open_descriptors(vm);
+    let descriptors = open_descriptors(vm);
     let file = |image: &Image| {
         let is_plain = image.format == ImageFormat::Raw && !is_indirect(&image.path) && !is_encrypted(&image.path);
         let path = fs::canonicalize(&image.path).ok().filter(|_| is_plain)?;
         let file = DirectFile::at(path.clone(), image.bytes)?;
         let is_same_file =
             |descriptor: &PathBuf| fs::read_link(descriptor).is_ok_and(|to| to == path) && file.is(descriptor);
-        open.iter().any(is_same_file).then_some(file)
+        descriptors.iter().any(is_same_file).then_some(file)
     };
     images.iter().map(file).collect()
 }

@@ -94,8 +94,8 @@ impl Instants {
             return Err(Refusal::invalid("hold_ms", &hold.as_millis().to_string(), &remedy));
         }
         let this = self.clone();
-        let begun = tokio::spawn(async move { this.create(vm, hold, request).await });
-        begun.await.unwrap_or_else(|_| {
+        let task = tokio::spawn(async move { this.create(vm, hold, request).await });
+        task.await.unwrap_or_else(|_| {
             Err(Refusal::new(Class::Failed, codes::INTERNAL, "the VM service failed with an internal error").remedy(
                 "for details, read .landfall/vm-service.log under the directory that is configured as \
                      vm_service.path",
@@ -129,8 +129,8 @@ impl Instants {
 
     async fn track_shutdown(&self, id: FreezeId, vm: VmId) -> Result<ShutdownJob, Refusal> {
         let vm_state = self.host.query(vm).await?;
-        let found = self.host.inspect_images(&vm_state.domain).await.into_iter().flatten().collect();
-        let job = ShutdownJob::begin(&self.host, &self.catalog, id.0, &vm_state, found).await?;
+        let disks = self.host.inspect_images(&vm_state.domain).await.into_iter().flatten().collect();
+        let job = ShutdownJob::begin(&self.host, &self.catalog, id.0, &vm_state, disks).await?;
         job.ok_or_else(|| {
             Refusal::new(Class::Failed, codes::TRACKING_LOST, "QEMU has no dirty bitmap for the VM's disks")
         })
@@ -145,14 +145,14 @@ impl Instants {
         begin: impl Future<Output = Result<(Source, T, u64), Refusal>>,
     ) -> Result<T, Refusal> {
         self.register(id, vm)?;
-        let taken = async {
+        let opening = async {
             let lock = self.vm_locks.acquire(vm, LOCK_TIMEOUT).await;
-            let lock = lock.map_err(|taken| if self.is_shutting_down(vm) { shutdown_error(vm) } else { taken })?;
-            let (held, instant, min_free) = begin.await?;
-            Ok(((held, lock), instant, min_free))
+            let lock = lock.map_err(|refusal| if self.is_shutting_down(vm) { shutdown_error(vm) } else { refusal })?;
+            let (source, instant, min_free) = begin.await?;
+            Ok(((source, lock), instant, min_free))
         };
-        let (held, instant, min_free) = match taken.await {
-            Ok(taken) => taken,
+        let (source, instant, min_free) = match opening.await {
+            Ok(opened) => opened,
             Err(refusal) => {
                 self.open.lock().remove(&id);
                 return Err(refusal);
@@ -161,18 +161,18 @@ impl Instants {
         let until = Moment::now() + hold;
         let this = self.clone();
         let timer = tokio::spawn(async move { this.supervise(id, vm, until, min_free).await }).abort_handle();
-        let cancelled = {
+        let cancelled_view = {
             let mut open = self.open.lock();
             match open.get_mut(&id) {
                 Some(entry) => {
-                    (entry.held, entry.timer) = (Some(held), Some(timer));
+                    (entry.held, entry.timer) = (Some(source), Some(timer));
                     None
                 }
-                None => Some(held),
+                None => Some(source),
             }
         };
-        let Some((held, _lock)) = cancelled else { return Ok(instant) };
-        self.end(held, None).await;
+        let Some((source, _lock)) = cancelled_view else { return Ok(instant) };
+        self.end(source, None).await;
         Err(Refusal::new(
             Class::Failed,
             codes::FREEZE_EXPIRED,
@@ -217,7 +217,7 @@ impl Instants {
             .field("vm")
             .remedy("use one of its recovery points instead; run `landfall point list` to see them"));
         }
-        let watched = self.catalog.watch(vm, id.0);
+        let watched_since = self.catalog.watch(vm, id.0);
         let mut vm_state = host.query(vm).await?;
         if (entry.domain.run, &entry.domain.disks) != (vm_state.domain.run, &vm_state.domain.disks) {
             self.catalog.invalidate(vm);
@@ -225,21 +225,21 @@ impl Instants {
             entry = self.catalog.get(vm)?;
         }
         host.agents.check_before_job(host, &vm_state, self.catalog.since_boot(vm)).await?;
-        let mut found = host.readable_disks(&vm_state.domain).await?;
+        let mut disk_images = host.readable_disks(&vm_state.domain).await?;
         // Relocate the bitmaps first, or the backup job would not find them.
-        if vm_state.domain.run.is_some() && self.relocate_locked(&vm_state, &found).await {
+        if vm_state.domain.run.is_some() && self.relocate_locked(&vm_state, &disk_images).await {
             vm_state = host.query(vm).await?;
-            found = host.readable_disks(&vm_state.domain).await?;
+            disk_images = host.readable_disks(&vm_state.domain).await?;
         }
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: entry.run };
         // Copied before the view opens. A change in between is rare, and reaches the next recovery point.
         let machine = host.write_machine(vm, vm_state.description.clone()).await?;
         let running = vm_state.domain.run.map(|_| vm_state.domain.clone());
-        let disks = found.clone();
+        let disks = disk_images.clone();
         let has_local_front = blocking(move || Ok::<_, Refusal>(shared_storage::has_local_front(&disks))).await?;
-        let originals: Vec<_> = found.iter().map(|found| found.image.clone()).collect();
-        let (held, mut instant, min_free) = if vm_state.domain.run.is_some()
-            && (request.is_none() || !is_off(&vm_state, &found).await)
+        let originals: Vec<_> = disk_images.iter().map(|disk| disk.image.clone()).collect();
+        let (source, mut instant, min_free) = if vm_state.domain.run.is_some()
+            && (request.is_none() || !is_off(&vm_state, &disk_images).await)
         {
             let Some(request) = request else {
                 let message =
@@ -251,7 +251,7 @@ impl Instants {
             let min_free = host.scratch.abort_threshold()?;
             let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
             let block_job = vm_state.description.block_job_error(vm);
-            let read = self.open_running(frozen, vm_state, found, request, watched).await;
+            let read = self.open_running(frozen, vm_state, disk_images, request, watched_since).await;
             let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
             (Source::Running(running), instant, min_free)
         } else {
@@ -261,22 +261,22 @@ impl Instants {
                 && !vm_state.state.ends_with("(saved)");
             let consistency = if at_rest { Consistency::Off } else { Consistency::Crash };
             let has_migrated = vm_state.state.ends_with("(migrated)");
-            let may_be_outdated = vm_state.domain.run.is_none() && may_be_outdated(host, vm, &found).await?;
+            let may_be_outdated = vm_state.domain.run.is_none() && may_be_outdated(host, vm, &disk_images).await?;
             let (off, views) =
-                OfflineInstant::begin(host, entry.run, vm_state, &found, request, &self.untouched).await?;
+                OfflineInstant::begin(host, entry.run, vm_state, &disk_images, request, &self.untouched).await?;
             let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
             (Source::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
         };
         // A snapshot or commit since the inspection would give the mark the wrong layers, and force a full read.
-        if let Some(domain) = running.filter(|_| !matches!(held, Source::Running(LiveSource::Idle(_))))
+        if let Some(domain) = running.filter(|_| !matches!(source, Source::Running(LiveSource::Idle(_))))
             && let Err(refusal) = host.confirm_disks(&domain).await
         {
-            self.end(held, None).await;
+            self.end(source, None).await;
             return Err(refusal);
         }
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
-        Ok((held, Instant { has_local_front, originals, ..instant }, min_free))
+        Ok((source, Instant { has_local_front, originals, ..instant }, min_free))
     }
 
     /// Starts the backup job of a running VM, freezing the guest if application consistency is requested.
@@ -284,9 +284,9 @@ impl Instants {
         &self,
         frozen: Frozen,
         vm_state: DomainState,
-        found: Vec<DiskImage>,
+        disks: Vec<DiskImage>,
         request: Asked,
-        watched: Option<u64>,
+        watched_since: Option<u64>,
     ) -> Result<(LiveSource, Instant), Refusal> {
         if self.stopping.lock().contains(&vm_state.domain.id) {
             return Err(shutdown_error(vm_state.domain.id));
@@ -298,18 +298,18 @@ impl Instants {
             true => Some(Err(format!("the VM is {}", vm_state.state))),
             false => None,
         };
-        let begun = Job::begin(&self.host, frozen.freeze.0, vm_state, found, (request, watched)).await;
+        let job_result = Job::begin(&self.host, frozen.freeze.0, vm_state, disks, (request, watched_since)).await;
         let mut instant = Instant::from(frozen);
         if let Some(guest) = guest {
             match async { guest?.thaw().await }.await {
-                Ok(took) => {
+                Ok(freeze_time) => {
                     instant.frozen.consistency = Consistency::Application;
-                    instant.at_rest_micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+                    instant.at_rest_micros = u64::try_from(freeze_time.as_micros()).unwrap_or(u64::MAX);
                 }
                 Err(why) => instant.not_at_rest = Some(why),
             }
         }
-        let LiveInstant { running, views, images } = begun?;
+        let LiveInstant { running, views, images } = job_result?;
         (instant.views, instant.frozen.images) = (views, images);
         Ok((running, instant))
     }
@@ -318,16 +318,16 @@ impl Instants {
     pub(in crate::libvirt) async fn relocate_bitmaps(&self, vm: VmId) -> bool {
         let Ok(_lock) = self.vm_locks.acquire(vm, Duration::ZERO).await else { return false };
         let Ok(vm_state) = self.host.query(vm).await else { return false };
-        let Ok(found) = self.host.readable_disks(&vm_state.domain).await else { return false };
-        self.relocate_locked(&vm_state, &found).await;
+        let Ok(disks) = self.host.readable_disks(&vm_state.domain).await else { return false };
+        self.relocate_locked(&vm_state, &disks).await;
         // The catalog's marks may have been outdated.
         self.catalog.invalidate(vm);
         true
     }
 
     /// Relocates bitmaps while the caller holds the VM's lock. Returns true if anything may have changed.
-    async fn relocate_locked(&self, vm_state: &DomainState, found: &[DiskImage]) -> bool {
-        let has_changed = bitmap_relocation::relocate_bitmaps(&self.host, vm_state, found).await.unwrap_or_else(|refusal| {
+    async fn relocate_locked(&self, vm_state: &DomainState, disks: &[DiskImage]) -> bool {
+        let has_changed = bitmap_relocation::relocate_bitmaps(&self.host, vm_state, disks).await.unwrap_or_else(|refusal| {
             tracing::warn!(vm = %vm_state.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
             true
         });
@@ -341,7 +341,7 @@ impl Instants {
     pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
         self.untouched.forget(vm);
         let entry = self.catalog.get(vm)?;
-        if entry.domain.marks.is_empty() && entry.images.iter().flatten().all(|found| found.stored_bitmaps().is_empty())
+        if entry.domain.marks.is_empty() && entry.images.iter().flatten().all(|disk| disk.stored_bitmaps().is_empty())
         {
             return Ok(());
         }
@@ -361,7 +361,7 @@ impl Instants {
     /// Renews the job's lease, and aborts the view at `until` or when scratch space falls below `min_free` bytes.
     async fn supervise(&self, id: FreezeId, vm: VmId, until: Moment, min_free: u64) {
         let mut renew_at = Moment::now();
-        let full = loop {
+        let is_scratch_full = loop {
             if Moment::now() >= renew_at {
                 self.host.guard.renew(vm);
                 renew_at = Moment::now() + RENEW_INTERVAL;
@@ -375,13 +375,13 @@ impl Instants {
             sleep(CHECK_INTERVAL.min(until.saturating_duration_since(Moment::now()))).await;
         };
         let Some(entry) = self.open.lock().remove(&id) else { return };
-        if full {
+        if is_scratch_full {
             tracing::warn!(vm = %entry.vm, "aborting the read of a VM's disks, because scratch space is running out");
         } else {
             tracing::warn!(vm = %entry.vm, "aborting the read of a VM's disks, because it timed out");
         }
-        if let Some((held, _lock)) = entry.held {
-            self.end(held, None).await;
+        if let Some((source, _lock)) = entry.held {
+            self.end(source, None).await;
         }
     }
 
@@ -393,11 +393,11 @@ impl Instants {
     ) -> Thawed {
         let entry = self.open.lock().remove(&id);
         let (this, mut held) = (self.clone(), false);
-        if let Some(Entry { held: Some((ended, lock)), timer, .. }) = entry {
+        if let Some(Entry { held: Some((source, lock)), timer, .. }) = entry {
             timer.iter().for_each(AbortHandle::abort);
             let ending = async move {
                 let _lock = lock;
-                this.end(ended, marks).await
+                this.end(source, marks).await
             };
             held = tokio::spawn(ending).await.unwrap_or(false);
         }
@@ -411,8 +411,8 @@ impl Instants {
     }
 
     /// Releases a view, and returns true if it stayed consistent. The caller must hold the VM's lock.
-    async fn end(&self, held: Source, marks: Option<(Mark, Option<Mark>)>) -> bool {
-        match held {
+    async fn end(&self, source: Source, marks: Option<(Mark, Option<Mark>)>) -> bool {
+        match source {
             Source::Running(LiveSource::Job(job)) => {
                 self.host.agents.record_job_end(job.vm);
                 job.end(&self.host, marks).await
@@ -427,7 +427,7 @@ impl Instants {
                 true
             }
             Source::Off(off) => {
-                let run = self.catalog.get(off.vm).ok().map(|known| known.run);
+                let run = self.catalog.get(off.vm).ok().map(|entry| entry.run);
                 off.end(&self.host, run, marks, &self.untouched).await
             }
         }
@@ -449,10 +449,10 @@ impl Instants {
     pub(in crate::libvirt) async fn unblock(self: &Arc<Self>, vm: VmId) {
         let id = {
             let open = self.open.lock();
-            let of_vm = open.iter().filter(|(_, entry)| entry.vm == vm);
+            let vm_views = open.iter().filter(|(_, entry)| entry.vm == vm);
             // Prefer the open view to a waiting one. An untracked shutdown uses no scratch space.
-            let holder = of_vm.min_by_key(|(_, entry)| entry.held.is_none());
-            holder.filter(|(_, entry)| !matches!(entry.held, Some((Source::Shutdown(None), _)))).map(|(id, _)| *id)
+            let active_view = vm_views.min_by_key(|(_, entry)| entry.held.is_none());
+            active_view.filter(|(_, entry)| !matches!(entry.held, Some((Source::Shutdown(None), _)))).map(|(id, _)| *id)
         };
         let Some(id) = id else { return };
         self.thaw(id, None).await;

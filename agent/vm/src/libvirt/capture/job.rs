@@ -86,28 +86,28 @@ impl Job {
         host: &Arc<Host>,
         number: u64,
         vm_state: DomainState,
-        found: Vec<DiskImage>,
+        disk_images: Vec<DiskImage>,
         (request, watched): (Asked, Option<u64>),
     ) -> Result<LiveInstant, Refusal> {
         let vm = vm_state.domain.id;
         let (socket, path) = domain_socket(host, &vm_state.domain, number)?;
-        let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, host.uses_monitor).await;
+        let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &disk_images, host.uses_monitor).await;
         host.last_writes.forget(vm);
         // Include the host name, since a migrated VM can have a bitmap with the same number from another host.
         let prefix = format!("{BITMAP_PREFIX}{}-", host.node);
         let new_bitmap =
-            (memory.is_used() || found.iter().any(|found| found.tracked)).then(|| format!("{prefix}{number}"));
+            (memory.is_used() || disk_images.iter().any(|disk| disk.tracked)).then(|| format!("{prefix}{number}"));
         let since = vm_state.domain.marks.iter().find(|recorded| Some(recorded.mark) == request.since).map(|since| {
             let started = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
             let watched = started.zip(watched).is_some_and(|(started, watched)| started >= watched);
-            let known = found.iter().filter(|found| found.tracked && since.layers(found, watched).is_some());
-            MarkRecord { disks: known.map(layers).collect(), ..since.clone() }
+            let covered_disks = disk_images.iter().filter(|disk| disk.tracked && since.layers(disk, watched).is_some());
+            MarkRecord { disks: covered_disks.map(layers).collect(), ..since.clone() }
         });
-        let files = served_disks(&found).map(|found| host.scratch.file(number, found.image.target.as_str())).collect();
-        let mut job = Self { vm, socket, new_bitmap, memory, vm_state, disks: found, scratch_files: files };
+        let files = served_disks(&disk_images).map(|disk| host.scratch.file(number, disk.image.target.as_str())).collect();
+        let mut job = Self { vm, socket, new_bitmap, memory, vm_state, disks: disk_images, scratch_files: files };
         host.guard.arm(&job.job_cleanup())?;
         let opened = job.open(host, number, &path, since, request).await;
-        let images = job.disks.iter().map(|found| found.image.clone()).collect();
+        let images = job.disks.iter().map(|disk| disk.image.clone()).collect();
         match opened {
             Ok((views, None)) => Ok(LiveInstant { running: LiveSource::Job(Box::new(job)), views, images }),
             Ok((views, Some(idle))) => {
@@ -124,13 +124,13 @@ impl Job {
     /// Returns an idle view if nothing was written `since`, and then removes that checkpoint from libvirt.
     async fn try_idle(&self, host: &Host, since: &MarkRecord) -> Result<Option<IdleInstant>, Refusal> {
         // A real job is needed to remove leftovers, and to restart the bitmap of a disk whose layers have changed.
-        let declared = usize::from(!since.disks.is_empty());
-        let is_tidy = self.vm_state.checkpoints.len() == declared
+        let expected_checkpoints = usize::from(!since.disks.is_empty());
+        let has_no_leftovers = self.vm_state.checkpoints.len() == expected_checkpoints
             && self.memory.stale_bitmaps(&self.vm_state.domain.marks).is_empty();
-        let is_plain = !since.shared && is_tidy && self.vm_state.domain.marks.contains(since);
+        let is_mark_reusable = !since.shared && has_no_leftovers && self.vm_state.domain.marks.contains(since);
         let disks: Vec<&DiskImage> = served_disks(&self.disks).collect();
         let has_bitmap = |disk: &&DiskImage| disk.in_memory || since.disks.contains_key(disk.image.target.as_str());
-        if !is_plain || !disks.iter().all(has_bitmap) {
+        if !is_mark_reusable || !disks.iter().all(has_bitmap) {
             return Ok(None);
         }
         let Some(idle) = IdleInstant::detect(host, &self.vm_state, since, &disks, &self.memory).await else {
@@ -139,7 +139,7 @@ impl Job {
         if !self.has_same_layers().await {
             return Ok(None);
         }
-        if declared > 0 {
+        if expected_checkpoints > 0 {
             let command = ["checkpoint-delete", &self.vm.to_string(), &since.checkpoint, "--metadata"];
             host.virsh.run(CHANGE, &command).await?;
         }
@@ -148,8 +148,8 @@ impl Job {
 
     /// Returns true if no backing chain has changed since the inspection, for example by a block pull.
     async fn has_same_layers(&self) -> bool {
-        let found = self.disks.clone();
-        aside(move || found.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false)
+        let disks = self.disks.clone();
+        aside(move || disks.iter().all(DiskImage::has_same_layers)).await.unwrap_or(false)
     }
 
     async fn open(
@@ -195,12 +195,12 @@ impl Job {
         plan.begin(host, self.vm).await?;
         host.guard.renew(self.vm);
         // One check suffices: no block pull can finish while the job is open.
-        let is_same = self.has_same_layers().await;
+        let are_layers_same = self.has_same_layers().await;
         let view = |disk: &DiskImage| {
             let target = &disk.image.target;
             let mut view = View::new(target.clone(), socket.to_owned(), target.to_string());
             view.changed =
-                (is_same && plan.is_incremental(disk)).then(|| format!("qemu:dirty-bitmap:{EXPORTED_BITMAP}"));
+                (are_layers_same && plan.is_incremental(disk)).then(|| format!("qemu:dirty-bitmap:{EXPORTED_BITMAP}"));
             view
         };
         let mut views: Vec<View> = served_disks(&self.disks).map(view).collect();
@@ -208,8 +208,8 @@ impl Job {
             self.export_memory_bitmaps(host, since, &mut views).await;
         }
         if let Some(since) = since.as_ref().filter(|since| since.shared) {
-            let now = offline_marks::dirty_ranges(&views, &self.disks).await;
-            offline_marks::verify(host, self.vm, since, &now, &mut views).await;
+            let dirty_ranges = offline_marks::dirty_ranges(&views, &self.disks).await;
+            offline_marks::verify(host, self.vm, since, &dirty_ranges, &mut views).await;
         }
         self.enable_direct_reads(&mut views).await;
         Ok((views, None))
@@ -217,13 +217,13 @@ impl Job {
 
     /// Enables direct file reads for `views` whose changes are unknown, if QEMU tracks their writes from now on.
     async fn enable_direct_reads(&self, views: &mut [View]) {
-        let (vm, recorded) = (self.vm, self.memory.tracked_disks());
-        let is_wanted = |(view, _): &(&mut View, _)| !view.is_tracked() && recorded.contains(view.target.as_str());
-        let all = views.iter_mut().zip(served_disks(&self.disks).map(|found| found.image.clone()));
-        let (wanted, images): (Vec<&mut View>, Vec<Image>) = all.filter(is_wanted).unzip();
-        if !wanted.is_empty() {
+        let (vm, tracked_targets) = (self.vm, self.memory.tracked_disks());
+        let may_read_directly = |(view, _): &(&mut View, _)| !view.is_tracked() && tracked_targets.contains(view.target.as_str());
+        let views_with_images = views.iter_mut().zip(served_disks(&self.disks).map(|disk| disk.image.clone()));
+        let (direct_views, images): (Vec<&mut View>, Vec<Image>) = views_with_images.filter(may_read_directly).unzip();
+        if !direct_views.is_empty() {
             let files = aside(move || direct::readable_files(vm, &images)).await.unwrap_or_default();
-            wanted.into_iter().zip(files).for_each(|(view, file)| view.direct = file);
+            direct_views.into_iter().zip(files).for_each(|(view, file)| view.direct = file);
         }
     }
 
@@ -248,34 +248,34 @@ impl Job {
 
     /// Returns true if the job is still running, which means that all data read so far is consistent.
     async fn is_active(&self, host: &Host) -> bool {
-        let open = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
+        let active_socket = job_socket(&host.virsh, self.vm).await.inspect_err(|failure| {
             tracing::warn!(vm = %self.vm, %failure, "cannot find out from libvirt whether a backup job is still running");
         });
-        open.is_ok_and(|open| open.as_ref() == Some(&self.socket))
+        active_socket.is_ok_and(|socket| socket.as_ref() == Some(&self.socket))
     }
 
     /// Ends the job. `marks` holds the new mark to record and the one earlier mark to keep. Returns true if the view
     /// stayed consistent.
     pub(in crate::libvirt) async fn end(self, host: &Arc<Host>, marks: Option<(Mark, Option<Mark>)>) -> bool {
-        let renewed = Moment::now();
+        let renewed_at = Moment::now();
         host.guard.renew(self.vm);
-        let held = self.is_active(host).await;
-        let is_clean = held && {
+        let is_consistent = self.is_active(host).await;
+        let is_clean = is_consistent && {
             let kept = self.record_marks(host, marks).await;
             let kept = kept.as_ref().unwrap_or(&self.vm_state.domain.marks);
-            let is_swept = self.memory.remove_stale(&host.virsh, kept).await;
+            let are_stale_removed = self.memory.remove_stale(&host.virsh, kept).await;
             // After a long stall, the guard may have aborted this job, and the current one may be another client's.
-            renewed.elapsed() < CHANGE && self.abort(host, kept).await && is_swept
+            renewed_at.elapsed() < CHANGE && self.abort(host, kept).await && are_stale_removed
         };
         self.close(host, is_clean).await;
-        held
+        is_consistent
     }
 
     /// Writes the new mark to the VM's metadata, and returns the marks that remain.
     async fn record_marks(&self, host: &Host, marks: Option<(Mark, Option<Mark>)>) -> Option<Vec<MarkRecord>> {
         let ((mark, keep), checkpoint) = marks.zip(self.new_bitmap.clone())?;
         let disks: BTreeMap<_, _> = self.disks.iter().filter(|disk| disk.tracked).map(layers).collect();
-        let before =
+        let earlier_marks =
             self.vm_state.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark).cloned();
         let new_mark = MarkRecord {
             mark,
@@ -285,7 +285,7 @@ impl Job {
             shared: false,
             stamp: idle::modification_stamp(served_disks(&self.disks)),
         };
-        let kept: Vec<MarkRecord> = [new_mark].into_iter().chain(before).collect();
+        let kept: Vec<MarkRecord> = [new_mark].into_iter().chain(earlier_marks).collect();
         if let Err(failure) = host.write_marks(self.vm, self.vm_state.persistent, true, &kept).await {
             tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
             return None;
@@ -303,8 +303,8 @@ impl Job {
             tracing::warn!(vm = %self.vm, %failure, "cannot abort a backup job; retrying when libvirt responds");
             let host = host.clone();
             tokio::spawn(async move {
-                for armed in [self.job_cleanup()].into_iter().chain(self.bitmap_cleanup()) {
-                    crate::libvirt::daemon::guard::run_cleanup(&host.virsh, &armed).await;
+                for cleanup in [self.job_cleanup()].into_iter().chain(self.bitmap_cleanup()) {
+                    crate::libvirt::daemon::guard::run_cleanup(&host.virsh, &cleanup).await;
                 }
                 self.release(&host);
             });
@@ -322,7 +322,7 @@ impl Job {
     }
 
     fn bitmap_cleanup(&self) -> Option<Cleanup> {
-        self.new_bitmap.clone().filter(|_| self.memory.is_used()).map(|own| Cleanup::Bitmap(self.vm, own))
+        self.new_bitmap.clone().filter(|_| self.memory.is_used()).map(|name| Cleanup::Bitmap(self.vm, name))
     }
 
     fn job_cleanup(&self) -> Cleanup {
@@ -331,7 +331,7 @@ impl Job {
 
     fn release(&self, host: &Host) {
         host.guard.disarm(&self.job_cleanup());
-        self.bitmap_cleanup().iter().for_each(|armed| host.guard.disarm(armed));
+        self.bitmap_cleanup().iter().for_each(|cleanup| host.guard.disarm(cleanup));
         self.scratch_files.iter().for_each(|file| drop(std::fs::remove_file(file)));
     }
 
@@ -386,7 +386,7 @@ impl BackupPlan<'_> {
     }
 
     fn backup_xml(&self, host: &Host) -> String {
-        let disks: String = self.disks.iter().map(|found| self.disk_xml(host, found)).collect();
+        let disks: String = self.disks.iter().map(|disk| self.disk_xml(host, disk)).collect();
         let since = self.since.map(|since| format!("<incremental>{}</incremental>", escaped(&since.checkpoint)));
         let socket = escaped(&self.socket.to_string_lossy());
         format!(
@@ -413,17 +413,17 @@ impl BackupPlan<'_> {
     }
 
     fn checkpoint(&self) -> Option<String> {
-        let own = self.new_bitmap?;
+        let bitmap_name = self.new_bitmap?;
         let disks = self.disks.iter().map(|disk| {
             let kind = if disk.tracked { "bitmap" } else { "no" };
             format!("<disk name='{}' checkpoint='{kind}'/>", disk.image.target)
         });
-        let (name, disks) = (escaped(own), disks.collect::<String>());
+        let (name, disks) = (escaped(bitmap_name), disks.collect::<String>());
         Some(format!("<domaincheckpoint><name>{name}</name><disks>{disks}</disks></domaincheckpoint>"))
     }
 }
 
 /// Returns the disks that the job serves over NBD.
-fn served_disks(found: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
-    found.iter().filter(|found| !found.read_only)
+fn served_disks(disks: &[DiskImage]) -> impl Iterator<Item = &DiskImage> {
+    disks.iter().filter(|disk| !disk.read_only)
 }

@@ -53,7 +53,7 @@ pub(super) fn shutdown_error(vm: VmId) -> Refusal {
 
 impl Drop for VmGuard {
     fn drop(&mut self) {
-        self.0.0.send_modify(|taken| _ = taken.remove(&self.1));
+        self.0.0.send_modify(|locked_vms| _ = locked_vms.remove(&self.1));
     }
 }
 

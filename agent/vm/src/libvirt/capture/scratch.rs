@@ -76,7 +76,7 @@ impl Scratch {
 
     /// Fails if QEMU, which runs with the UID and GID in `user`, cannot reach the scratch directory.
     pub(in crate::libvirt) fn check_reachable(&self, user: (u32, u32)) -> Result<(), Refusal> {
-        let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| !can_enter(&found, user));
+        let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|metadata| !can_enter(&metadata, user));
         let Some(closed) = self.folder.ancestors().find(closed) else { return Ok(()) };
         let message = format!(
             "the QEMU user (uid {}) cannot access directory {}, which it needs for scratch files",

@@ -75,9 +75,9 @@ struct Server {
 }
 
 /// Fails if a QEMU holds write locks on all image files. The VM then runs on another host, whose agent may be down.
-async fn check_no_writer(found: &[DiskImage]) -> Result<(), Refusal> {
+async fn check_no_writer(disks: &[DiskImage]) -> Result<(), Refusal> {
     let mut files: Vec<_> =
-        found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
+        disks.iter().filter(|disk| !disk.read_only).map(|disk| disk.image.path.clone()).collect();
     crate::aside::blocking(move || {
         files.retain(|file| file.is_file());
         if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::has_qemu_writer(file)) {
@@ -99,24 +99,24 @@ impl OfflineInstant {
         host: &Arc<Host>,
         run: u64,
         vm_state: DomainState,
-        found: &[DiskImage],
+        disk_images: &[DiskImage],
         request: Option<Asked>,
-        untouched: &OfflineMarks,
+        offline_mark_cache: &OfflineMarks,
     ) -> Result<(Self, Vec<View>), Refusal> {
         let (vm, since) = (vm_state.domain.id, request.and_then(|request| request.since));
         if vm_state.domain.run.is_none() {
-            check_no_writer(found).await?;
+            check_no_writer(disk_images).await?;
         }
         let layers: Vec<PathBuf> =
-            found.iter().flat_map(|found| &found.layers).map(|layer| layer.path.clone()).collect();
+            disk_images.iter().flat_map(|disk| &disk.layers).map(|layer| layer.path.clone()).collect();
         crate::aside::blocking(move || layers.iter().try_for_each(|layer| uncache_volumes(layer))).await?;
-        let stamps = Stamps::collect(host, vm, run, found).await;
-        let unchanged = since.is_some_and(|mark| untouched.is_unchanged_since(vm, mark, &stamps));
-        let is_unread = unchanged && request.is_some_and(|request| request.skips_unchanged);
-        let fronts = since.map(|mark| host.last_writes.overlays_since(vm, mark, &stamps, found)).unwrap_or_default();
-        let mut off = Self {
+        let stamps = Stamps::collect(host, vm, run, disk_images).await;
+        let unchanged = since.is_some_and(|mark| offline_mark_cache.is_unchanged_since(vm, mark, &stamps));
+        let skips_reading = unchanged && request.is_some_and(|request| request.skips_unchanged);
+        let overlays = since.map(|mark| host.last_writes.overlays_since(vm, mark, &stamps, disk_images)).unwrap_or_default();
+        let mut instant = Self {
             vm,
-            disks: found.to_vec(),
+            disks: disk_images.to_vec(),
             since: vm_state.domain.marks.iter().find(|recorded| Some(recorded.mark) == since).cloned(),
             written: DirtyRanges::new(),
             is_settled: stamps.are_settled(i128::from(host.clock.wall().0) * 1_000_000),
@@ -126,63 +126,63 @@ impl OfflineInstant {
             stamps,
         };
         let mut views = Vec::new();
-        for found in found.iter().filter(|_| request.is_some()) {
+        for disk in disk_images.iter().filter(|_| request.is_some()) {
             // Avoid opening unchanged disks: on DRBD, an open volume keeps other hosts from starting the VM.
-            let view = match is_unread && !found.can_store_bitmaps() {
-                true => Ok(IdleInstant::view(found)),
-                false => off.serve_disk(host, found, fronts.get(found.image.target.as_str())).await,
+            let view = match skips_reading && !disk.can_store_bitmaps() {
+                true => Ok(IdleInstant::view(disk)),
+                false => instant.serve_disk(host, disk, overlays.get(disk.image.target.as_str())).await,
             };
             match view {
                 Ok(view) => views.push(view),
                 Err(refusal) => {
-                    off.close(host).await;
+                    instant.close(host).await;
                     return Err(refusal);
                 }
             }
         }
-        let (last, mut views): (Vec<View>, Vec<View>) =
-            views.into_iter().partition(|view| fronts.contains_key(view.target.as_str()));
-        off.written = offline_marks::dirty_ranges(&views, found).await;
-        if let Some(since) = off.since.as_ref().filter(|since| since.shared) {
-            offline_marks::verify(host, vm, since, &off.written, &mut views).await;
+        let (overlay_views, mut views): (Vec<View>, Vec<View>) =
+            views.into_iter().partition(|view| overlays.contains_key(view.target.as_str()));
+        instant.written = offline_marks::dirty_ranges(&views, disk_images).await;
+        if let Some(since) = instant.since.as_ref().filter(|since| since.shared) {
+            offline_marks::verify(host, vm, since, &instant.written, &mut views).await;
         }
-        views.extend(last);
+        views.extend(overlay_views);
         views.iter_mut().for_each(|view| view.unchanged = unchanged);
-        Ok((off, views))
+        Ok((instant, views))
     }
 
-    /// Serves one disk, with the bitmap from the overlay `front` if given, and otherwise from its own image.
+    /// Serves one disk, with the bitmap from `overlay` if given, and otherwise from its own image.
     async fn serve_disk(
         &mut self,
         host: &Arc<Host>,
         disk: &DiskImage,
-        front: Option<&PathBuf>,
+        overlay: Option<&PathBuf>,
     ) -> Result<View, Refusal> {
-        let mut plain = options(&disk.image.path, disk.image.format);
+        let mut disk_options = options(&disk.image.path, disk.image.format);
         if is_indirect(&disk.image.path) {
             let helper =
                 Helper::start(host, self.vm_state.description.live_xml(), disk.image.target.as_str(), false).await?;
             let view = helper.view.clone();
             self.helpers.push(helper);
-            if front.is_none() {
+            if overlay.is_none() {
                 return Ok(view);
             }
             let server = json!({ "type": "unix", "path": view.socket });
-            plain = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
+            disk_options = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
         }
         // `qemu-nbd` cannot merge a bitmap that spans several layers.
-        let is_whole = |since: &&MarkRecord| {
+        let is_in_top_layer = |since: &&MarkRecord| {
             let top = disk.layers.first().and_then(|top| top.bitmap(&since.checkpoint));
             since.layers(disk, false) == Some(1) && top == Some(true)
         };
-        let (file, bitmap) = match front {
-            Some(front) => (overlay_options(front, &plain), Some(WITNESS_BITMAP.to_owned())),
-            None => (plain.clone(), self.since.as_ref().filter(is_whole).map(|since| since.checkpoint.clone())),
+        let (file, bitmap) = match overlay {
+            Some(overlay) => (overlay_options(overlay, &disk_options), Some(WITNESS_BITMAP.to_owned())),
+            None => (disk_options.clone(), self.since.as_ref().filter(is_in_top_layer).map(|since| since.checkpoint.clone())),
         };
         match self.start_nbd_server(host, &disk.image, &file, bitmap.as_deref()).await {
             Err(refusal) if bitmap.is_some() => {
                 tracing::warn!(vm = %self.vm_state.domain.name, %refusal, "change tracking was lost; the VM's disks will be resynced automatically");
-                self.start_nbd_server(host, &disk.image, &plain, None).await
+                self.start_nbd_server(host, &disk.image, &disk_options, None).await
             }
             served => served,
         }
@@ -215,9 +215,9 @@ impl OfflineInstant {
             _ = child.kill().await;
             return Err(refusal);
         }
-        let answered = wait_for_server(&mut child, &socket).await;
+        let readiness = wait_for_server(&mut child, &socket).await;
         self.servers.push(Server { child, armed, socket: socket.clone() });
-        answered.map_err(|why| {
+        readiness.map_err(|why| {
             let message = format!("disk '{}' of VM {} cannot be read: {why}", image.target, self.vm_state.domain.name);
             Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field(&format!("disk.{}", image.target))
@@ -247,23 +247,23 @@ impl OfflineInstant {
         host: &Host,
         run: Option<u64>,
         marks: Option<(Mark, Option<Mark>)>,
-        untouched: &OfflineMarks,
+        offline_mark_cache: &OfflineMarks,
     ) -> bool {
-        let held = self.is_consistent(host, run).await;
-        if let Some((mark, keep)) = marks.filter(|_| held) {
+        let is_consistent = self.is_consistent(host, run).await;
+        if let Some((mark, keep)) = marks.filter(|_| is_consistent) {
             if self.is_settled {
-                untouched.record(self.vm, mark, self.stamps.clone());
+                offline_mark_cache.record(self.vm, mark, self.stamps.clone());
             }
             host.last_writes.add_mark(self.vm, mark, keep);
             self.record_shared_mark(host, mark, keep).await;
         }
         self.close(host).await;
-        if let Some((mark, _)) = marks.filter(|_| held)
+        if let Some((mark, _)) = marks.filter(|_| is_consistent)
             && let Err(refusal) = create_initial_bitmaps(host, &self.vm_state, self.disks, self.stamps.run, mark).await
         {
             tracing::warn!(vm = %self.vm, %refusal, "cannot start change tracking; the VM's first replication cycle will read its disks in full");
         }
-        held
+        is_consistent
     }
 
     /// Records `mark` with the bitmaps of the base mark, a safe superset. No bitmap can be added while the VM is off.
@@ -272,8 +272,8 @@ impl OfflineInstant {
             return;
         };
         let new_mark = MarkRecord { mark, shared: true, ..since };
-        let before = self.vm_state.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
-        let kept: Vec<MarkRecord> = [&new_mark].into_iter().chain(before).cloned().collect();
+        let earlier_marks = self.vm_state.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
+        let kept: Vec<MarkRecord> = [&new_mark].into_iter().chain(earlier_marks).cloned().collect();
         offline_marks::save_ranges(host, self.vm, &new_mark, std::mem::take(&mut self.written), &kept).await;
         if let Err(failure) =
             host.write_marks(self.vm, self.vm_state.persistent, self.vm_state.domain.run.is_some(), &kept).await
@@ -293,34 +293,34 @@ impl OfflineInstant {
 }
 
 /// Returns true if the VM must be read from its images: it is off, or paused with inactive images.
-pub(in crate::libvirt) async fn is_off(vm_state: &DomainState, found: &[DiskImage]) -> bool {
+pub(in crate::libvirt) async fn is_off(vm_state: &DomainState, disks: &[DiskImage]) -> bool {
     vm_state.domain.run.is_none()
         || (vm_state.state.starts_with("paused")
-            && are_images_inactive(vm_state.domain.id, writable_paths(found)).await)
+            && are_images_inactive(vm_state.domain.id, writable_paths(disks)).await)
 }
 
 /// Computes [`Instant::may_be_outdated`](crate::instant::Instant::may_be_outdated) for a stopped VM.
-pub(super) async fn may_be_outdated(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<bool, Refusal> {
+pub(super) async fn may_be_outdated(host: &Host, vm: VmId, disks: &[DiskImage]) -> Result<bool, Refusal> {
     let replicas = host.private_dir.join(REPLICAS_FOLDER);
-    let images: Vec<_> = found.iter().filter(|found| !found.read_only).map(|found| found.image.path.clone()).collect();
+    let images: Vec<_> = disks.iter().filter(|disk| !disk.read_only).map(|disk| disk.image.path.clone()).collect();
     crate::aside::blocking(move || {
         Ok(!is_stopped_for_lock(&replicas, vm) && !images.iter().all(|image| shared_storage::is_shared(image)))
     })
     .await
 }
 
-fn writable_paths(found: &[DiskImage]) -> Vec<PathBuf> {
-    found.iter().filter(|found| !found.read_only).map(|found| stored_in(&found.image.path).to_owned()).collect()
+fn writable_paths(disks: &[DiskImage]) -> Vec<PathBuf> {
+    disks.iter().filter(|disk| !disk.read_only).map(|disk| stored_in(&disk.image.path).to_owned()).collect()
 }
 
 async fn are_images_inactive(vm: VmId, images: Vec<PathBuf>) -> bool {
     aside(move || !images.iter().any(|image| may_write(vm, image))).await.unwrap_or(false)
 }
 
-/// Returns the QEMU options that open the empty qcow2 image `front` as an overlay on `backing`.
-fn overlay_options(front: &Path, backing: &Value) -> Value {
-    let front = json!({ "driver": "file", "filename": front.to_string_lossy() });
-    json!({ "driver": "qcow2", "file": front, "backing": backing })
+/// Returns the QEMU options that open the empty qcow2 image `overlay` on top of `backing`.
+fn overlay_options(overlay: &Path, backing: &Value) -> Value {
+    let overlay = json!({ "driver": "file", "filename": overlay.to_string_lossy() });
+    json!({ "driver": "qcow2", "file": overlay, "backing": backing })
 }
 
 /// Returns true if the server sends its NBD greeting. It listens before it has opened the image and bitmap.

@@ -21,7 +21,7 @@ pub(in crate::libvirt) async fn diagnose(virsh: &Virsh, commands: &[&[&str]], fa
     let words = commands.concat();
     let vms: BTreeSet<VmId> = words.iter().filter_map(|word| word.parse().ok()).collect();
     let (Some(vm), 1, Trouble::Other) = (vms.first(), vms.len(), failure.trouble) else { return failure };
-    let trouble = classify(virsh, &vm.to_string(), &words, &failure.said).await.unwrap_or_else(|second| second.trouble);
+    let trouble = classify(virsh, &vm.to_string(), &words, &failure.said).await.unwrap_or_else(|query_failure| query_failure.trouble);
     Failure { trouble, ..failure }
 }
 
@@ -50,7 +50,7 @@ async fn classify(virsh: &Virsh, id: &str, words: &[&str], message: &str) -> Res
     match classify_running(virsh, id, words, message).await {
         // The VM may have stopped since the first check.
         Err(failure) if failure.trouble == Trouble::Other => classify_inactive(virsh, id).await?.ok_or(failure),
-        found => found,
+        result => result,
     }
 }
 

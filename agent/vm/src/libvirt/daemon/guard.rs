@@ -258,8 +258,8 @@ pub fn guard(arguments: &[OsString]) -> ExitCode {
         std::thread::spawn(move || {
             std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
         });
-        let left = track_leases(lines, async |overdue| run_cleanup(&virsh, &overdue).await).await;
-        run_all_cleanups(&virsh, left).await;
+        let still_armed = track_leases(lines, async |overdue| run_cleanup(&virsh, &overdue).await).await;
+        run_all_cleanups(&virsh, still_armed).await;
         drop(signals);
     });
     ExitCode::SUCCESS
@@ -368,7 +368,7 @@ pub(in crate::libvirt) async fn abort_job(virsh: &Virsh, vm: VmId, socket: &str)
 /// Removes the backup jobs, helper domains and checkpoints left by a previous service process. Must be called before
 /// this process starts a job. Returns the scratch files of jobs that could not be aborted.
 pub(in crate::libvirt) async fn clean_up_leftovers(virsh: &Virsh) -> Result<Vec<PathBuf>, Failure> {
-    let mut used = Vec::new();
+    let mut files_in_use = Vec::new();
     for vm in list_vms(virsh, &["list", "--uuid"]).await? {
         if is_helper(vm) {
             drop(destroy_helper(virsh, vm).await);
@@ -384,7 +384,7 @@ pub(in crate::libvirt) async fn clean_up_leftovers(virsh: &Virsh) -> Result<Vec<
             continue;
         };
         if abort_job(virsh, vm, &socket).await.is_err() {
-            used.extend(files);
+            files_in_use.extend(files);
         }
     }
     for vm in list_vms(virsh, &["list", "--all", "--with-checkpoint", "--uuid"]).await? {
@@ -393,7 +393,7 @@ pub(in crate::libvirt) async fn clean_up_leftovers(virsh: &Virsh) -> Result<Vec<
                  VM's next replication cycle");
         }
     }
-    Ok(used)
+    Ok(files_in_use)
 }
 
 async fn list_vms(virsh: &Virsh, command: &[&str]) -> Result<Vec<VmId>, Failure> {
@@ -407,8 +407,8 @@ fn terminate_server(pid: i32, socket: &str) -> bool {
         return true;
     }
     // If the process leads a group, signal its children too.
-    let end = |pid| kill_process_group(pid, Signal::TERM).or_else(|_| kill_process(pid, Signal::TERM));
-    Pid::from_raw(pid).is_none_or(|pid| end(pid).is_err())
+    let terminate = |pid| kill_process_group(pid, Signal::TERM).or_else(|_| kill_process(pid, Signal::TERM));
+    Pid::from_raw(pid).is_none_or(|pid| terminate(pid).is_err())
 }
 
 #[cfg(test)]

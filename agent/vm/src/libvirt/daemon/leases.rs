@@ -12,13 +12,13 @@ use tokio::time::sleep;
 use super::guard::Cleanup;
 use crate::codes;
 
-/// Reads the service's `lines` and calls `end` for each expired lease. Returns the cleanups still armed at EOF.
-pub(super) async fn track_leases(mut lines: mpsc::Receiver<String>, end: impl AsyncFn(Cleanup)) -> BTreeSet<Cleanup> {
+/// Reads the service's `lines` and calls `run_cleanup` for each expired lease. Returns the cleanups still armed at EOF.
+pub(super) async fn track_leases(mut lines: mpsc::Receiver<String>, run_cleanup: impl AsyncFn(Cleanup)) -> BTreeSet<Cleanup> {
     let expire = async |cleanup: Cleanup| {
         let Some(lease) = cleanup.lease() else { return };
         sleep(lease).await;
         _ = writeln!(std::io::stderr(), "the VM service did not release {cleanup} in time; cleaning it up");
-        end(cleanup).await;
+        run_cleanup(cleanup).await;
     };
     let mut armed = BTreeMap::<Cleanup, AbortHandle>::new();
     let mut leases = FuturesUnordered::new();

@@ -69,25 +69,25 @@ pub(in crate::libvirt) fn kill_group(leader: &Child) {
 }
 
 impl ShellPool {
-    /// Runs `commands` in a shell that keeps `held` open. Returns `None`, having run nothing, if no shell can do so.
+    /// Runs `commands` in a shell that keeps `held_fd` open. Returns `None`, having run nothing, if no shell can do so.
     pub(in crate::libvirt) async fn call(
         self: &Arc<Self>,
         (program, uri): (&OsStr, &str),
-        held: Option<&OwnedFd>,
+        held_fd: Option<&OwnedFd>,
         commands: &[&[&str]],
     ) -> Option<Output> {
         // readline treats anything but printable ASCII as editing keys.
-        let is_plain = commands.concat().concat().bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        let is_printable = commands.concat().concat().bytes().all(|byte| matches!(byte, b' '..=b'~'));
         let is_for_other_daemon = |command: &&[&str]| {
             command.first().is_some_and(|verb| FORWARDED_PREFIXES.iter().any(|kind| verb.starts_with(kind)))
         };
-        if !is_plain || commands.iter().any(is_for_other_daemon) || build_script(0, commands).len() > MAX_LINE_BYTES {
+        if !is_printable || commands.iter().any(is_for_other_daemon) || build_script(0, commands).len() > MAX_LINE_BYTES {
             return None;
         }
-        let held_inode = held.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
+        let held_inode = held_fd.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
         let mut shell = match self.take_idle(held_inode) {
             Some(shell) => shell,
-            None => Shell::start(program, uri, held, held_inode).await?,
+            None => Shell::start(program, uri, held_fd, held_inode).await?,
         };
         let (output, is_usable) = shell.run(commands).await;
         if is_usable {
@@ -100,8 +100,8 @@ impl ShellPool {
     fn take_idle(&self, held_inode: Option<u64>) -> Option<Shell> {
         let shells = &mut self.0.lock().shells;
         shells.retain_mut(|(_, shell)| shell.is_healthy());
-        let place = shells.iter().rposition(|(_, shell)| shell.held_inode == held_inode)?;
-        Some(shells.remove(place).1)
+        let index = shells.iter().rposition(|(_, shell)| shell.held_inode == held_inode)?;
+        Some(shells.remove(index).1)
     }
 
     fn put_back(self: &Arc<Self>, shell: Shell) {
@@ -130,10 +130,10 @@ async fn sweep_idle_shells(shells: Weak<ShellPool>) {
 
 impl Shell {
     /// Starts a shell, and waits until it has connected and responded.
-    async fn start(program: &OsStr, uri: &str, held: Option<&OwnedFd>, held_inode: Option<u64>) -> Option<Self> {
+    async fn start(program: &OsStr, uri: &str, held_fd: Option<&OwnedFd>, held_inode: Option<u64>) -> Option<Self> {
         let (socket, child_socket) = std::os::unix::net::UnixStream::pair().ok()?;
         socket.set_nonblocking(true).ok()?;
-        let held = held.map(OwnedFd::try_clone).transpose().ok()?;
+        let held_fd = held_fd.map(OwnedFd::try_clone).transpose().ok()?;
         let mut process = Command::new("/bin/sh")
             .args(["-c", LAUNCH_SCRIPT, "sh"])
             .arg(program)
@@ -141,7 +141,7 @@ impl Shell {
             // Force English output, and ignore the user's key bindings and history.
             .envs([("LC_ALL", "C"), ("TERM", "dumb"), ("INPUTRC", "/dev/null"), ("XDG_CACHE_HOME", "/dev/null")])
             .stdin(OwnedFd::from(child_socket))
-            .stdout(held.map_or_else(Stdio::null, Stdio::from))
+            .stdout(held_fd.map_or_else(Stdio::null, Stdio::from))
             .stderr(Stdio::piped())
             .process_group(0)
             .spawn()
@@ -160,8 +160,8 @@ impl Shell {
     /// Runs `commands`. Returns their output, and whether the shell can be reused.
     async fn run(&mut self, commands: &[&[&str]]) -> (Output, bool) {
         // The end marker gets its own line, because one invalid option makes `virsh` skip a whole line.
-        let (end, typed) = (output_marker(self.nonce, "end"), input_marker(self.nonce, "end"));
-        let input = format!("{}\necho --err {typed}; echo {typed}\n", build_script(self.nonce, commands));
+        let (end, end_input) = (output_marker(self.nonce, "end"), input_marker(self.nonce, "end"));
+        let input = format!("{}\necho --err {end_input}; echo {end_input}\n", build_script(self.nonce, commands));
         let (mut answer, mut errors, last_error) = (Vec::new(), Vec::new(), format!("error: {end}\n"));
         let exchange = async {
             let is_sent = self.socket.write_all(input.as_bytes()).await.is_ok();

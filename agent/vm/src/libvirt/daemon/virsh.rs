@@ -267,7 +267,7 @@ impl Virsh {
     ) -> Result<(Vec<String>, Option<Failure>), Failure> {
         match self.each_undiagnosed(deadline, commands).await? {
             (answers, Some(failure)) => Ok((answers, Some(diagnosis::diagnose(self, commands, failure).await))),
-            good => Ok(good),
+            result => Ok(result),
         }
     }
 
@@ -282,8 +282,8 @@ impl Virsh {
             // `virsh` exited before it had run all commands.
             return Err(parse_failure(&errors));
         }
-        let good = succeeded && errors.trim().is_empty();
-        Ok((answers, (!good).then(|| parse_failure(&errors))))
+        let is_success = succeeded && errors.trim().is_empty();
+        Ok((answers, (!is_success).then(|| parse_failure(&errors))))
     }
 
     /// Returns a `virsh` command for a long-running subcommand, such as `event`.

@@ -64,9 +64,9 @@ struct HelperName {
 
 impl HelperNames {
     fn reserve(&self) -> HelperName {
-        let mut taken = self.0.lock();
-        let number = (1..=taken.len()).find(|number| !taken.contains(number)).unwrap_or(taken.len() + 1);
-        taken.insert(number);
+        let mut used_numbers = self.0.lock();
+        let number = (1..=used_numbers.len()).find(|number| !used_numbers.contains(number)).unwrap_or(used_numbers.len() + 1);
+        used_numbers.insert(number);
         HelperName { all: self.clone(), number }
     }
 }
@@ -278,8 +278,8 @@ impl OpenImages {
         opening: &Opening,
     ) -> Result<View, Refusal> {
         let key = (vm, opening.image.path.clone(), opening.retired.is_some() || opening.in_place);
-        let known = self.0.lock().get(&key).map(|helper| (helper.id, helper.view.clone()));
-        if let Some((id, view)) = known
+        let existing = self.0.lock().get(&key).map(|helper| (helper.id, helper.view.clone()));
+        if let Some((id, view)) = existing
             && host.virsh.run(ASK, &["domid", &id.to_string()]).await.is_ok()
         {
             return Ok(view);
@@ -293,8 +293,8 @@ impl OpenImages {
             return Err(Refusal::not_found("disk", &key.1.to_string_lossy()));
         }
         // Spawn a task, so that a cancelled caller cannot leave a half-started helper.
-        let (host, target, writes) = (host.clone(), target.to_owned(), key.2);
-        let started = tokio::spawn(async move { Helper::start(&host, &definition, &target, writes).await });
+        let (host, target, is_writable) = (host.clone(), target.to_owned(), key.2);
+        let started = tokio::spawn(async move { Helper::start(&host, &definition, &target, is_writable).await });
         let helper =
             started.await.map_err(|error| Refusal::new(Class::Failed, codes::INTERNAL, error.to_string()))??;
         let view = helper.view.clone();
@@ -304,14 +304,14 @@ impl OpenImages {
 
     /// Stops the helpers of `vm`, or all helpers if it is `None`.
     pub(in crate::libvirt) async fn close(&self, vm: Option<VmId>) {
-        let ended: Vec<Helper> = {
+        let closing: Vec<Helper> = {
             let mut all = self.0.lock();
-            let (ended, left): (BTreeMap<_, _>, _) =
-                std::mem::take(&mut *all).into_iter().partition(|((owner, ..), _)| vm.is_none_or(|vm| vm == *owner));
-            *all = left;
-            ended.into_values().collect()
+            let (closing, remaining): (BTreeMap<_, _>, _) =
+                std::mem::take(&mut *all).into_iter().partition(|((helper_vm, ..), _)| vm.is_none_or(|vm| vm == *helper_vm));
+            *all = remaining;
+            closing.into_values().collect()
         };
-        futures_util::future::join_all(ended.into_iter().map(Helper::destroy)).await;
+        futures_util::future::join_all(closing.into_iter().map(Helper::destroy)).await;
     }
 
     /// Returns the VMs that have an open image.

@@ -94,8 +94,8 @@ impl DiskImage {
 
     /// Returns true if the backing chain is unchanged since the inspection. Performs blocking I/O.
     pub(in crate::libvirt) fn has_same_layers(&self) -> bool {
-        let now = layers::chain(&self.image.path, self.image.format == ImageFormat::Qcow2);
-        now.iter().map(|layer| &layer.id).eq(self.layers.iter().map(|layer| &layer.id))
+        let current_layers = layers::chain(&self.image.path, self.image.format == ImageFormat::Qcow2);
+        current_layers.iter().map(|layer| &layer.id).eq(self.layers.iter().map(|layer| &layer.id))
     }
 }
 
@@ -262,7 +262,7 @@ pub(in crate::libvirt) fn replication_error(
     domain: &Domain,
     inspected: &[Result<DiskImage, Refusal>],
 ) -> Option<Refusal> {
-    let mut errors: Vec<Refusal> = inspected.iter().filter_map(|inspected| inspected.as_ref().err().cloned()).collect();
+    let mut errors: Vec<Refusal> = inspected.iter().filter_map(|result| result.as_ref().err().cloned()).collect();
     // The first error determines the code. Put `NotMeasured` first, because callers wait for it to clear.
     errors.sort_by_key(|error| Code::of(error) != Some(Code::NotMeasured));
     if domain.has_nvdimm {
@@ -274,18 +274,18 @@ pub(in crate::libvirt) fn replication_error(
         inspected
             .iter()
             .flatten()
-            .filter(|inspected| is_encrypted(&inspected.image.path))
+            .filter(|disk| is_encrypted(&disk.image.path))
             .map(unencrypted_replica_error),
     );
-    let mut scanned: Vec<&DiskImage> =
-        inspected.iter().flatten().filter(|inspected| inspected.is_untracked()).collect();
+    let mut untracked_disks: Vec<&DiskImage> =
+        inspected.iter().flatten().filter(|disk| disk.is_untracked()).collect();
     // Reject the largest disks, until the remaining ones fit within the limit.
-    scanned.sort_by_key(|inspected| inspected.image.bytes);
+    untracked_disks.sort_by_key(|disk| disk.image.bytes);
     let mut bytes = 0;
-    for inspected in scanned {
-        bytes += inspected.image.bytes;
+    for disk in untracked_disks {
+        bytes += disk.image.bytes;
         if bytes > MAX_UNTRACKED_BYTES {
-            let mut refusal = untracked_disk_error(domain, &inspected.image);
+            let mut refusal = untracked_disk_error(domain, &disk.image);
             refusal
                 .remedy
                 .get_or_insert_default()
@@ -339,14 +339,14 @@ pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -
     let is_device = path.starts_with("/dev");
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let remedy = if is_device {
-        let small = format!("FOLDER/{name}.qcow2");
-        let (small, none) = (shell_quote(Path::new(&small)), shell_quote(Path::new(&format!("{small}.none"))));
+        let wrapper = format!("FOLDER/{name}.qcow2");
+        let (wrapper, dummy) = (shell_quote(Path::new(&wrapper)), shell_quote(Path::new(&format!("{wrapper}.none"))));
         let (bytes, device) = (image.bytes, shell_quote(path));
         format!(
             "with libvirt 10.10 or newer, stop the VM and wrap the device, which is not modified, in a small \
-             qcow2 file: `qemu-img create -f qcow2 -o data_file={none},data_file_raw=on {small} {bytes} && \
-             qemu-img amend -f qcow2 -o data_file={device} {small} && rm {none}`; then point disk {target} at \
-             {small} with type='qcow2' (`virsh edit {id}`). If several hosts can run the VM, FOLDER must be on \
+             qcow2 file: `qemu-img create -f qcow2 -o data_file={dummy},data_file_raw=on {wrapper} {bytes} && \
+             qemu-img amend -f qcow2 -o data_file={device} {wrapper} && rm {dummy}`; then point disk {target} at \
+             {wrapper} with type='qcow2' (`virsh edit {id}`). If several hosts can run the VM, FOLDER must be on \
              shared storage",
             id = domain.id
         )

@@ -39,7 +39,7 @@ pub struct Layer {
 impl Layer {
     /// Returns whether the bitmap `name` is complete, or `None` if the layer does not have it.
     pub(in crate::libvirt) fn bitmap(&self, name: &str) -> Option<bool> {
-        self.bitmaps.iter().find(|(found, _)| found == name).map(|(_, complete)| *complete)
+        self.bitmaps.iter().find(|(bitmap_name, _)| bitmap_name == name).map(|(_, complete)| *complete)
     }
 }
 
@@ -80,7 +80,7 @@ fn read_header(layer: &mut Layer) -> Option<(PathBuf, bool)> {
     // A program without bitmap support clears this autoclear bit when it writes the image.
     if is_v3 && read_be_uint(&header, 88, 8)? & 1 == 1 {
         layer.bitmaps = find_extension(&header, start, EXT_BITMAPS)
-            .and_then(|place| read_bitmaps(&file, place))
+            .and_then(|extension| read_bitmaps(&file, extension))
             .unwrap_or_default();
     }
     let at = read_be_uint(&header, 8, 8).filter(|at| *at > 0)? as usize;
@@ -89,20 +89,20 @@ fn read_header(layer: &mut Layer) -> Option<(PathBuf, bool)> {
     Some((backing_file, find_extension(&header, start, EXT_BACKING_FORMAT) == Some(b"qcow2")))
 }
 
-fn find_extension(header: &[u8], mut at: usize, wanted: u64) -> Option<&[u8]> {
+fn find_extension(header: &[u8], mut at: usize, wanted_kind: u64) -> Option<&[u8]> {
     loop {
         let (kind, length) =
             (read_be_uint(header, at, 4).filter(|kind| *kind != 0)?, read_be_uint(header, at + 4, 4)? as usize);
-        if kind == wanted {
+        if kind == wanted_kind {
             return header.get(at + 8..)?.get(..length);
         }
         at += 8 + length.next_multiple_of(8);
     }
 }
 
-fn read_bitmaps(file: &File, place: &[u8]) -> Option<Vec<(String, bool)>> {
+fn read_bitmaps(file: &File, extension: &[u8]) -> Option<Vec<(String, bool)>> {
     let directory =
-        read_bytes_at(file, read_be_uint(place, 16, 8)?, read_be_uint(place, 8, 8)?.min(MAX_DIRECTORY_BYTES) as usize)?;
+        read_bytes_at(file, read_be_uint(extension, 16, 8)?, read_be_uint(extension, 8, 8)?.min(MAX_DIRECTORY_BYTES) as usize)?;
     let mut at = 0;
     let entries = std::iter::from_fn(|| {
         let entry = directory.get(at..)?;

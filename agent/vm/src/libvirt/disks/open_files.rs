@@ -24,8 +24,8 @@ pub(super) fn qemu_processes(vm: VmId) -> Vec<Process> {
 /// Returns the `/proc` links to the files that the QEMU of `vm` has open.
 pub(in crate::libvirt) fn open_descriptors(vm: VmId) -> Vec<PathBuf> {
     let pids = qemu_processes(vm).into_iter().map(|process| process.pid);
-    let open = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
-    open.map(|descriptor| descriptor.path()).collect()
+    let descriptors = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
+    descriptors.map(|descriptor| descriptor.path()).collect()
 }
 
 /// Returns true unless the QEMU of `vm` is known to hold no write lock on `image`. A VM that was restored or migrated
@@ -39,8 +39,8 @@ pub(in crate::libvirt) fn may_write(vm: VmId, image: &Path) -> bool {
     // Locks belong to a device node, and libvirt gives each QEMU a private `/dev`.
     let device = identity(image);
     // Do not stat QEMU's other files, which may be on a hung mount.
-    let is_node = |open: &PathBuf| fs::read_link(open).is_ok_and(|name| name.starts_with("/dev"));
+    let is_node = |descriptor: &PathBuf| fs::read_link(descriptor).is_ok_and(|name| name.starts_with("/dev"));
     let nodes: Vec<PathBuf> =
-        open_descriptors(vm).into_iter().filter(|open| is_node(open) && identity(open) == device).collect();
+        open_descriptors(vm).into_iter().filter(|descriptor| is_node(descriptor) && identity(descriptor) == device).collect();
     nodes.is_empty() || !nodes.iter().all(|node| is_unlocked(node))
 }

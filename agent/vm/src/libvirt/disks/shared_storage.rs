@@ -16,7 +16,7 @@ const SHARED_FILE_SYSTEMS: [u32; 6] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_
 pub(in crate::libvirt) fn is_shared(image: &Path) -> bool {
     let file = stored_in(image);
     let is_on_shared_file_system =
-        || statfs(file).is_ok_and(|found| SHARED_FILE_SYSTEMS.contains(&(found.f_type as u32)));
+        || statfs(file).is_ok_and(|stats| SHARED_FILE_SYSTEMS.contains(&(stats.f_type as u32)));
     network_name(image).is_some() || (file.is_file() && is_on_shared_file_system())
 }
 
@@ -24,11 +24,11 @@ pub(in crate::libvirt) fn is_shared(image: &Path) -> bool {
 pub(in crate::libvirt) fn data_files(disk: &DiskImage) -> Vec<(&Path, PathBuf)> {
     // Only qcow2 layers have a size. Never parse a raw layer, whose first bytes the guest controls.
     let qcow2 = disk.layers.iter().filter(|layer| layer.bytes > 0).map(|layer| layer.path.as_path());
-    qcow2.filter_map(|front| Some((front, links::written(front).ok()?.into_iter().nth(1)?))).collect()
+    qcow2.filter_map(|qcow2_file| Some((qcow2_file, links::written(qcow2_file).ok()?.into_iter().nth(1)?))).collect()
 }
 
 /// Returns true if a qcow2 file with an external data file is on local storage; see
 /// [`Instant::has_local_front`](crate::instant::Instant::has_local_front). Performs blocking I/O.
 pub(in crate::libvirt) fn has_local_front(disks: &[DiskImage]) -> bool {
-    disks.iter().filter(|disk| !disk.read_only).flat_map(data_files).any(|(front, _)| !is_shared(front))
+    disks.iter().filter(|disk| !disk.read_only).flat_map(data_files).any(|(qcow2_file, _)| !is_shared(qcow2_file))
 }

@@ -41,12 +41,12 @@ impl SizeCache {
         self.put(path, Ok(bytes), None);
     }
 
-    fn put(&self, path: &Path, size: Result<u64, Refusal>, due: Option<Instant>) {
+    fn put(&self, path: &Path, size: Result<u64, Refusal>, retry_at: Option<Instant>) {
         let mut cached = self.measured.lock();
         if cached.len() >= MAX_CACHED_SIZES {
             cached.pop_first();
         }
-        cached.insert(path.to_owned(), (size, due));
+        cached.insert(path.to_owned(), (size, retry_at));
     }
 }
 
@@ -79,8 +79,8 @@ impl Host {
             bytes.iter().for_each(|bytes| self.sizes.record(&path, *bytes));
             return Some(bytes.ok_or_else(not_measured));
         }
-        let (size, due) = cached.unwrap_or_else(|| (Err(not_measured()), Some(Instant::now())));
-        if due.is_some_and(|due| due <= Instant::now()) {
+        let (size, retry_at) = cached.unwrap_or_else(|| (Err(not_measured()), Some(Instant::now())));
+        if retry_at.is_some_and(|retry_at| retry_at <= Instant::now()) {
             self.sizes.put(&path, size.clone(), None);
             tokio::spawn(self.clone().measure_with_helper(vm, disk.target.clone(), path));
         }

@@ -63,14 +63,14 @@ pub(in crate::libvirt) async fn scan_file_uses(virsh: &Virsh, replicas: &Path) -
             definitions.push((User::SetAside(domain.id, domain.name), xml));
         }
     }
-    let mut named = Vec::new();
+    let mut files_by_user = Vec::new();
     for (user, xml) in definitions {
-        named.push((user, referenced_files(virsh, &Element::domain(&xml)?).await?));
+        files_by_user.push((user, referenced_files(virsh, &Element::domain(&xml)?).await?));
     }
     blocking(move || {
-        start_probes(named.iter().flat_map(|(_, files)| files).map(|(path, _)| path.as_path()));
+        start_probes(files_by_user.iter().flat_map(|(_, files)| files).map(|(path, _)| path.as_path()));
         let mut uses = Vec::new();
-        for (user, files) in named {
+        for (user, files) in files_by_user {
             for (path, is_qcow2) in files {
                 uses.extend(if is_qcow2 {
                     FileUse::of_image(&path, &user)?

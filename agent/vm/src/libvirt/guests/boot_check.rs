@@ -49,23 +49,23 @@ pub(in crate::libvirt) async fn probe_guest(virsh: &Virsh, domain: &Domain, requ
         guest.is_open = is_port_open(domain, candidates.copied().take(MAX_ADDRESSES).collect(), port).await;
     }
     if let Some(file) = &request.screenshot {
-        let fresh = file.with_extension("new");
-        run_virsh(&["screenshot", &id, "--file", &fresh.to_string_lossy()]).await;
-        save_as_png(&fresh, file).await;
+        let temp_file = file.with_extension("new");
+        run_virsh(&["screenshot", &id, "--file", &temp_file.to_string_lossy()]).await;
+        save_as_png(&temp_file, file).await;
     }
     guest
 }
 
-/// Moves the screenshot `fresh` to `file` as PNG. Before 9.0, libvirt writes PPM, which browsers cannot show.
-async fn save_as_png(fresh: &Path, file: &Path) {
-    let (fresh, file) = (fresh.to_owned(), file.to_owned());
+/// Moves the screenshot `temp_file` to `file` as PNG. Before 9.0, libvirt writes PPM, which browsers cannot show.
+async fn save_as_png(temp_file: &Path, file: &Path) {
+    let (temp_file, file) = (temp_file.to_owned(), file.to_owned());
     _ = crate::aside::aside(move || {
-        let bytes = std::fs::read(&fresh)?;
+        let bytes = std::fs::read(&temp_file)?;
         if !bytes.starts_with(b"\x89PNG") {
-            let Some(png) = ppm_to_png(&bytes) else { return std::fs::remove_file(&fresh) };
-            std::fs::write(&fresh, png)?;
+            let Some(png) = ppm_to_png(&bytes) else { return std::fs::remove_file(&temp_file) };
+            std::fs::write(&temp_file, png)?;
         }
-        std::fs::rename(&fresh, file)
+        std::fs::rename(&temp_file, file)
     })
     .await;
 }
@@ -93,9 +93,9 @@ fn parse_os_name(text: &str) -> String {
     let field = |name: &str| {
         text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
     };
-    let named = field("os.pretty-name").map(str::to_owned);
-    let named = named.or_else(|| Some(format!("kernel {}", field("os.kernel-release")?))).unwrap_or_default();
-    sanitize_text(&named, 80)
+    let os_name = field("os.pretty-name").map(str::to_owned);
+    let os_name = os_name.or_else(|| Some(format!("kernel {}", field("os.kernel-release")?))).unwrap_or_default();
+    sanitize_text(&os_name, 80)
 }
 
 /// Parses the output of `virsh domifaddr --full` into pairs of MAC and IPv4 address.
@@ -112,15 +112,15 @@ fn parse_addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
 /// another machine could answer, such as the production VM.
 async fn is_port_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option<bool> {
     let table = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
-    let (routes, mut found) = (table("route"), None);
+    let (routes, mut is_open) = (table("route"), None);
     for address in addresses.into_iter().filter(|address| is_on_link(&routes, *address)) {
         let is_connected = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await, Ok(Ok(_)));
         if is_connected && arp_macs(&table("arp"), address).any(|mac| has_mac(domain, mac)) {
             return Some(true);
         }
-        found = Some(false);
+        is_open = Some(false);
     }
-    found
+    is_open
 }
 
 /// Returns true if `routes`, from `/proc/net/route`, reaches `address` without a gateway.

@@ -106,7 +106,7 @@ async fn serve_qemu(listener: TcpListener, user: u32, mut queued: mpsc::Receiver
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
-        if loopback::user_of(&stream).await.is_some_and(|found| [0, user].contains(&found)) {
+        if loopback::user_of(&stream).await.is_some_and(|peer_uid| [0, user].contains(&peer_uid)) {
             _ = stream.set_nodelay(true);
             cable::carry(stream, &mut queued, |frame| _ = to_agent.lock().as_ref().map(|to| to.try_send(frame))).await;
         }

@@ -68,7 +68,7 @@ impl FrozenGuest {
     /// Thaws the guest and returns how long it was frozen. An error can mean that it thawed early, as Windows does.
     pub(in crate::libvirt) async fn thaw(self) -> Result<Duration, String> {
         let thawed = run_agent_command(&self.host.virsh, self.vm, "domfsthaw").await;
-        let took = self.host.clock.now().since(self.frozen_at);
+        let freeze_time = self.host.clock.now().since(self.frozen_at);
         if thawed.is_ok() {
             self.release()
         } else {
@@ -76,10 +76,10 @@ impl FrozenGuest {
         }
         thawed.map_err(|failure| failure.said)?;
         // The guard may have thawed the guest before the point-in-time view was created.
-        if took >= MAX_FREEZE_TIME {
+        if freeze_time >= MAX_FREEZE_TIME {
             return Err(format!("the freeze took longer than {} s", MAX_FREEZE_TIME.as_secs()));
         }
-        Ok(took)
+        Ok(freeze_time)
     }
 
     fn thaw_in_background(self) {

@@ -50,8 +50,8 @@ pub(super) async fn query_resources() -> BTreeMap<VmId, (Resource, Domain)> {
         let domain = Domain::parse(&std::fs::read_to_string(&resource.file).ok()?).ok()?;
         Some((domain.id, (resource, domain)))
     };
-    let Some(found) = query.await else { return BTreeMap::new() };
-    aside(move || found.into_iter().filter_map(with_domain).collect()).await.unwrap_or_default()
+    let Some(resources) = query.await else { return BTreeMap::new() };
+    aside(move || resources.into_iter().filter_map(with_domain).collect()).await.unwrap_or_default()
 }
 
 /// Returns true if Pacemaker is stopping a resource other than a VM, such as a volume group or DRBD.
@@ -87,7 +87,7 @@ fn parse_resources(configured: &str, status: &str, local_node: &str) -> Option<V
         let state = states.get(id)?;
         let hosts = || state.children().filter_map(|node| node.attribute("name"));
         let is_member = |node: &Node<'_, '_>| {
-            node.has_tag_name("primitive") && node.parent().is_some_and(|all| all.has_tag_name("group"))
+            node.has_tag_name("primitive") && node.parent().is_some_and(|parent| parent.has_tag_name("group"))
         };
         let later = primitive.next_siblings().skip(1).filter(is_member).filter_map(|member| member.attribute("id"));
         Some(Resource {

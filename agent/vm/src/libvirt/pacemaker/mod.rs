@@ -75,14 +75,14 @@ pub(super) fn was_managed(replicas: &Path, vm: VmId) -> bool {
 
 impl Pacemaker {
     pub(super) fn new(host: Arc<Host>) -> Self {
-        let (known, notes, confirmed, turn) = Default::default();
-        Self { host, resources: known, notes, confirmed_locks: confirmed, saved_states: turn }
+        let (resources, notes, confirmed_locks, saved_states) = Default::default();
+        Self { host, resources, notes, confirmed_locks, saved_states }
     }
 
     /// Reloads the VM resources from Pacemaker.
     pub(super) async fn refresh(&self) {
-        let found = cluster::query_resources().await;
-        *self.resources.lock() = found;
+        let resources = cluster::query_resources().await;
+        *self.resources.lock() = resources;
     }
 
     /// Returns true if `vm` was a Pacemaker resource at the last refresh.
@@ -131,9 +131,9 @@ impl Pacemaker {
 
     /// Returns `obstacles` without those that Pacemaker support resolves, plus the notes on Pacemaker's VMs.
     pub(super) fn notes(&self, obstacles: Vec<Note>) -> Vec<Note> {
-        let known = self.resources.lock();
+        let resources = self.resources.lock();
         let reworded = |note: Note| {
-            let Some((resource, _)) = known.get(&note.vm).filter(|_| note.code == codes::VM_TRANSIENT) else {
+            let Some((resource, _)) = resources.get(&note.vm).filter(|_| note.code == codes::VM_TRANSIENT) else {
                 return Some(note);
             };
             let id = &resource.id;
@@ -204,7 +204,7 @@ impl Pacemaker {
 
     /// Prepares for undefining `vm`, and deletes its saved definition. The returned guard blocks other changes.
     pub(super) async fn retire(&self, vm: VmId) -> Result<MutexGuard<'_, SavedStates>, Refusal> {
-        let turn = self.saved_states.lock().await;
+        let guard = self.saved_states.lock().await;
         // If Pacemaker runs the VM on another host, this one has only a definition that was left behind.
         if let Some(resource) = self.query_resource(vm).await.filter(|resource| !resource.is_elsewhere) {
             if !resource.is_disabled {
@@ -212,7 +212,7 @@ impl Pacemaker {
             }
             self.write_state_file(self.state_file(vm, "left"), String::new()).await?;
         }
-        self.delete_definition(vm).await.map(|()| turn)
+        self.delete_definition(vm).await.map(|()| guard)
     }
 
     /// Hands a VM that has returned home to Pacemaker without a restart, unless its disks or name differ from the file.
@@ -233,12 +233,12 @@ impl Pacemaker {
                 resource.refresh().await?;
             }
             // If enabled before it has detected the VM here, Pacemaker would start a second instance.
-            let found = async {
+            let detection = async {
                 while !self.query_resource(vm).await.is_some_and(|current| current.is_here) {
                     sleep(CHECK_INTERVAL).await;
                 }
             };
-            timeout(ACTION_TIMEOUT, found).await.map_err(|_| timeout_error(&resource, "found"))?;
+            timeout(ACTION_TIMEOUT, detection).await.map_err(|_| timeout_error(&resource, "found"))?;
             resource.set_enabled(true).await?;
         }
         // An empty file allows Landfall to undefine the domain. `reconcile` fills it once the VM is a primary.
@@ -248,18 +248,18 @@ impl Pacemaker {
 
     /// Brings resources, domains and saved definitions in line with the table in the module documentation.
     pub(super) async fn reconcile(&self, catalog: &Catalog) {
-        let mut remembered = self.saved_states.lock().await;
+        let mut saved_states = self.saved_states.lock().await;
         self.refresh().await;
-        let (all, mut notes) = (self.resources.lock().clone(), Vec::new());
-        remembered.retain(|vm, _| all.contains_key(vm));
-        for (vm, (resource, file)) in all {
+        let (resources, mut notes) = (self.resources.lock().clone(), Vec::new());
+        saved_states.retain(|vm, _| resources.contains_key(vm));
+        for (vm, (resource, file)) in resources {
             let entry = catalog.get(vm).ok();
             let primary = entry.as_ref().filter(|entry| entry.domain.role == VmRole::Primary);
             notes.extend(primary.map(|primary| resource_note(&primary.domain, &resource, &file)));
             notes.extend(primary.and_then(|_| group_note(vm, &resource)));
             let result = match primary.filter(|primary| primary.domain.run.is_some()) {
                 _ if !resource.is_managed => Ok(()),
-                Some(running) => self.reconcile_running(running, &resource, &mut remembered).await,
+                Some(running) => self.reconcile_running(running, &resource, &mut saved_states).await,
                 None => self.reconcile_inactive(catalog, vm, &resource, entry.as_deref()).await,
             };
             if let Err(refusal) = result {
@@ -273,12 +273,12 @@ impl Pacemaker {
         &self,
         entry: &Entry,
         resource: &Resource,
-        known: &mut SavedStates,
+        saved_states: &mut SavedStates,
     ) -> Result<(), Refusal> {
         let (vm, state) = (entry.domain.id, (entry.run, entry.domain.disks.clone()));
         let is_handed_over = fs::metadata(self.state_file(vm, "xml")).is_ok_and(|file| file.len() == 0);
-        let is_wanted = is_handed_over || !entry.domain.marks.is_empty() || self.confirmed_locks.lock().contains(&vm);
-        if !is_wanted || (known.get(&vm) == Some(&state) && !is_handed_over) {
+        let needs_saved_copy = is_handed_over || !entry.domain.marks.is_empty() || self.confirmed_locks.lock().contains(&vm);
+        if !needs_saved_copy || (saved_states.get(&vm) == Some(&state) && !is_handed_over) {
             return Ok(());
         }
         if is_handed_over && !resource.is_disabled {
@@ -286,7 +286,7 @@ impl Pacemaker {
             drop(self.host.virsh.run(CHANGE, &["undefine", &vm.to_string(), "--keep-nvram"]).await);
         }
         self.save_definition(vm).await?;
-        known.insert(vm, state);
+        saved_states.insert(vm, state);
         Ok(())
     }
 
@@ -309,8 +309,8 @@ impl Pacemaker {
         else {
             return Ok(());
         };
-        let number = self.host.virsh.run(ASK, &["domid", &id]).await;
-        match number.as_ref().map(|number| number.trim()).map_err(|failure| failure.trouble) {
+        let domain_id = self.host.virsh.run(ASK, &["domid", &id]).await;
+        match domain_id.as_ref().map(|text| text.trim()).map_err(|failure| failure.trouble) {
             Ok("-") if resource.is_elsewhere && !resource.is_here => {
                 // Keep the TPM state, which the other host may share.
                 domains::undefine_keeping_files(&self.host.virsh, vm).await?;
@@ -327,9 +327,9 @@ impl Pacemaker {
     }
 }
 
-fn timeout_error(resource: &Resource, done: &str) -> Refusal {
+fn timeout_error(resource: &Resource, action: &str) -> Refusal {
     let message =
-        format!("Pacemaker has not {done} its resource {} within {} s", resource.id, ACTION_TIMEOUT.as_secs());
+        format!("Pacemaker has not {action} its resource {} within {} s", resource.id, ACTION_TIMEOUT.as_secs());
     Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message).remedy("run `crm_mon -1rf` to find the cause")
 }
 

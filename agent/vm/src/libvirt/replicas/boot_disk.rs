@@ -27,18 +27,18 @@ const TAR_OVERHEAD: u64 = 8192;
 /// Rebuilds the disk if `files` have changed. Deletes it if there are no files, one is missing, or they are too large.
 /// Returns true if the disk exists afterwards. Performs blocking I/O.
 pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>) -> Result<bool, Refusal> {
-    let record = path.with_extension("stamps");
+    let stamps_file = path.with_extension("stamps");
     let stamps: Option<Vec<_>> = files.iter().map(|(name, file)| Some((name, FileStamp::of(file).ok()??))).collect();
     let fits =
         |stamps: &Vec<(_, FileStamp)>| stamps.iter().map(|(_, stamp)| stamp.size).sum::<u64>() < BYTES - TAR_OVERHEAD;
     let Some(stamps) = stamps.filter(|stamps| !stamps.is_empty() && fits(stamps)) else {
-        return remove(&record).and_then(|()| remove(path)).map(|()| false);
+        return remove(&stamps_file).and_then(|()| remove(path)).map(|()| false);
     };
     let text = format!("{stamps:?}");
-    if path.exists() && fs::read_to_string(&record).is_ok_and(|known| known == text) {
+    if path.exists() && fs::read_to_string(&stamps_file).is_ok_and(|saved| saved == text) {
         return Ok(true);
     }
-    remove(&record)?;
+    remove(&stamps_file)?;
     let mut writer = ArchiveWriter::create(path)?;
     for (name, FileStamp { size, .. }) in stamps {
         let file = File::open(&files[name]).map_err(|error| fault("read", &files[name], &error))?;
@@ -47,7 +47,7 @@ pub(in crate::libvirt) fn update(path: &Path, files: &BTreeMap<String, PathBuf>)
     }
     // Sync the disk, because it is not rebuilt after a power cut.
     writer.finish(BYTES, true)?;
-    fs::write(&record, text).map_err(|error| fault("write", &record, &error))?;
+    fs::write(&stamps_file, text).map_err(|error| fault("write", &stamps_file, &error))?;
     Ok(true)
 }
 

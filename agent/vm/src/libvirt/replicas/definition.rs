@@ -223,7 +223,7 @@ impl Derivation<'_> {
     }
 
     fn add_obstacle(&mut self, code: &str, message: &str, remedy: &str) {
-        if self.result.obstacles.iter().all(|known| known.code != code) {
+        if self.result.obstacles.iter().all(|obstacle| obstacle.code != code) {
             self.result.obstacles.push(Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy));
         }
     }
@@ -269,11 +269,11 @@ fn push_note(notes: &mut Vec<Note>, vm: VmId, code: &str, message: String, remed
 /// Formats the first few `parts` as a quoted list, followed by the number omitted.
 fn format_list<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
     let mut parts = parts.into_iter();
-    let named = parts.by_ref().take(MAX_LISTED_PARTS).map(|part| landfall_proto::refusal::quoted(part));
-    let named = named.collect::<Vec<_>>().join(", ");
+    let list = parts.by_ref().take(MAX_LISTED_PARTS).map(|part| landfall_proto::refusal::quoted(part));
+    let list = list.collect::<Vec<_>>().join(", ");
     match parts.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
+        0 => list,
+        more => format!("{list} and {more} more"),
     }
 }
 

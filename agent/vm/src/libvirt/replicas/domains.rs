@@ -93,7 +93,7 @@ impl Domains {
         let listed = self.virsh.run(ASK, &["list", "--all", "--uuid", "--name"]).await?;
         let id = vm.to_string();
         let mut others = listed.lines().filter_map(|line| line.trim_end().split_once(' '));
-        let is_taken = others.any(|(other, taken)| other != id && taken == name);
+        let is_taken = others.any(|(other_id, other_name)| other_id != id && other_name == name);
         Ok(if is_taken { format!("{name} ({id})") } else { name.to_owned() })
     }
 
@@ -124,9 +124,9 @@ impl Domains {
             blocking(move || remove(&file)).await?;
         }
         defined.map(drop).map_err(|failure| {
-            let is_other = failure.trouble == Trouble::Other || failure.trouble == Trouble::MachineType;
+            let may_be_xml_error = failure.trouble == Trouble::Other || failure.trouble == Trouble::MachineType;
             let refusal = Refusal::from(failure).field("vm");
-            if !is_runnable || !is_other {
+            if !is_runnable || !may_be_xml_error {
                 return refusal;
             }
             refusal.remedy(format!(
@@ -157,12 +157,12 @@ impl Domains {
         if definition.all("devices/tpm").is_empty() {
             return self.undefine(domain).await;
         }
-        let kept = self.undefine_with(domain, Some("--keep-tpm")).await;
-        let Some(state) = tpm_folder(&definition).filter(|_| kept.is_err()) else { return kept };
+        let result = self.undefine_with(domain, Some("--keep-tpm")).await;
+        let Some(state) = tpm_folder(&definition).filter(|_| result.is_err()) else { return result };
         // libvirt 8.0 lacks `--keep-tpm` and deletes the VM's TPM directory, so rename that temporarily.
         let folder = under_root(root, folder_of(&state));
         if !folder.ends_with(domain.id.to_string()) {
-            return kept;
+            return result;
         }
         let temp_dir = folder.with_extension("kept");
         let move_dir =

@@ -42,12 +42,12 @@ impl StateDirs {
         let beside_images = |bytes: &[u8]| run_files::write_if_missing(&run_files::variables_path(&self.images), bytes);
         let Some(local) = local else { return compatible.map_or(Ok(()), beside_images) };
         let file = under_root(&self.root, &local);
-        let before = fs::read(&file).map_err(|error| fault("read", &file, &error))?;
+        let old_variables = fs::read(&file).map_err(|error| fault("read", &file, &error))?;
         if variables_file(&Element::domain(xml)?) != Some(local) {
-            return beside_images(compatible.unwrap_or(&before));
+            return beside_images(compatible.unwrap_or(&old_variables));
         }
-        let Some(changed) = compatible.filter(|bytes| *bytes != before) else { return Ok(()) };
-        self.back_up("nvram", &before)?;
+        let Some(changed) = compatible.filter(|bytes| *bytes != old_variables) else { return Ok(()) };
+        self.back_up("nvram", &old_variables)?;
         run_files::overwrite(&file, changed)
     }
 
@@ -56,9 +56,9 @@ impl StateDirs {
         if let Some(replaced) = &self.replaced
             && let Some(local) = tpm_folder(&Element::domain(xml)?)
         {
-            let before = read_folder(&under_root(&self.root, &local))?;
-            before.iter().try_for_each(|(name, bytes)| self.back_up(name, bytes))?;
-            if files.is_empty() && before.is_empty() {
+            let old_files = read_folder(&under_root(&self.root, &local))?;
+            old_files.iter().try_for_each(|(name, bytes)| self.back_up(name, bytes))?;
+            if files.is_empty() && old_files.is_empty() {
                 // libvirt deleted the state with the domain of a rolled-back failback, so use the backup.
                 return run_files::write_tpm_state(&self.root, xml, &read_folder(replaced)?);
             }
@@ -72,8 +72,8 @@ impl StateDirs {
     fn back_up(&self, name: &str, bytes: &[u8]) -> Result<(), Refusal> {
         let Some(folder) = &self.replaced else { return Ok(()) };
         // The files contain the guest's keys.
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.map_err(|error| fault("create", folder, &error))?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        created.map_err(|error| fault("create", folder, &error))?;
         folder.ancestors().skip(1).take(2).try_for_each(sync_folder)?;
         run_files::write_if_missing(&folder.join(name), bytes)
     }

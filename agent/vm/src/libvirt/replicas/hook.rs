@@ -65,7 +65,7 @@ impl Hook {
         let script = hook_script(&self.locks);
         create_folder(&self.locks)?;
         match fs::read(&self.file) {
-            Ok(found) if found == script.as_bytes() => return Ok(false),
+            Ok(installed) if installed == script.as_bytes() => return Ok(false),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(fault("read", &self.file, &error)),
             _ => {}
         }
@@ -77,8 +77,8 @@ impl Hook {
 
     /// Returns a value that changes with the hook's label or mode, and with the SELinux policy or mode.
     pub(super) fn conditions(&self) -> Conditions {
-        let changed = fs::metadata(&self.file).ok().map(|file| (file.ctime(), file.ctime_nsec()));
-        Conditions(changed, fs::read("/sys/fs/selinux/status").ok())
+        let ctime = fs::metadata(&self.file).ok().map(|file| (file.ctime(), file.ctime_nsec()));
+        Conditions(ctime, fs::read("/sys/fs/selinux/status").ok())
     }
 
     /// Sets or clears the start block of `vm`. Performs blocking I/O.

@@ -130,9 +130,9 @@ impl Host {
         host.time_zone = time_zone(root);
         for entry in fs::read_dir(root.join(INTERFACES_DIR)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
-            let filters =
+            let filters_vlans =
                 fs::read(entry.path().join("bridge/vlan_filtering")).is_ok_and(|state| state.starts_with(b"1"));
-            host.filtering.extend(filters.then(|| name.clone()));
+            host.filtering.extend(filters_vlans.then(|| name.clone()));
             let kind = if entry.path().join("bridge").is_dir() { &mut host.bridges } else { &mut host.interfaces };
             kind.insert(name);
         }
@@ -247,9 +247,9 @@ impl Host {
     fn parse_domain_capabilities(&mut self, answer: &str) -> Result<(), Refusal> {
         let domains = parse_document("domcapabilities", answer)?;
         let values = |device: &str, name: &str| -> BTreeSet<String> {
-            let named = |node: &Node<'_, '_>| node.has_tag_name("enum") && node.attribute("name") == Some(name);
+            let is_named_enum = |node: &Node<'_, '_>| node.has_tag_name("enum") && node.attribute("name") == Some(name);
             let device = domains.descendants().filter(|node| node.has_tag_name(device));
-            let lists = device.flat_map(|device| device.children().filter(named).collect::<Vec<_>>());
+            let lists = device.flat_map(|device| device.children().filter(is_named_enum).collect::<Vec<_>>());
             lists
                 .flat_map(|list| list.children().filter(|value| value.has_tag_name("value")).map(trimmed_text))
                 .collect()

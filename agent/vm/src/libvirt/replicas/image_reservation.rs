@@ -28,24 +28,24 @@ impl Replicas {
         blocking(move || Ok(hook.bars())).await
     }
 
-    /// Implements [`VmService::reserve_images`](crate::VmService::reserve_images). `all` lists this host's VMs.
-    pub async fn reserve_images(&self, vm: VmId, reservation: Reservation, all: Vec<VmReport>) -> Result<(), Refusal> {
+    /// Implements [`VmService::reserve_images`](crate::VmService::reserve_images). `host_vms` lists this host's VMs.
+    pub async fn reserve_images(&self, vm: VmId, reservation: Reservation, host_vms: Vec<VmReport>) -> Result<(), Refusal> {
         let (Reservation { images, terms }, hook) = (reservation, self.hook.clone());
-        let are_old = !terms.for_other_node && !terms.in_place;
+        let are_retired_images = !terms.for_other_node && !terms.in_place;
         if !images.is_empty() {
-            if are_old && (terms.retired.is_none() || !terms.left_from_here) {
+            if are_retired_images && (terms.retired.is_none() || !terms.left_from_here) {
                 let message = "this host does not have the VM's definition from before the failover";
                 return Err(Refusal::new(Class::Refused, codes::NOT_RETIRED, message));
             }
             self.prove_lock().await?;
         }
         blocking(move || {
-            check_images_unused(vm, &images, all.iter())?;
+            check_images_unused(vm, &images, host_vms.iter())?;
             hook.reserve(vm, &with_data_files(&images)?.iter().flat_map(source_patterns).collect::<Vec<_>>())?;
             // Only the host that writes a volume can be expected to open it. A DRBD secondary cannot.
             images.iter().filter(|_| !terms.for_other_node).try_for_each(|image| uncache_volumes(&image.path))?;
             // Remove the old bitmaps now: their marks were deleted with the domain, so nothing else would.
-            images.iter().filter(|_| are_old).try_for_each(remove_stored_bitmaps)
+            images.iter().filter(|_| are_retired_images).try_for_each(remove_stored_bitmaps)
         })
         .await
     }

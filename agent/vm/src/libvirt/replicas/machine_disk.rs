@@ -143,8 +143,8 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
     let state = || -> Result<_, Refusal> {
         let variables = variables.as_deref().map(read_if_exists).transpose()?.flatten();
         let tpm = tpm.as_deref().map(read_folder).transpose()?.unwrap_or_default();
-        let used: u64 = tpm.values().chain(&variables).map(|bytes| bytes.len() as u64).sum();
-        let files = read_small_files(root, domain.clone(), BYTES.saturating_sub(RESERVED_BYTES + used));
+        let used_bytes: u64 = tpm.values().chain(&variables).map(|bytes| bytes.len() as u64).sum();
+        let files = read_small_files(root, domain.clone(), BYTES.saturating_sub(RESERVED_BYTES + used_bytes));
         Ok(Machine { xml: xml.to_owned(), variables, tpm, autostart, files, is_original: false })
     };
     let mut last = state()?;
@@ -168,33 +168,33 @@ pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusa
 fn read_small_files(root: &Path, mut domain: Element, mut budget: u64) -> BTreeMap<String, Vec<u8>> {
     let is_raw = |drive: &Element| drive.of_child("driver", "type").is_none_or(|format| format == "raw");
     domain.ensure("devices").children.retain(|device| !is_medium(device) || is_raw(device));
-    let mut found = BTreeMap::new();
+    let mut contents = BTreeMap::new();
     files::visit_boot_files(&mut domain, |file, path| {
         let path = under_root(root, Path::new(path));
-        let fits = || fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() <= budget);
+        let fits = || fs::metadata(&path).is_ok_and(|metadata| metadata.is_file() && metadata.len() <= budget);
         if file.kind != BootFileKind::Large
-            && found.len() < MAX_FILES
+            && contents.len() < MAX_FILES
             && fits()
             && let Ok(Some(bytes)) = read_if_exists(&path)
         {
             budget = budget.saturating_sub(bytes.len() as u64);
-            found.insert(file.name.clone(), bytes);
+            contents.insert(file.name.clone(), bytes);
         }
         true
     });
-    found
+    contents
 }
 
 /// Returns the path of a domain's UEFI variable store.
 pub(super) fn variables_file(domain: &Element) -> Option<PathBuf> {
     let os = domain.child("os")?;
-    let named = os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
+    let explicit_path = os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
     // libvirt 9.0 chooses the firmware at each start, and names the file only while the VM runs.
-    let unnamed = || {
+    let default_path = || {
         let name = domain.child("name").filter(|_| os.is("firmware", &["efi"]))?;
         Some(format!("/var/lib/libvirt/qemu/nvram/{}_VARS.fd", name.text))
     };
-    named.filter(|path| path.starts_with('/')).or_else(unnamed).map(PathBuf::from)
+    explicit_path.filter(|path| path.starts_with('/')).or_else(default_path).map(PathBuf::from)
 }
 
 /// Returns the directory of a domain's TPM state. State in a single file is handled as a boot file instead.

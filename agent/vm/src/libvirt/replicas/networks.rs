@@ -33,14 +33,14 @@ impl Network {
         domain: &Element,
     ) -> Result<BTreeMap<String, Self>, Failure> {
         let sources = domain.all("devices/interface/source");
-        let named = sources.iter().flat_map(|source| &source.attributes).map(|(_, name)| name);
-        let names = BTreeSet::from_iter(named.chain(host.renamed.values()).filter_map(|name| host.networks.get(name)));
-        let mut found = BTreeMap::new();
+        let source_names = sources.iter().flat_map(|source| &source.attributes).map(|(_, name)| name);
+        let names = BTreeSet::from_iter(source_names.chain(host.renamed.values()).filter_map(|name| host.networks.get(name)));
+        let mut networks = BTreeMap::new();
         for name in names.into_iter().take(NETWORKS_MAX) {
             let xml = virsh.run(ASK, &["net-dumpxml", "--network", name]).await?;
-            found.extend(Self::parse(&xml).map(|network| (name.clone(), network)));
+            networks.extend(Self::parse(&xml).map(|network| (name.clone(), network)));
         }
-        Ok(found)
+        Ok(networks)
     }
 
     fn parse(xml: &str) -> Option<Self> {

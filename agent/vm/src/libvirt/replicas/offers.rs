@@ -35,9 +35,9 @@ impl Offers {
     pub(super) fn read_files(&mut self, root: &Path) {
         let text = fs::read_to_string(root.join(CPU_FEATURES_FILE)).unwrap_or_default();
         if let Ok(features) = Document::parse(&text) {
-            let named =
+            let feature_nodes =
                 features.descendants().filter(|node| node.has_tag_name("feature") || node.has_tag_name("alias"));
-            self.cpu_features = named.filter_map(|node| node.attribute("name")).map(str::to_owned).collect();
+            self.cpu_features = feature_nodes.filter_map(|node| node.attribute("name")).map(str::to_owned).collect();
         }
         let free = |folder: fs::DirEntry| {
             let size = folder.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
@@ -58,7 +58,7 @@ pub(super) fn default_huge_page_kib(root: &Path) -> u64 {
 
 /// Returns the time zone configured under `root`; see `localtime(5)`.
 pub(in crate::libvirt) fn time_zone(root: &Path) -> Option<String> {
-    let linked = fs::read_link(root.join("etc/localtime")).ok();
-    let linked = linked.and_then(|file| Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned()));
-    linked.or_else(|| Some(fs::read_to_string(root.join("etc/timezone")).ok()?.trim().to_owned()))
+    let linked_zone = fs::read_link(root.join("etc/localtime")).ok();
+    let linked_zone = linked_zone.and_then(|file| Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned()));
+    linked_zone.or_else(|| Some(fs::read_to_string(root.join("etc/timezone")).ok()?.trim().to_owned()))
 }

@@ -44,17 +44,17 @@ impl Origin {
     }
 
     /// Saves libvirt's XML of the new domain as the baseline, unless there already is one.
-    pub(super) fn save_baseline(&self, print: String) -> Result<(), Refusal> {
+    pub(super) fn save_baseline(&self, baseline: String) -> Result<(), Refusal> {
         match self.read()? {
-            Some(record @ Record { print: None, .. }) => self.write(&Record { print: Some(print), ..record }),
+            Some(record @ Record { print: None, .. }) => self.write(&Record { print: Some(baseline), ..record }),
             _ => Ok(()),
         }
     }
 
     /// Returns the fallback XML, if any, merged with the user's changes in the `current` definition.
     pub(super) fn adapted_xml(&self, current: &str) -> Result<Option<String>, Refusal> {
-        let Some(Record { print: Some(print), adapted: Some(adapted), .. }) = self.read()? else { return Ok(None) };
-        Ok(Some(merge(&Element::domain(&print)?, &Element::domain(current)?, &Element::domain(&adapted)?).to_string()))
+        let Some(Record { print: Some(baseline), adapted: Some(adapted), .. }) = self.read()? else { return Ok(None) };
+        Ok(Some(merge(&Element::domain(&baseline)?, &Element::domain(current)?, &Element::domain(&adapted)?).to_string()))
     }
 
     pub(super) fn remove(&self) -> Result<(), Refusal> {
@@ -69,15 +69,15 @@ impl Origin {
             Ok::<_, Refusal>(domain)
         };
         let current = parse_stripped(&machine.xml)?;
-        let Some(Record { original, print, .. }) = self.read()? else {
+        let Some(Record { original, print: baseline, .. }) = self.read()? else {
             // Even without a record, version 0.1.0 or the VM's previous host may have adapted the domain.
             let mut files = current.all("devices/disk/source").into_iter().filter_map(|source| source.get("file"));
             machine.is_original = !files.any(is_failover_image);
             machine.xml = current.to_string();
             return Ok(());
         };
-        let print = parse_stripped(print.as_deref().unwrap_or(&machine.xml))?;
-        (machine.xml, machine.is_original) = (merge(&print, &current, &parse_stripped(&original)?).to_string(), true);
+        let baseline = parse_stripped(baseline.as_deref().unwrap_or(&machine.xml))?;
+        (machine.xml, machine.is_original) = (merge(&baseline, &current, &parse_stripped(&original)?).to_string(), true);
         Ok(())
     }
 

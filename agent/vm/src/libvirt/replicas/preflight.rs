@@ -88,19 +88,19 @@ impl Replicas {
     }
 
     pub(super) async fn replica_dir(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
-        let role = self.domains.find(vm).await?.and_then(|found| found.role);
+        let role = self.domains.find(vm).await?.and_then(|domain| domain.role);
         Ok(role.filter(|role| role.part == VmRole::Replica).map(|role| role.folder.into()))
     }
 
     pub(super) async fn cached_preflight(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let folder = candidate.folder.clone();
-        let found = match candidate.fetched.clone() {
+        let newest_point = match candidate.fetched.clone() {
             Some(admission::FetchedDefinition { machine, root, targets }) => {
                 Some(NewestPoint { machine, content: PointKey { machine: root, targets } })
             }
             None => blocking(move || load_newest_point(&folder)).await?,
         };
-        let Some(newest) = found else {
+        let Some(newest) = newest_point else {
             return Ok(Verdict::pending("the host has no recovery point that contains the VM's definition"));
         };
         self.preflights().retain(|_, cached| Instant::now() < cached.expires_at);
@@ -109,8 +109,8 @@ impl Replicas {
             return Ok(cached.verdict.clone());
         }
         let verdict = self.run_preflight(vm, candidate, &newest).await?;
-        let is_good = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
-        let expires_at = Instant::now() + if is_good { CLEAN_RESULT_TTL } else { PROBLEM_RESULT_TTL };
+        let is_clean = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
+        let expires_at = Instant::now() + if is_clean { CLEAN_RESULT_TTL } else { PROBLEM_RESULT_TTL };
         self.preflights().remove(&vm);
         if verdict.pending.is_none() && candidate.freshness == Freshness::Recent {
             let cached = CachedPreflight {
@@ -270,7 +270,7 @@ fn load_newest_point(folder: &Path) -> Result<Option<NewestPoint>, Refusal> {
 fn placeholder_wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted {
     let path = |name: &str| Path::new("/").join(name);
     let disks = targets.iter().filter(|target| is_disk_of_guest(target));
-    let large = boot_disk::FILE_NAMES.into_iter().filter(|_| targets.iter().any(|target| target == boot_disk::TARGET));
+    let large_files = boot_disk::FILE_NAMES.into_iter().filter(|_| targets.iter().any(|target| target == boot_disk::TARGET));
     Wanted {
         name: vm.to_string(),
         id: vm,
@@ -282,7 +282,7 @@ fn placeholder_wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted
             .files
             .keys()
             .map(String::as_str)
-            .chain(large)
+            .chain(large_files)
             .map(|name| (name.to_owned(), path(name)))
             .collect(),
         seed: None,

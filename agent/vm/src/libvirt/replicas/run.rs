@@ -28,7 +28,7 @@ impl Replicas {
         registration: &Registration,
         run: &Startup,
         terms: &Terms,
-        found: Option<Domain>,
+        old_domain: Option<Domain>,
     ) -> Result<(), Refusal> {
         let (id, origin) = (registration.vm.id, self.origin(registration.vm.id));
         let Some(image) = run.images.iter().find(|image| image.target.as_str() == machine_disk::TARGET) else {
@@ -37,7 +37,7 @@ impl Replicas {
         let (image, images) = (image.path.clone(), folder_of(&image.path).to_owned());
         let part = if run.test { VmRole::Test } else { VmRole::FailedOver };
         let role = Role { part, folder: images.to_string_lossy().into_owned(), autostart: false };
-        let old_role = found.as_ref().and_then(|found| found.role.as_ref());
+        let old_role = old_domain.as_ref().and_then(|domain| domain.role.as_ref());
         if old_role.is_none_or(|old_role| old_role.part != part || old_role.folder != role.folder) {
             self.domains.check_stopped(id).await?;
             // Another site may have appended the UUID to make the name unique.
@@ -62,22 +62,22 @@ impl Replicas {
             }
             let adapted = lasting.is_some().then(|| xml.clone());
             let xml = lasting.unwrap_or(xml);
-            let (root, placed, origin) = (self.root.clone(), xml.clone(), origin.clone());
-            let replaced = guest_state::backup_dir(&self.folder, id, terms).filter(|_| !run.test);
+            let (root, domain_xml, origin) = (self.root.clone(), xml.clone(), origin.clone());
+            let backup_dir = guest_state::backup_dir(&self.folder, id, terms).filter(|_| !run.test);
             blocking(move || {
-                let dirs = guest_state::StateDirs { root, images, replaced };
+                let dirs = guest_state::StateDirs { root, images, replaced: backup_dir };
                 dirs.install_variables(
-                    &placed,
+                    &domain_xml,
                     machine.variables.as_deref().filter(|_| keeps_variables),
                     own_variables,
                 )?;
                 run_files::chown_overlays(&disks, user)?;
-                dirs.install_tpm_state(&placed, &machine.tpm)?;
+                dirs.install_tpm_state(&domain_xml, &machine.tpm)?;
                 origin.save_original(original, adapted)
             })
             .await?;
-            if let Some(found) = found.filter(|found| found.name != name) {
-                self.domains.undefine(&found).await?;
+            if let Some(old_domain) = old_domain.filter(|old_domain| old_domain.name != name) {
+                self.domains.undefine(&old_domain).await?;
             }
             // Save the notes first, because a retry skips this block once the domain is defined.
             self.set_notes(id, [missing, notes].concat()).await?;

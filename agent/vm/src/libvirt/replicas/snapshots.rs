@@ -72,8 +72,8 @@ fn has_same_images(retired: &str, current: &str) -> bool {
         return false;
     };
     let present = |old: &domain::Disk| current.disks.iter().find(|disk| disk.target == old.target);
-    let same: Vec<bool> = retired.disks.iter().filter_map(|old| Some(present(old)?.source == old.source)).collect();
-    !same.is_empty() && !same.contains(&false)
+    let source_matches: Vec<bool> = retired.disks.iter().filter_map(|old| Some(present(old)?.source == old.source)).collect();
+    !source_matches.is_empty() && !source_matches.contains(&false)
 }
 
 /// Returns a note for each directory of saved snapshot metadata under `replicas`. Performs blocking I/O.
@@ -82,14 +82,14 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
         let folder = quoted(&folder.to_string_lossy());
         let (code, message, remedy) = match saved {
             Some(saved) => {
-                let named = saved
+                let name_list = saved
                     .iter()
                     .take(MAX_LISTED_NAMES)
                     .map(|snapshot| format!("{} {}", snapshot.kind, quoted(&snapshot.name)));
                 let more = (saved.len() > MAX_LISTED_NAMES).then(|| format!("{} more", saved.len() - MAX_LISTED_NAMES));
-                let named = named.chain(more).collect::<Vec<_>>().join(", ");
+                let name_list = name_list.chain(more).collect::<Vec<_>>().join(", ");
                 let message = format!(
-                    "the VM's {named} can be restored only if the VM returns to its original images on this host"
+                    "the VM's {name_list} can be restored only if the VM returns to its original images on this host"
                 );
                 (
                     codes::SNAPSHOTS_SET_ASIDE,
@@ -153,24 +153,24 @@ impl Replicas {
     /// Redefines the saved snapshots of a VM that becomes a primary, if it uses its original images again.
     pub(super) async fn restore_snapshots(&self, domain: &Domain) -> Result<(), Refusal> {
         let (replicas, vm) = (self.folder.clone(), domain.id);
-        let waiting = blocking(move || {
+        let saved_dirs = blocking(move || {
             let vm_dirs = list_snapshot_dirs(&replicas).into_iter().filter(|dir| dir.vm == vm);
             let retired =
                 |dir: &SnapshotDir| fs::read_to_string(retired::definition_path(&replicas, vm, dir.promotion));
             Ok(vm_dirs.map(|dir| (retired(&dir).unwrap_or_default(), dir)).collect::<Vec<_>>())
         });
-        for (retired, SnapshotDir { folder, saved, .. }) in waiting.await? {
+        for (retired, SnapshotDir { folder, saved, .. }) in saved_dirs.await? {
             let Some(saved) = saved else { continue };
-            let mut done = vec![folder.join(INDEX_FILE)];
+            let mut files_to_delete = vec![folder.join(INDEX_FILE)];
             // With different images, a revert would switch the VM back to the abandoned ones.
             if has_same_images(&retired, &domain.xml) {
                 for snapshot in &saved {
                     let file = folder.join(&snapshot.file);
-                    done.extend(self.redefine(vm, snapshot, &file).await?.then_some(file));
+                    files_to_delete.extend(self.redefine(vm, snapshot, &file).await?.then_some(file));
                 }
             }
             blocking(move || {
-                done.iter().try_for_each(|file| remove(file))?;
+                files_to_delete.iter().try_for_each(|file| remove(file))?;
                 // This fails, as intended, if unrestored files remain.
                 _ = fs::remove_dir(folder);
                 Ok(())

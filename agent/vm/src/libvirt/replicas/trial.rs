@@ -92,10 +92,10 @@ pub(super) struct Trial {
 impl Trial {
     /// Returns the cache key. Trials with equal keys have the same result.
     fn cache_key(&self, host: &Host) -> [u8; 32] {
-        let flash = self.variables.as_ref().map(Vec::len);
+        let variables_bytes = self.variables.as_ref().map(Vec::len);
         // The content is left out, or each of the guest's writes to its TPM would cause a trial.
         let tpm_owner = (!self.tpm.is_empty()).then_some(self.vm);
-        let key = format!("{} {} {:?} {flash:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
+        let key = format!("{} {} {:?} {variables_bytes:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
         blake3::hash(key.as_bytes()).into()
     }
 
@@ -139,8 +139,8 @@ struct CachedOutcome {
 }
 
 impl CachedOutcome {
-    fn new(before: Option<&Self>, outcome: Outcome) -> Self {
-        let ttl = match before.filter(|before| before.outcome != Outcome::Starts) {
+    fn new(previous: Option<&Self>, outcome: Outcome) -> Self {
+        let ttl = match previous.filter(|previous| previous.outcome != Outcome::Starts) {
             _ if outcome == Outcome::Starts => SUCCESS_TTL,
             Some(failed) => MAX_RETRY_DELAY.min(2 * failed.ttl),
             None => RETRY_DELAY,
@@ -200,10 +200,10 @@ impl Trials {
             _ = std::fs::remove_dir_all(tpm_copy);
         };
         _ = crate::aside::aside(clean_up).await;
-        let mut all = self.outcomes.lock();
-        let cached = CachedOutcome::new(all.get(&key), outcome);
-        all.retain(|_, cached| cached.finished_at.elapsed() < 2 * SUCCESS_TTL);
-        all.insert(key, cached);
+        let mut outcomes = self.outcomes.lock();
+        let cached = CachedOutcome::new(outcomes.get(&key), outcome);
+        outcomes.retain(|_, cached| cached.finished_at.elapsed() < 2 * SUCCESS_TTL);
+        outcomes.insert(key, cached);
     }
 
     async fn run_trial(&self, trial: Trial, host: &Host) -> Result<Outcome, Refusal> {

@@ -52,34 +52,34 @@ fn is_misplaced(mark: &MarkRecord, disk: &DiskImage) -> bool {
 pub(in crate::libvirt) async fn relocate_bitmaps(
     host: &Arc<Host>,
     vm_state: &DomainState,
-    found: &[DiskImage],
+    disks: &[DiskImage],
 ) -> Result<bool, Refusal> {
     let vm = vm_state.domain.id;
-    let due: Vec<&DiskImage> = found.iter().filter(|found| is_due(host, &vm_state.domain, found)).collect();
-    if due.is_empty() {
+    let due_disks: Vec<&DiskImage> = disks.iter().filter(|disk| is_due(host, &vm_state.domain, disk)).collect();
+    if due_disks.is_empty() {
         return Ok(false);
     }
     if vm_state.domain.run.is_none() {
-        return remove_offline_bitmaps(host, due.iter().map(|found| found.image.clone()).collect())
+        return remove_offline_bitmaps(host, due_disks.iter().map(|disk| disk.image.clone()).collect())
             .await
             .map(|()| true);
     }
     // QEMU cannot change bitmaps in inactive images.
-    if is_off(vm_state, found).await {
+    if is_off(vm_state, disks).await {
         return Ok(false);
     }
     let nodes = query_block_nodes(&host.virsh, vm).await?;
     let mut marks = vm_state.domain.marks.clone();
-    for found in due {
-        let Some(node) = top_node(&nodes, found) else { continue };
+    for disk in due_disks {
+        let Some(node) = top_node(&nodes, disk) else { continue };
         // Below an external snapshot, an in-memory bitmap records the commit, and is complete again after the pivot.
-        if found.tracked
+        if disk.tracked
             && node.bitmaps.iter().all(|bitmap| bitmap.persistent || !bitmap.name.starts_with(BITMAP_PREFIX))
         {
             continue;
         }
-        let moved = move_node_bitmaps(&host.virsh, vm, node, found, &marks).await?;
-        marks.iter_mut().filter(|mark| is_misplaced(mark, found)).for_each(|mark| update_mark(mark, found, &moved));
+        let moved = move_node_bitmaps(&host.virsh, vm, node, disk, &marks).await?;
+        marks.iter_mut().filter(|mark| is_misplaced(mark, disk)).for_each(|mark| update_mark(mark, disk, &moved));
     }
     if marks != vm_state.domain.marks {
         host.write_marks(vm, vm_state.persistent, true, &marks).await?;
@@ -108,10 +108,10 @@ async fn move_node_bitmaps(
         }
         // A transaction frees a name only when it commits, so go through a temporary bitmap.
         let temp_name = format!("{name}-passing");
-        let fine = bitmap_granularity(disk.image.bytes);
-        let temp_options = json!({ "node": node.name, "name": temp_name, "granularity": fine });
+        let memory_granularity = bitmap_granularity(disk.image.bytes);
+        let temp_options = json!({ "node": node.name, "name": temp_name, "granularity": memory_granularity });
         monitor::run_transaction(virsh, vm, replace_actions(node, name, &temp_name, temp_options)).await?;
-        let granularity = if disk.tracked { STORED_GRANULARITY } else { fine };
+        let granularity = if disk.tracked { STORED_GRANULARITY } else { memory_granularity };
         let final_options =
             json!({ "node": node.name, "name": name, "granularity": granularity, "persistent": disk.tracked });
         monitor::run_transaction(virsh, vm, replace_actions(node, &temp_name, name, final_options)).await?;

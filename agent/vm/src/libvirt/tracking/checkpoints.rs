@@ -56,11 +56,11 @@ pub(in crate::libvirt) async fn write_checkpoint_xml(
 /// Returns bitmaps that no mark in `kept` refers to. They belong to `earlier` marks or to lost ones; a transient VM
 /// loses its marks whenever it stops.
 pub(in crate::libvirt) fn stale_bitmaps(
-    found: &[DiskImage],
+    disks: &[DiskImage],
     earlier: &[MarkRecord],
     kept: &[MarkRecord],
 ) -> BTreeSet<Bitmap> {
-    found.iter().flat_map(|found| unreferenced_bitmaps(found, earlier, kept).take(MAX_DELETES_PER_IMAGE)).collect()
+    disks.iter().flat_map(|disk| unreferenced_bitmaps(disk, earlier, kept).take(MAX_DELETES_PER_IMAGE)).collect()
 }
 
 fn unreferenced_bitmaps<'a>(
@@ -125,13 +125,13 @@ async fn list_checkpoints(virsh: &Virsh, id: &str) -> Result<Vec<String>, Failur
 }
 
 /// Removes Landfall's checkpoints of `vm` from libvirt, keeping the bitmaps that marks refer to. Does nothing if a
-/// Landfall job runs on a socket other than `ended`: it belongs to a newer service process, which cleans up itself.
-pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ended: &str) -> Result<(), Failure> {
+/// Landfall job runs on a socket other than `ended_socket`: it belongs to a newer service process, which cleans up itself.
+pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ended_socket: &str) -> Result<(), Failure> {
     let id = vm.to_string();
     // List the checkpoints first. The job that created one is then either still open, or has written its mark.
     let names = list_checkpoints(virsh, &id).await?;
     if names.is_empty()
-        || job_socket(virsh, vm).await?.is_some_and(|open| open.starts_with(SOCKET_PREFIX) && open != ended)
+        || job_socket(virsh, vm).await?.is_some_and(|socket| socket.starts_with(SOCKET_PREFIX) && socket != ended_socket)
     {
         return Ok(());
     }
@@ -145,7 +145,7 @@ pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ende
         script.add("checkpoint-delete", vm, &[name, "--metadata"]);
     }
     match script.run(virsh).await {
-        Err(failure) if list_checkpoints(virsh, &id).await?.iter().any(|left| names.contains(left)) => Err(failure),
+        Err(failure) if list_checkpoints(virsh, &id).await?.iter().any(|remaining| names.contains(remaining)) => Err(failure),
         _ => Ok(()),
     }
 }
@@ -187,7 +187,7 @@ async fn delete_live_bitmaps(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -
         let file = write_checkpoint_xml(host, &name, &[disk]).await?;
         let validate = ["checkpoint-create", &vm.to_string(), &file.path(), "--redefine", "--redefine-validate"];
         match host.virsh.run(CHANGE, &validate).await {
-            Err(gone) if gone.trouble == Trouble::TrackingLost => {}
+            Err(validation) if validation.trouble == Trouble::TrackingLost => {}
             _ => return Err(failure.into()),
         }
     }
@@ -196,13 +196,13 @@ async fn delete_live_bitmaps(host: &Host, vm: VmId, bitmaps: BTreeSet<Bitmap>) -
 
 /// Returns the bitmaps that QEMU will store in images with internal snapshots, any of which would make a revert fail.
 /// QEMU is queried because, after an interrupted cycle, neither the marks nor the image list them all.
-async fn revert_blocking_bitmaps(host: &Host, vm: VmId, found: &[DiskImage]) -> Result<BTreeSet<Bitmap>, Failure> {
+async fn revert_blocking_bitmaps(host: &Host, vm: VmId, disks: &[DiskImage]) -> Result<BTreeSet<Bitmap>, Failure> {
     let mut bitmaps = BTreeSet::new();
-    for found in found.iter().filter(|found| host.uses_monitor && found.can_store_bitmaps() && found.snapshots > 0) {
+    for disk in disks.iter().filter(|disk| host.uses_monitor && disk.can_store_bitmaps() && disk.snapshots > 0) {
         let nodes = query_block_nodes(&host.virsh, vm).await?;
-        let all = top_node(&nodes, found).into_iter().flat_map(|node| &node.bitmaps);
+        let all = top_node(&nodes, disk).into_iter().flat_map(|node| &node.bitmaps);
         let ours = all.filter(|bitmap| bitmap.persistent && bitmap.name.starts_with(BITMAP_PREFIX));
-        bitmaps.extend(ours.map(|bitmap| (bitmap.name.clone(), found.image.target.to_string())));
+        bitmaps.extend(ours.map(|bitmap| (bitmap.name.clone(), disk.image.target.to_string())));
     }
     Ok(bitmaps)
 }
@@ -210,16 +210,16 @@ async fn revert_blocking_bitmaps(host: &Host, vm: VmId, found: &[DiskImage]) -> 
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let vm_state = host.query(vm).await?;
-    let found: Vec<DiskImage> = host.inspect_unchecked(&vm_state.domain, None).await.into_iter().flatten().collect();
+    let disks: Vec<DiskImage> = host.inspect_unchecked(&vm_state.domain, None).await.into_iter().flatten().collect();
     let is_running = vm_state.domain.run.is_some();
     host.last_writes.forget(vm);
     if is_running {
-        MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, host.uses_monitor)
+        MemoryBitmaps::query(&host.virsh, &vm_state.domain, &disks, host.uses_monitor)
             .await
             .remove_stale(&host.virsh, &[])
             .await;
-        let mut bitmaps = revert_blocking_bitmaps(host, vm, &found).await?;
-        bitmaps.extend(found.iter().flat_map(|found| unreferenced_bitmaps(found, &vm_state.domain.marks, &[])));
+        let mut bitmaps = revert_blocking_bitmaps(host, vm, &disks).await?;
+        bitmaps.extend(disks.iter().flat_map(|disk| unreferenced_bitmaps(disk, &vm_state.domain.marks, &[])));
         if let Err(refusal) = delete_live_bitmaps(host, vm, bitmaps).await {
             // Keep the marks for a retry: an image lists a new bitmap only after QEMU has exited.
             drop(remove_checkpoints(&host.virsh, vm, "").await);
@@ -227,7 +227,7 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
         }
     } else {
         // libvirt removes bitmaps only while the VM runs.
-        let images = found.into_iter().filter(DiskImage::can_store_bitmaps).map(|found| found.image);
+        let images = disks.into_iter().filter(DiskImage::can_store_bitmaps).map(|disk| disk.image);
         remove_offline_bitmaps(host, images.collect()).await?;
     }
     if is_running || !vm_state.domain.marks.is_empty() {

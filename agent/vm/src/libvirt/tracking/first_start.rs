@@ -41,7 +41,7 @@ struct PendingMark {
 pub(in crate::libvirt) async fn create_initial_bitmaps(
     host: &Host,
     vm_state: &DomainState,
-    found: Vec<DiskImage>,
+    disk_images: Vec<DiskImage>,
     run: u64,
     mark: Mark,
 ) -> Result<(), Refusal> {
@@ -52,26 +52,26 @@ pub(in crate::libvirt) async fn create_initial_bitmaps(
     let checkpoint = format!("{BITMAP_PREFIX}{}-{}", host.node, host.numbers.next()?);
     let vm = domain.id;
     let replicas = host.private_dir.join(REPLICAS_FOLDER);
-    let images = found.clone();
-    let recorded = blocking(move || {
-        let is_empty = |found: &DiskImage| found.layers.len() > 1 && links::is_empty(&found.image.path);
-        let is_unwritten = |found: &&DiskImage| found.tracked && (is_locked(&replicas, vm) || is_empty(found));
+    let images = disk_images.clone();
+    let mark_record = blocking(move || {
+        let is_empty = |disk: &DiskImage| disk.layers.len() > 1 && links::is_empty(&disk.image.path);
+        let is_unwritten = |disk: &&DiskImage| disk.tracked && (is_locked(&replicas, vm) || is_empty(disk));
         let unwritten: Vec<&DiskImage> = images.iter().filter(is_unwritten).collect();
-        for found in &unwritten {
-            qemu::change(&["bitmap", "--add", "-f", "qcow2"], &found.image.path, &checkpoint)?;
+        for disk in &unwritten {
+            qemu::change(&["bitmap", "--add", "-f", "qcow2"], &disk.image.path, &checkpoint)?;
         }
         // Check again, to rule out a write just before the bitmap was added.
         let disks = unwritten.into_iter().filter(is_unwritten).map(layers).collect();
         Ok(MarkRecord { mark, checkpoint, disks, in_memory: Default::default(), shared: false, stamp: None })
     })
     .await?;
-    if !recorded.disks.is_empty() {
-        host.write_marks(vm, vm_state.persistent, false, std::slice::from_ref(&recorded)).await?;
+    if !mark_record.disks.is_empty() {
+        host.write_marks(vm, vm_state.persistent, false, std::slice::from_ref(&mark_record)).await?;
     }
-    if found.iter().any(|found| found.in_memory) {
-        let stamps = Stamps::collect(host, vm, run, &found).await;
+    if disk_images.iter().any(|disk| disk.in_memory) {
+        let stamps = Stamps::collect(host, vm, run, &disk_images).await;
         if stamps.are_known() && is_locked(&host.private_dir.join(REPLICAS_FOLDER), vm) {
-            host.first_starts.0.lock().insert(vm, PendingMark { recorded, stamps });
+            host.first_starts.0.lock().insert(vm, PendingMark { recorded: mark_record, stamps });
         }
     }
     Ok(())
@@ -88,7 +88,7 @@ pub(in crate::libvirt) async fn start(
         catalog.get(vm).is_ok_and(|entry| entry.domain.role == VmRole::FailedOver && entry.run == pending.stamps.run)
     };
     let pending = host.first_starts.0.lock().remove(&vm).filter(is_unstarted);
-    let Some(PendingMark { recorded, stamps }) = pending else { return replicas.start(vm).await };
+    let Some(PendingMark { recorded: mark_record, stamps }) = pending else { return replicas.start(vm).await };
     let is_off =
         host.virsh.run(ASK, &["domstate", &vm.to_string()]).await.is_ok_and(|state| state.trim() == "shut off");
     let paused = Cleanup::Paused(vm);
@@ -97,7 +97,7 @@ pub(in crate::libvirt) async fn start(
     }
     let started = replicas.start_with(vm, &host.guard.guarded_virsh(&host.virsh), &["--paused"]).await;
     if started.is_ok()
-        && let Err(refusal) = create_memory_bitmaps(host, vm, recorded).await
+        && let Err(refusal) = create_memory_bitmaps(host, vm, mark_record).await
     {
         tracing::warn!(%vm, %refusal, "cannot start change tracking; the VM's first replication cycle will read its raw disks in full");
     }
@@ -106,15 +106,15 @@ pub(in crate::libvirt) async fn start(
     started
 }
 
-async fn create_memory_bitmaps(host: &Arc<Host>, vm: VmId, recorded: MarkRecord) -> Result<(), Refusal> {
+async fn create_memory_bitmaps(host: &Arc<Host>, vm: VmId, mark_record: MarkRecord) -> Result<(), Refusal> {
     let vm_state = host.query(vm).await?;
-    let found = host.inspect_images(&vm_state.domain).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let mut memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, host.uses_monitor).await;
-    memory.create_bitmaps(&host.virsh, &recorded.checkpoint).await;
+    let disks = host.inspect_images(&vm_state.domain).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let mut memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &disks, host.uses_monitor).await;
+    memory.create_bitmaps(&host.virsh, &mark_record.checkpoint).await;
     // A VM that was started with its fallback XML is not paused, so writes may have been missed.
     if host.query(vm).await?.state != "paused (user)" {
         return Ok(());
     }
-    let recorded = MarkRecord { in_memory: memory.tracked_disks(), ..recorded };
-    Ok(host.write_marks(vm, vm_state.persistent, true, &[recorded]).await?)
+    let mark_record = MarkRecord { in_memory: memory.tracked_disks(), ..mark_record };
+    Ok(host.write_marks(vm, vm_state.persistent, true, &[mark_record]).await?)
 }

@@ -102,15 +102,15 @@ impl Witness {
         Ok(Self { path, file, bytes })
     }
 
-    /// Creates an empty qcow2 overlay at `front` with a copy of the witness's bitmap. Performs blocking I/O.
-    fn extract_bitmap(&self, front: PathBuf) -> Result<TempFile, Refusal> {
-        let (copy, mut content) = TempFile::create(front.with_extension("witness"))?;
+    /// Creates an empty qcow2 image at `overlay` with a copy of the witness's bitmap. Performs blocking I/O.
+    fn extract_bitmap(&self, overlay: PathBuf) -> Result<TempFile, Refusal> {
+        let (copy, mut content) = TempFile::create(overlay.with_extension("witness"))?;
         let mut file = &self.file;
         file.rewind()
             .and_then(|()| io::copy(&mut file, &mut content))
             .map_err(|error| fault("write", &copy.0, &error))?;
-        let (front, _) = TempFile::create(front)?;
-        qemu::change(&["create", "-q", "-f", "qcow2"], &front.0, &self.bytes.to_string())?;
+        let (overlay, _) = TempFile::create(overlay)?;
+        qemu::change(&["create", "-q", "-f", "qcow2"], &overlay.0, &self.bytes.to_string())?;
         let from = json_file_name(&copy.0, self.bytes);
         let words = [
             "bitmap",
@@ -126,7 +126,7 @@ impl Witness {
             "-b",
             &from,
         ];
-        qemu::change(&words, &front.0, WITNESS_BITMAP).map(|()| front)
+        qemu::change(&words, &overlay.0, WITNESS_BITMAP).map(|()| overlay)
     }
 }
 
@@ -165,14 +165,14 @@ impl ShutdownJob {
         catalog: &Catalog,
         number: u64,
         vm_state: &DomainState,
-        found: Vec<DiskImage>,
+        disk_images: Vec<DiskImage>,
     ) -> Result<Option<Self>, Refusal> {
         let vm = vm_state.domain.id;
-        let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &found, false).await;
-        let is_tracked = |found: &DiskImage, mark| memory.dirty_bytes(found.image.target.as_str(), mark).is_some();
+        let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &disk_images, false).await;
+        let is_tracked = |disk: &DiskImage, mark| memory.dirty_bytes(disk.image.target.as_str(), mark).is_some();
         let Some(newest) = vm_state.domain.marks.first() else { return Ok(None) };
-        let disks: Vec<&DiskImage> = found.iter().filter(|found| is_tracked(found, newest)).collect();
-        let marks = vm_state.domain.marks.iter().filter(|mark| disks.iter().all(|found| is_tracked(found, mark)));
+        let disks: Vec<&DiskImage> = disk_images.iter().filter(|disk| is_tracked(disk, newest)).collect();
+        let marks = vm_state.domain.marks.iter().filter(|mark| disks.iter().all(|disk| is_tracked(disk, mark)));
         let marks: Vec<MarkRecord> = marks.cloned().collect();
         if disks.is_empty() {
             return Ok(None);
@@ -186,7 +186,7 @@ impl ShutdownJob {
             witnesses
                 .insert(target.to_owned(), Arc::new(blocking(move || Witness::create(path, scratch, bytes)).await?));
         }
-        let job = Self { vm, disks: found, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
+        let job = Self { vm, disks: disk_images, marks: marks.iter().map(|mark| mark.mark).collect(), witnesses };
         host.guard.arm(&Cleanup::Witnesses(vm))?;
         let opened = async {
             catalog.shutdowns.watch(vm);
@@ -233,11 +233,11 @@ impl ShutdownJob {
         let stamps = Stamps::collect(host, self.vm, entry.run, &self.disks).await;
         let (number, mut overlays) = (host.numbers.next()?, BTreeMap::new());
         for (disk, witness) in &self.witnesses {
-            let (witness, front) = (Arc::clone(witness), host.scratch.file(number, disk));
+            let (witness, overlay_path) = (Arc::clone(witness), host.scratch.file(number, disk));
             let bytes = witness.bytes;
             overlays.insert(
                 disk.clone(),
-                BitmapOverlay { image: blocking(move || witness.extract_bitmap(front)).await?, bytes },
+                BitmapOverlay { image: blocking(move || witness.extract_bitmap(overlay_path)).await?, bytes },
             );
         }
         if entry.domain.run.is_none() && stamps.are_reliable() && catalog.shutdowns.was_orderly(self.vm).await {
@@ -275,22 +275,22 @@ struct BitmapOverlay {
 }
 
 impl LastWrites {
-    /// Returns, by disk, the overlays whose bitmaps cover all writes since `mark`. `now` holds the current stamps.
+    /// Returns, by disk, the overlays whose bitmaps cover all writes since `mark`.
     pub(in crate::libvirt) fn overlays_since(
         &self,
         vm: VmId,
         mark: Mark,
-        now: &Stamps,
+        current_stamps: &Stamps,
         disks: &[DiskImage],
     ) -> BTreeMap<String, PathBuf> {
         let mut all = self.0.lock();
-        all.retain(|other, saved| *other != vm || saved.stamps == *now);
+        all.retain(|other, saved| *other != vm || saved.stamps == *current_stamps);
         let overlays =
             all.get(&vm).filter(|saved| saved.marks.contains(&mark)).into_iter().flat_map(|saved| &saved.overlays);
-        let fits = |(disk, front): &(&String, &BitmapOverlay)| {
-            disks.iter().any(|found| found.image.target.as_str() == *disk && found.image.bytes == front.bytes)
+        let fits = |(disk, overlay): &(&String, &BitmapOverlay)| {
+            disks.iter().any(|current| current.image.target.as_str() == *disk && current.image.bytes == overlay.bytes)
         };
-        overlays.filter(fits).map(|(disk, front)| (disk.clone(), front.image.0.clone())).collect()
+        overlays.filter(fits).map(|(disk, overlay)| (disk.clone(), overlay.image.0.clone())).collect()
     }
 
     /// Adds a `mark` set while the VM was off, for which the bitmaps are a superset. Drops other marks except `keep`.

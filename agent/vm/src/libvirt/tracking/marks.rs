@@ -39,9 +39,9 @@ impl MarkRecord {
     /// Returns the number of layers, from the top, that the disk's bitmap spans, or `None` if it may miss writes. The
     /// caller must still check the top layer's bitmap, which only QEMU knows while the VM runs.
     ///
-    /// `watched` means that this service has seen all of the VM's events since the mark, and no block pull. Only then
+    /// `saw_all_events` means that this service has seen all of the VM's events since the mark, and no block pull. Only then
     /// is a block commit trusted, because it merges an incomplete bitmap as if it were complete.
-    pub(in crate::libvirt) fn layers(&self, disk: &DiskImage, watched: bool) -> Option<usize> {
+    pub(in crate::libvirt) fn layers(&self, disk: &DiskImage, saw_all_events: bool) -> Option<usize> {
         let recorded_ids = self.disks.get(disk.image.target.as_str()).filter(|_| disk.can_store_bitmaps())?;
         let lowest = disk.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);
         let (top, below) = disk.layers.get(..=lowest)?.split_first()?;
@@ -50,7 +50,7 @@ impl MarkRecord {
             below.iter().all(|layer| layer.bitmap(&self.checkpoint) == Some(true) && layer.bytes == top.bytes);
         let current_ids: Vec<&String> = disk.layers[lowest..].iter().map(|layer| &layer.id).collect();
         let is_same = current_ids.iter().copied().eq(recorded_ids);
-        let is_committed = watched && current_ids.iter().all(|layer| recorded_ids.contains(layer));
+        let is_committed = saw_all_events && current_ids.iter().all(|layer| recorded_ids.contains(layer));
         (is_complete && (is_same || is_committed)).then_some(lowest + 1)
     }
 }

@@ -59,14 +59,14 @@ impl MemoryBitmaps {
     pub(in crate::libvirt) async fn query(
         virsh: &Virsh,
         domain: &Domain,
-        found: &[DiskImage],
+        disk_images: &[DiskImage],
         uses_monitor: bool,
     ) -> Self {
         let had_bitmaps = uses_monitor && domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
         let mut nodes = Vec::new();
-        if had_bitmaps || found.iter().any(|found| found.in_memory) {
+        if had_bitmaps || disk_images.iter().any(|disk| disk.in_memory) {
             match query_block_nodes(virsh, domain.id).await {
-                Ok(named) => nodes = named,
+                Ok(block_nodes) => nodes = block_nodes,
                 Err(failure) => {
                     tracing::warn!(vm = %domain.name, %failure, "cannot query the dirty bitmaps of the VM's raw disks")
                 }
@@ -76,10 +76,10 @@ impl MemoryBitmaps {
         if nodes.iter().any(|node| node.name.starts_with(WITNESS_PREFIX)) {
             drop(cancel_witness_jobs(virsh, domain.id).await);
         }
-        let disk = |found: &DiskImage| {
-            Some((found.image.target.to_string(), (top_node(&nodes, found)?.name.clone(), found.image.bytes)))
+        let node_entry = |disk: &DiskImage| {
+            Some((disk.image.target.to_string(), (top_node(&nodes, disk)?.name.clone(), disk.image.bytes)))
         };
-        let disks = found.iter().filter(|found| found.in_memory).filter_map(disk).collect();
+        let disks = disk_images.iter().filter(|disk| disk.in_memory).filter_map(node_entry).collect();
         Self { vm: domain.id, nodes, disks, new_bitmap: None }
     }
 
@@ -164,15 +164,15 @@ impl MemoryBitmaps {
 
     /// Returns the node and name of each in-memory Landfall bitmap that no mark in `kept` refers to.
     pub(in crate::libvirt) fn stale_bitmaps(&self, kept: &[MarkRecord]) -> Vec<(&str, &str)> {
-        let found = self.nodes.iter().flat_map(|node| {
-            let ours = node.bitmaps.iter().filter(|found| !found.persistent && found.name.starts_with(BITMAP_PREFIX));
-            ours.map(|found| (node.name.as_str(), found.name.as_str()))
+        let existing = self.nodes.iter().flat_map(|node| {
+            let ours = node.bitmaps.iter().filter(|bitmap| !bitmap.persistent && bitmap.name.starts_with(BITMAP_PREFIX));
+            ours.map(|bitmap| (node.name.as_str(), bitmap.name.as_str()))
         });
-        let own = self
+        let created = self
             .new_bitmap
             .iter()
-            .flat_map(|own| self.disks.values().map(move |(top, _)| (top.as_str(), own.as_str())));
-        found.chain(own).filter(|(_, name)| kept.iter().all(|kept| kept.checkpoint != *name)).collect()
+            .flat_map(|name| self.disks.values().map(move |(top, _)| (top.as_str(), name.as_str())));
+        existing.chain(created).filter(|(_, name)| kept.iter().all(|kept| kept.checkpoint != *name)).collect()
     }
 
     /// Removes the stale bitmaps, and returns true on success. Otherwise the next cycle retries.
@@ -207,7 +207,7 @@ pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &
 
 /// Cancels the jobs that track writes during the shutdown of `vm`. Returns only retryable errors.
 pub(in crate::libvirt) async fn cancel_witness_jobs(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
-    let ended = async {
+    let cancellation = async {
         for node in query_block_nodes(virsh, vm).await?.into_iter().filter(|node| node.name.starts_with(WITNESS_PREFIX))
         {
             // Remove the bitmap first, or QEMU would save it as complete while the guest keeps writing.
@@ -222,9 +222,9 @@ pub(in crate::libvirt) async fn cancel_witness_jobs(virsh: &Virsh, vm: VmId) -> 
         }
         Ok(())
     };
-    match ended.await {
+    match cancellation.await {
         Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(()),
-        ended => ended,
+        cancellation => cancellation,
     }
 }
 
@@ -254,11 +254,11 @@ async fn scratch_nodes(virsh: &Virsh, vm: VmId) -> Result<BTreeMap<String, Strin
     let xml = virsh.run(ASK, &["backup-dumpxml", &vm.to_string()]).await?;
     let job = Document::parse(&xml).map_err(|error| Failure { trouble: Trouble::Other, said: error.to_string() })?;
     let disks = job.descendants().filter(|node| node.has_tag_name("disk") && node.attribute("backup") == Some("yes"));
-    let named = disks
+    let node_names = disks
         .map(|disk| Some((disk.attribute("name")?.to_owned(), format!("libvirt-{}-format", disk.attribute("index")?))));
-    let unnamed =
+    let no_index_error =
         || Failure { trouble: Trouble::Other, said: "libvirt's backup XML has no index for a scratch file".to_owned() };
-    named.collect::<Option<_>>().ok_or_else(unnamed)
+    node_names.collect::<Option<_>>().ok_or_else(no_index_error)
 }
 
 #[cfg(test)]

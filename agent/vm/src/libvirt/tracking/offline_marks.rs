@@ -38,9 +38,9 @@ async fn load_ranges(host: &Host, vm: VmId) -> BTreeMap<String, DirtyRanges> {
 }
 
 /// Queries the dirty ranges from the NBD servers of `views`. Omits disks whose changes are unknown.
-pub(in crate::libvirt) async fn dirty_ranges(views: &[View], found: &[DiskImage]) -> DirtyRanges {
+pub(in crate::libvirt) async fn dirty_ranges(views: &[View], disks: &[DiskImage]) -> DirtyRanges {
     let export = |view: &View| {
-        let bytes = found.iter().find(|found| found.image.target == view.target)?.image.bytes;
+        let bytes = disks.iter().find(|disk| disk.image.target == view.target)?.image.bytes;
         let changed = Some(view.changed.clone()?);
         Some((
             view.target.to_string(),
@@ -74,16 +74,16 @@ pub(in crate::libvirt) async fn save_ranges(
     host: &Host,
     vm: VmId,
     mark: &MarkRecord,
-    mut written: DirtyRanges,
+    mut ranges_by_disk: DirtyRanges,
     kept: &[MarkRecord],
 ) {
-    let (mut all, file) = (load_ranges(host, vm).await, ranges_file(host, vm));
-    all.retain(|known, _| kept.iter().any(|kept| mark_key(kept) == *known));
-    written.retain(|_, ranges| ranges.len() <= MAX_RANGES);
-    all.insert(mark_key(mark), written);
+    let (mut ranges_by_mark, file) = (load_ranges(host, vm).await, ranges_file(host, vm));
+    ranges_by_mark.retain(|key, _| kept.iter().any(|kept| mark_key(kept) == *key));
+    ranges_by_disk.retain(|_, ranges| ranges.len() <= MAX_RANGES);
+    ranges_by_mark.insert(mark_key(mark), ranges_by_disk);
     let write = move || {
         file.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fs::write(file, serde_json::to_vec(&all)?)
+        fs::write(file, serde_json::to_vec(&ranges_by_mark)?)
     };
     if let Ok(Err(error)) = aside(write).await {
         tracing::warn!(%vm, %error, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");

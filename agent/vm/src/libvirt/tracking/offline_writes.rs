@@ -49,8 +49,8 @@ pub(in crate::libvirt) struct Stamps {
 
 impl Stamps {
     /// Reads the current stamps of the given disks.
-    pub(in crate::libvirt) async fn collect(host: &Host, vm: VmId, run: u64, found: &[DiskImage]) -> Self {
-        let disks = found.to_vec();
+    pub(in crate::libvirt) async fn collect(host: &Host, vm: VmId, run: u64, disk_images: &[DiskImage]) -> Self {
+        let disks = disk_images.to_vec();
         let paths = aside(move || {
             let layers = disks.iter().flat_map(|disk| &disk.layers).map(|layer| layer.path.clone());
             layers.chain(disks.iter().flat_map(data_files).map(|(_, data)| data)).collect()
@@ -122,9 +122,9 @@ impl OfflineMarks {
     /// The maximum number of VMs with an entry.
     const MAX_VMS: usize = 4096;
 
-    /// Returns true if the stamps `now` equal those recorded for `mark`.
-    pub(in crate::libvirt) fn is_unchanged_since(&self, vm: VmId, mark: Mark, now: &Stamps) -> bool {
-        self.0.lock().get(&vm).is_some_and(|(saved_mark, saved_stamps)| *saved_mark == mark && saved_stamps == now)
+    /// Returns true if `current_stamps` equal those recorded for `mark`.
+    pub(in crate::libvirt) fn is_unchanged_since(&self, vm: VmId, mark: Mark, current_stamps: &Stamps) -> bool {
+        self.0.lock().get(&vm).is_some_and(|(saved_mark, saved_stamps)| *saved_mark == mark && saved_stamps == current_stamps)
     }
 
     pub(in crate::libvirt) fn forget(&self, vm: VmId) {

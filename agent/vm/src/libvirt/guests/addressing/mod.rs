@@ -109,22 +109,22 @@ impl AddressAssigner {
     /// Runs forever, and starts an assignment task whenever a guest with failover addresses boots.
     pub(in crate::libvirt) async fn watch_boots(self: Arc<Self>, virsh: Virsh, catalog: Arc<Catalog>) {
         let (mut polls, mut tasks) = (catalog.polls(), JoinSet::new());
-        let mut followed = BTreeMap::<(VmId, Option<u32>), AbortHandle>::new();
+        let mut boot_tasks = BTreeMap::<(VmId, Option<u32>), AbortHandle>::new();
         while polls.changed().await.is_ok() {
             while tasks.try_join_next().is_some() {}
-            let (rebooted, mut all) = (catalog.take_rebooted(), catalog.all());
-            all.retain(|entry| entry.domain.is_readdressed && entry.domain.run.is_some());
+            let (rebooted, mut entries) = (catalog.take_rebooted(), catalog.all());
+            entries.retain(|entry| entry.domain.is_readdressed && entry.domain.run.is_some());
             let is_same_boot = |vm: &VmId, run: Option<u32>| {
-                !rebooted.contains(vm) && all.iter().any(|entry| (entry.domain.id, entry.domain.run) == (*vm, run))
+                !rebooted.contains(vm) && entries.iter().any(|entry| (entry.domain.id, entry.domain.run) == (*vm, run))
             };
             self.boots.lock().retain(|vm, boot| is_same_boot(vm, boot.run));
-            followed.iter().filter(|((vm, run), _)| !is_same_boot(vm, *run)).for_each(|(_, task)| task.abort());
-            followed.retain(|(vm, run), _| is_same_boot(vm, *run));
-            for entry in all {
+            boot_tasks.iter().filter(|((vm, run), _)| !is_same_boot(vm, *run)).for_each(|(_, task)| task.abort());
+            boot_tasks.retain(|(vm, run), _| is_same_boot(vm, *run));
+            for entry in entries {
                 let (this, virsh) = (self.clone(), virsh.clone());
                 let run = (entry.domain.id, entry.domain.run);
                 let follow = async move { this.assign_until_stable(&virsh, &entry.domain).await };
-                followed.entry(run).or_insert_with(|| tasks.spawn(follow));
+                boot_tasks.entry(run).or_insert_with(|| tasks.spawn(follow));
             }
         }
     }
@@ -146,12 +146,12 @@ impl Attempts {
     async fn assign(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter]) -> Addressed {
         let read = async || agent.interfaces().await.map(|table| parse_interfaces(&table));
         let Some(mut current) = read().await else { return Addressed::Silent };
-        let is_late = self.first_response.get_or_insert_with(Instant::now).elapsed() >= GUEST_SETUP_GRACE;
+        let is_grace_over = self.first_response.get_or_insert_with(Instant::now).elapsed() >= GUEST_SETUP_GRACE;
         let mut is_forbidden = false;
         if !missing_addresses(adapters, &current).is_empty() && self.count < MAX_ATTEMPTS {
             is_forbidden = agent.allows_exec().await == Some(false);
             if !is_forbidden {
-                self.set_addresses(agent, adapters, &current, is_late).await;
+                self.set_addresses(agent, adapters, &current, is_grace_over).await;
                 current = read().await.unwrap_or(current);
             }
         }
@@ -161,10 +161,10 @@ impl Attempts {
             _ if lacking.is_empty() => {
                 return Addressed::Has(adapters.iter().flat_map(|adapter| adapter.network.addresses.clone()).collect());
             }
-            true if is_late => {
+            true if is_grace_over => {
                 ("the guest agent refuses guest-exec", "allow guest-exec in the guest, and restart qemu-guest-agent")
             }
-            false if is_late && self.count >= MAX_ATTEMPTS => {
+            false if is_grace_over && self.count >= MAX_ATTEMPTS => {
                 (self.last_error.as_str(), "set the addresses from the guest's console")
             }
             _ => return Addressed::Pending,
@@ -183,10 +183,10 @@ impl Attempts {
         agent: GuestAgent<'_>,
         adapters: &[Adapter],
         current: &[Interface],
-        is_late: bool,
+        is_grace_over: bool,
     ) {
         // Save the last attempt for a guest whose own network setup is slow.
-        if !is_late && self.count + 1 >= MAX_ATTEMPTS {
+        if !is_grace_over && self.count + 1 >= MAX_ATTEMPTS {
             return;
         }
         let Some(system) = agent.os_info().await else { return };
@@ -202,13 +202,13 @@ impl Attempts {
             false => vec![GuestCommand {
                 path: "/bin/sh",
                 arguments: Vec::new(),
-                input: programs::assign_script(adapters, is_late),
+                input: programs::assign_script(adapters, is_grace_over),
             }],
         };
         self.last_error = "the guest did not keep the addresses that were set".to_owned();
         for GuestCommand { path, arguments, input } in calls {
             match agent.run(path, &arguments, &input).await {
-                Ok(result) if result.code == EXIT_NOT_READY && !is_late => return,
+                Ok(result) if result.code == EXIT_NOT_READY && !is_grace_over => return,
                 Ok(result) if result.code == 0 => {}
                 Ok(result) => {
                     self.last_error = format!("{path} exited with code {}: {}", result.code, result.last_line)

@@ -56,8 +56,8 @@ pub(super) fn report_script(adapters: &[Adapter]) -> String {
     format!("{LINUX_SCRIPT}\nreport {} </dev/null\n", adapters.iter().map(quoted_mac).collect::<Vec<_>>().join(" "))
 }
 
-/// Builds the script that sets a Linux guest's addresses. Unless `is_late`, it defers to the guest's own setup.
-pub(super) fn assign_script(adapters: &[Adapter], is_late: bool) -> String {
+/// Builds the script that sets a Linux guest's addresses. Unless `is_grace_over`, it defers to the guest's own setup.
+pub(super) fn assign_script(adapters: &[Adapter], is_grace_over: bool) -> String {
     let planned = || adapters.iter().filter(|adapter| !adapter.network.is_empty());
     let give = |adapter: &Adapter| {
         let Addresses { addresses, gateways, dns } = &adapter.network;
@@ -69,7 +69,7 @@ pub(super) fn assign_script(adapters: &[Adapter], is_late: bool) -> String {
             quote_list(dns)
         )
     };
-    let wait = if is_late { String::new() } else { format!("! is_starting || exit {EXIT_NOT_READY}\n") };
+    let wait = if is_grace_over { String::new() } else { format!("! is_starting || exit {EXIT_NOT_READY}\n") };
     let servers = quote_list(planned().flat_map(|adapter| &adapter.network.dns));
     let assignments: String = planned().map(give).collect();
     // The braces make the shell read the whole block before any command can consume the script from stdin.
@@ -82,12 +82,12 @@ fn powershell(command: &str) -> GuestCommand {
 }
 
 /// Returns the commands that set a Windows guest's addresses and DNS servers until its next boot.
-pub(super) fn windows_commands(adapters: &[Adapter], found: &[Interface]) -> Vec<GuestCommand> {
+pub(super) fn windows_commands(adapters: &[Adapter], interfaces: &[Interface]) -> Vec<GuestCommand> {
     let servers = adapters.iter().flat_map(|adapter| &adapter.network.dns).map(ToString::to_string);
     let servers = servers.collect::<Vec<_>>().join(";");
-    let names = (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{WINDOWS_DNS_SCRIPT}")));
-    let addresses = netsh_arguments(adapters, found).into_iter();
-    names
+    let dns_command = (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{WINDOWS_DNS_SCRIPT}")));
+    let addresses = netsh_arguments(adapters, interfaces).into_iter();
+    dns_command
         .into_iter()
         .chain(addresses.map(|arguments| GuestCommand { path: "netsh.exe", arguments, input: String::new() }))
         .collect()
@@ -106,10 +106,10 @@ pub(super) async fn query_dhcp_macs(agent: GuestAgent<'_>) -> Result<Vec<String>
 }
 
 /// Returns the arguments of each `netsh` call. DNS servers are omitted, as `netsh` can only set them permanently.
-fn netsh_arguments(adapters: &[Adapter], found: &[Interface]) -> Vec<Vec<String>> {
+fn netsh_arguments(adapters: &[Adapter], interfaces: &[Interface]) -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     for adapter in adapters {
-        let Some(Interface { name, .. }) = found.iter().find(|interface| interface.mac == adapter.mac) else {
+        let Some(Interface { name, .. }) = interfaces.iter().find(|interface| interface.mac == adapter.mac) else {
             continue;
         };
         let mut call = |verb: &str, more: String| {
@@ -149,7 +149,7 @@ pub(super) fn parse_report(output: &str) -> Vec<GuestAdapter> {
             (["nameserver", server, ..], _) => servers.extend(server.parse::<IpAddr>()),
             (["default", ..], Some(adapter)) => {
                 let gateway = after(&["via"]).parse::<IpAddr>().ok();
-                [&mut adapter.fixed, &mut adapter.leased].into_iter().for_each(|all| all.gateways.extend(gateway));
+                [&mut adapter.fixed, &mut adapter.leased].into_iter().for_each(|settings| settings.gateways.extend(gateway));
             }
             (_, Some(adapter)) => match after(&["inet", "inet6"]).parse::<HostAddress>().ok().filter(is_global) {
                 Some(address) if !words.contains(&"dynamic") => adapter.fixed.addresses.push(address),
@@ -161,8 +161,8 @@ pub(super) fn parse_report(output: &str) -> Vec<GuestAdapter> {
     }
     servers.truncate(16);
     adapters.truncate(16);
-    for all in adapters.iter_mut().flat_map(|adapter| [&mut adapter.fixed, &mut adapter.leased]) {
-        all.dns.clone_from(&servers);
+    for settings in adapters.iter_mut().flat_map(|adapter| [&mut adapter.fixed, &mut adapter.leased]) {
+        settings.dns.clone_from(&servers);
     }
     adapters
 }

@@ -83,8 +83,8 @@ impl Derivation<'_> {
     pub(super) fn connect_adapter(&mut self, adapter: &mut Element) {
         let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_address(adapter));
         let is_local = self.is_local && self.local_adapters.contains(&mac);
-        let keeps_all = is_local && self.is_persistent;
-        if !keeps_all {
+        let keeps_attachment = is_local && self.is_persistent;
+        if !keeps_attachment {
             self.check_filter(adapter, &mac);
         }
         if self.is_test() {
@@ -105,7 +105,7 @@ impl Derivation<'_> {
         };
         let name = adapter.of_child("source", key).unwrap_or_default().to_owned();
         let was_ovs = adapter.of_child("virtualport", "type") == Some("openvswitch");
-        if is_local && self.resolve_network(&kind, &name, was_ovs).is_some_and(|(found, _)| found == kind) {
+        if is_local && self.resolve_network(&kind, &name, was_ovs).is_some_and(|(local_kind, _)| local_kind == kind) {
             return;
         }
         // The configuration can map this VLAN or port group to a separate network.
@@ -122,20 +122,20 @@ impl Derivation<'_> {
         }
         // An explicitly mapped interface that is not a Linux bridge is assumed to be an Open vSwitch bridge.
         let is_mapped = vlan_network.is_some() || self.host.renamed.contains_key(&name);
-        let found = self.resolve_network(&kind, local_name, was_ovs || is_mapped);
-        let mismatch = found.and_then(|(new_kind, _)| self.vlan_mismatch(adapter, new_kind, local_name));
+        let attachment = self.resolve_network(&kind, local_name, was_ovs || is_mapped);
+        let mismatch = attachment.and_then(|(new_kind, _)| self.vlan_mismatch(adapter, new_kind, local_name));
         // At the home site, a bridge with the same name is no substitute for an inactive network.
-        if is_local && (!is_mapped || found.is_none() || mismatch.is_some()) {
-            if keeps_all {
+        if is_local && (!is_mapped || attachment.is_none() || mismatch.is_some()) {
+            if keeps_attachment {
                 return;
             }
             self.note_home_network_down(&mac, local_name);
         }
-        if found.is_none() && self.host.inactive_networks.contains(local_name) {
+        if attachment.is_none() && self.host.inactive_networks.contains(local_name) {
             self.note_inactive(&mac, local_name);
             return unplug(adapter);
         }
-        let Some((new_kind, key)) = found else {
+        let Some((new_kind, key)) = attachment else {
             self.note_unconnected(&mac, &format!("this host has no network {}", quoted(local_name)), Some(&name));
             return unplug(adapter);
         };
@@ -168,11 +168,11 @@ impl Derivation<'_> {
         {
             return Some(format!("{} has no port group {} on this host", quoted(name), quoted(group)));
         }
-        let filters = |bridge: &str| host.version >= BRIDGE_VLANS_SINCE && host.filtering.contains(bridge);
+        let filters_vlans = |bridge: &str| host.version >= BRIDGE_VLANS_SINCE && host.filtering.contains(bridge);
         let takes_tags = match kind {
-            "bridge" => host.interfaces.contains(name) || filters(name),
+            "bridge" => host.interfaces.contains(name) || filters_vlans(name),
             "direct" => adapter.of_child("source", "mode") == Some("passthrough"),
-            _ => network.is_some_and(|net| net.is_switch || net.is_card || net.bridge.as_deref().is_some_and(filters)),
+            _ => network.is_some_and(|net| net.is_switch || net.is_card || net.bridge.as_deref().is_some_and(filters_vlans)),
         };
         (adapter.child("vlan").is_some() && !takes_tags).then(|| {
             format!(

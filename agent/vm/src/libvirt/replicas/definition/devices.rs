@@ -48,8 +48,8 @@ impl Derivation<'_> {
         }
         if let Some(seed) = &self.wanted.seed {
             // Search from `vdz` backwards, so that the guest's existing disks keep their names.
-            let free = ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
-            let mut disk = default_disk(free.as_deref().unwrap_or("vdzz"));
+            let free_target = ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
+            let mut disk = default_disk(free_target.as_deref().unwrap_or("vdzz"));
             disk.children.extend([
                 Element::new("driver").with("name", "qemu").with("type", "raw"),
                 Element::new("source").with("file", &seed.to_string_lossy()),
@@ -102,12 +102,12 @@ impl Derivation<'_> {
             }
             return true;
         }
-        if self.terms.own_disks.iter().any(|own| own.as_str() == target) {
+        if self.terms.own_disks.iter().any(|own_disk| own_disk.as_str() == target) {
             return true;
         }
         let had_image = self.is_local && disk.child("source").is_some();
-        let absent = self.find_missing_path(disk);
-        if let Some(path) = absent.as_ref().filter(|_| had_image && self.terms.left_from_here) {
+        let missing_path = self.find_missing_path(disk);
+        if let Some(path) = missing_path.as_ref().filter(|_| had_image && self.terms.left_from_here) {
             let message = format!("the image {} of the VM's disk {} is missing", quoted(path), quoted(&target));
             self.add_missing(
                 codes::DISK_LEFT_OUT,
@@ -116,7 +116,7 @@ impl Derivation<'_> {
             );
             return self.keeps_missing_parts();
         }
-        let has_image = had_image && absent.is_none();
+        let has_image = had_image && missing_path.is_none();
         let (code, what) = match has_image {
             true => (codes::DISK_STAYED, "the VM uses the disk's previous image on this host"),
             false => (codes::DISK_LEFT_OUT, "the VM starts without it"),
@@ -212,14 +212,14 @@ fn source_elements(layers: &[Layer]) -> Vec<Element> {
 pub(super) fn remove_duplicate_addresses(devices: &mut Element) {
     const ADDRESS_ATTRIBUTES: [&str; 9] =
         ["type", "order", "domain", "bus", "slot", "function", "controller", "target", "unit"];
-    let mut taken = BTreeSet::new();
+    let mut used_addresses = BTreeSet::new();
     for device in &mut devices.children {
         let bus = device.of_child("target", "bus").map(str::to_owned);
         device.children.retain(|part| {
             let is_drive = part.is("type", &["drive"]);
-            let is_place = part.name == "boot" || part.name == "address" && (is_drive || part.is("type", &["pci"]));
-            !is_place
-                || taken.insert((
+            let is_address_or_order = part.name == "boot" || part.name == "address" && (is_drive || part.is("type", &["pci"]));
+            !is_address_or_order
+                || used_addresses.insert((
                     bus.clone().filter(|_| is_drive),
                     ADDRESS_ATTRIBUTES.map(|name| part.get(name).map(str::to_owned)),
                 ))

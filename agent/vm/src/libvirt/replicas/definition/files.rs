@@ -140,8 +140,8 @@ impl Derivation<'_> {
         for parent in domain.children.iter_mut().filter(|parent| ["devices", "blkiotune"].contains(&&*parent.name)) {
             parent.children.retain_mut(|device| {
                 // libvirt rejects a domain whose emulator is missing.
-                let stays = self.keeps_missing_parts() && device.name != "emulator";
-                let is_checked = !stays && !["disk", "tpm"].contains(&device.name.as_str());
+                let is_kept = self.keeps_missing_parts() && device.name != "emulator";
+                let is_checked = !is_kept && !["disk", "tpm"].contains(&device.name.as_str());
                 let Some(path) = is_checked.then(|| self.find_missing_path(device)).flatten() else { return true };
                 let message = format!(
                     "{} does not exist on this host, but the VM's {} element refers to it",

@@ -13,18 +13,18 @@ const AUTO_NVRAM_SINCE: (u32, u32) = (9, 0);
 impl Derivation<'_> {
     pub(super) fn adapt_firmware(&mut self, domain: &mut Element) {
         let os = domain.ensure("os");
-        let own = os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
-        let is_own = own.is_some();
-        let named = own.or_else(|| self.loader.clone());
-        let size = |path: &String| match is_own || self.trusted {
+        let defined_path = os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
+        let has_defined_path = defined_path.is_some();
+        let loader_path = defined_path.or_else(|| self.loader.clone());
+        let size = |path: &String| match has_defined_path || self.trusted {
             true => (self.file_size)(path),
             false => self.host.firmware_files.get(path).copied(),
         };
-        let found = named.as_ref().and_then(|path| Some((path.clone(), size(path)?)));
+        let loader_file = loader_path.as_ref().and_then(|path| Some((path.clone(), size(path)?)));
         if os.is("firmware", &["efi"]) || os.of_child("loader", "type") == Some("pflash") {
-            return self.adapt_uefi(os, found, is_own);
+            return self.adapt_uefi(os, loader_file, has_defined_path);
         }
-        match (named, found) {
+        match (loader_path, loader_file) {
             (_, Some((path, _))) => os.ensure("loader").text = path,
             (Some(path), None) => {
                 os.remove(&["loader"]);
@@ -39,34 +39,34 @@ impl Derivation<'_> {
         }
     }
 
-    /// Configures UEFI. `found` is the path and size of the VM's firmware file, if this host has it.
-    fn adapt_uefi(&mut self, os: &mut Element, found: Option<(String, u64)>, is_own: bool) {
+    /// Configures UEFI. `loader_file` is the path and size of the VM's firmware file, if this host has it.
+    fn adapt_uefi(&mut self, os: &mut Element, loader_file: Option<(String, u64)>, has_defined_path: bool) {
         let (host, is_auto) = (self.host, os.is("firmware", &["efi"]));
-        let bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
+        let variables_bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
         // The size of a qcow2 file does not reveal the flash size.
-        let flash = bytes.filter(|_| os.of_child("nvram", "format") != Some("qcow2"));
-        let described_fits = flash
+        let raw_variables_bytes = variables_bytes.filter(|_| os.of_child("nvram", "format") != Some("qcow2"));
+        let fits_installed_firmware = raw_variables_bytes
             .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|image| image.variables == bytes));
         // Code and variables together fill the flash, whose size is a power of two.
-        let fills = |code: u64| flash.is_some_and(|bytes| (code + bytes).is_power_of_two());
-        let matching = found.filter(|(_, code)| is_own || fills(*code) && !(is_auto && described_fits));
-        let own_file =
+        let fills_flash = |code: u64| raw_variables_bytes.is_some_and(|bytes| (code + bytes).is_power_of_two());
+        let usable_loader = loader_file.filter(|(_, code)| has_defined_path || fills_flash(*code) && !(is_auto && fits_installed_firmware));
+        let local_nvram =
             os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
-        let own_file = own_file.filter(|file| self.is_local && !file.is_empty());
-        let own_bytes = own_file.as_deref().and_then(self.file_size);
-        let has_own_firmware = is_own && matching.is_some();
-        self.result.keeps_variables = match &matching {
+        let local_nvram = local_nvram.filter(|file| self.is_local && !file.is_empty());
+        let local_nvram_bytes = local_nvram.as_deref().and_then(self.file_size);
+        let has_own_firmware = has_defined_path && usable_loader.is_some();
+        self.result.keeps_variables = match &usable_loader {
             // The other site may have given the VM firmware of another size.
-            Some((_, code)) if is_own => {
-                let expected = own_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.file_size));
-                flash.is_none() || expected.map_or(fills(*code), |bytes| flash == Some(bytes))
+            Some((_, code)) if has_defined_path => {
+                let expected = local_nvram_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.file_size));
+                raw_variables_bytes.is_none() || expected.map_or(fills_flash(*code), |bytes| raw_variables_bytes == Some(bytes))
             }
             Some(_) => true,
-            None => described_fits,
+            None => fits_installed_firmware,
         };
-        let own_fits = has_own_firmware || self.result.keeps_variables && (flash.is_none() || flash == own_bytes);
-        self.result.own_variables = own_file.filter(|_| own_bytes.is_some() && own_fits).map(Into::into);
-        if matching.is_none() && !host.uefi {
+        let local_nvram_fits = has_own_firmware || self.result.keeps_variables && (raw_variables_bytes.is_none() || raw_variables_bytes == local_nvram_bytes);
+        self.result.own_variables = local_nvram.filter(|_| local_nvram_bytes.is_some() && local_nvram_fits).map(Into::into);
+        if usable_loader.is_none() && !host.uefi {
             let remedy = "run `apt install ovmf` on Debian and Ubuntu, or `dnf install edk2-ovmf` on RHEL";
             self.add_obstacle(
                 codes::NO_UEFI,
@@ -77,12 +77,12 @@ impl Derivation<'_> {
         if !self.result.keeps_variables {
             self.note_lost_variables();
         }
-        match matching {
-            Some(_) if is_own => {}
+        match usable_loader {
+            Some(_) if has_defined_path => {}
             Some((path, _)) => set_loader(os, &path),
-            None => self.select_firmware(os, flash.filter(|_| described_fits)),
+            None => self.select_firmware(os, raw_variables_bytes.filter(|_| fits_installed_firmware)),
         }
-        if os.of_child("loader", "stateless") != Some("yes") && (bytes.is_some() || !self.is_local) {
+        if os.of_child("loader", "stateless") != Some("yes") && (variables_bytes.is_some() || !self.is_local) {
             let variables = os.ensure("nvram");
             if !self.terms.own_disks.is_empty() && self.result.own_variables.is_some() {
                 return;
@@ -107,7 +107,7 @@ impl Derivation<'_> {
     }
 
     /// Selects firmware by its features, because firmware paths differ between distributions.
-    fn select_firmware(&self, os: &mut Element, bytes: Option<u64>) {
+    fn select_firmware(&self, os: &mut Element, variables_bytes: Option<u64>) {
         let wants = |feature: &&Element| feature.is("name", &["secure-boot"]) && feature.is("enabled", &["yes"]);
         let secure = os.of_child("loader", "secure") == Some("yes") || os.all("firmware/feature").iter().any(wants);
         let word = if secure { "yes" } else { "no" };
@@ -120,9 +120,9 @@ impl Derivation<'_> {
             os.remove(&["loader"]);
             os.all_mut("nvram").into_iter().for_each(|variables| variables.unset(&["template", "templateFormat"]));
         }
-        let described = self.host.firmware.iter().filter(|image| bytes.is_none_or(|bytes| image.variables == bytes));
-        let mut described = described.filter(|_| self.host.version < AUTO_NVRAM_SINCE);
-        if let Some(firmware) = described.find(|image| image.secure == secure) {
+        let candidates = self.host.firmware.iter().filter(|image| variables_bytes.is_none_or(|bytes| image.variables == bytes));
+        let mut candidates = candidates.filter(|_| self.host.version < AUTO_NVRAM_SINCE);
+        if let Some(firmware) = candidates.find(|image| image.secure == secure) {
             set_loader(os, &firmware.code);
             os.ensure("loader").set("secure", word);
             os.ensure("nvram").set("template", &firmware.template);

@@ -56,8 +56,8 @@ impl Derivation<'_> {
 
     /// Makes `domain` portable and applies the allow-list. Also returns the notes and the removed XML paths.
     fn sanitize(&self, mut domain: Element) -> (Element, Derived, BTreeSet<String>) {
-        let (own_adapters, result) = Default::default();
-        let mut derivation = Derivation { is_local: true, local_adapters: own_adapters, loader: None, result, ..*self };
+        let (local_adapters, result) = Default::default();
+        let mut derivation = Derivation { is_local: true, local_adapters, loader: None, result, ..*self };
         derivation.make_portable(&mut domain);
         let (domain, left_out) = allowed::filter(&domain);
         (domain, derivation.result, left_out)
@@ -118,7 +118,7 @@ impl Derivation<'_> {
 
     fn has_device(&self, device: &Element) -> bool {
         match HostDevice::from_element(device) {
-            Some(HostDevice::Usb(product)) => self.terms.usb_products.as_ref().is_none_or(|all| all.contains(&product)),
+            Some(HostDevice::Usb(product)) => self.terms.usb_products.as_ref().is_none_or(|products| products.contains(&product)),
             Some(HostDevice::At(path)) => (self.file_size)(&path).is_some(),
             None => true,
         }

@@ -66,8 +66,8 @@ impl Derivation<'_> {
                 Some(family) => machine.set("machine", family),
                 None => machine.unset(&["machine"]),
             }
-            let now = family.unwrap_or("the default type");
-            let message = format!("machine type {} is not known on this host, so the VM uses {now}", quoted(&old));
+            let new_type = family.unwrap_or("the default type");
+            let message = format!("machine type {} is not known on this host, so the VM uses {new_type}", quoted(&old));
             let remedy = "if the guest needs identical hardware, install the other site's QEMU version on this host";
             self.add_note(codes::MACHINE_TYPE, message, remedy);
         }

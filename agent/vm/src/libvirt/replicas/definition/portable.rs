@@ -42,8 +42,8 @@ impl Derivation<'_> {
         domain.unset(&["id"]);
         domain.remove(&["seclabel", "resource"]);
         for loader in domain.all_mut("os/loader") {
-            let named = std::mem::take(&mut loader.text);
-            self.loader = Some(named.trim().to_owned()).filter(|named| !named.is_empty());
+            let loader_path = std::mem::take(&mut loader.text);
+            self.loader = Some(loader_path.trim().to_owned()).filter(|loader_path| !loader_path.is_empty());
         }
         for variables in domain.all_mut("os/nvram") {
             variables.attributes.retain(|(name, _)| name == "format");

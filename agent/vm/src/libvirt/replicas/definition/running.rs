@@ -18,18 +18,18 @@ pub(in crate::libvirt) fn merge_live_devices(stored: &mut Element, running: &Ele
     let devices = stored.ensure("devices");
     let is_live = |disk: &Element| live.get(&identity(disk)).is_some_and(|live| bus(live) == bus(disk));
     devices.children.retain(|device| !is_disk(device) || is_live(device));
-    let known: BTreeSet<(String, String)> =
-        devices.children.iter().map(|one| (one.name.clone(), identity(one))).collect();
+    let stored_devices: BTreeSet<(String, String)> =
+        devices.children.iter().map(|device| (device.name.clone(), identity(device))).collect();
     let adapters = |domain: &Element| domain.all("interface").len();
     // Compare counts, so that an edited MAC address is not mistaken for an additional adapter.
     let has_more_adapters = running.child("devices").map_or(0, adapters) > adapters(devices);
-    let is_wanted = |device: &&Element| match device.name.as_str() {
+    let should_merge = |device: &&Element| match device.name.as_str() {
         "interface" => has_more_adapters,
         "controller" => device.is("type", &["scsi"]),
         _ => is_disk(device),
     };
-    let wanted = running.all("devices").into_iter().flat_map(|devices| &devices.children).filter(is_wanted);
-    for device in wanted.filter(|device| !known.contains(&(device.name.clone(), identity(device)))) {
+    let live_devices = running.all("devices").into_iter().flat_map(|devices| &devices.children).filter(should_merge);
+    for device in live_devices.filter(|device| !stored_devices.contains(&(device.name.clone(), identity(device)))) {
         devices.children.push(strip_runtime_state(device.clone(), has_os_boot_order));
     }
     remove_duplicate_addresses(devices);

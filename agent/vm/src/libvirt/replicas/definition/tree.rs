@@ -65,8 +65,8 @@ impl Element {
             element.children.push(Self::from_node(child, (prefix, namespace), default, depth + 1)?);
         }
         let text = text_content(node);
-        let is_whole = element.children.is_empty() && !text.trim().is_empty();
-        element.text = if is_whole { text } else { text.trim().to_owned() };
+        let keeps_whitespace = element.children.is_empty() && !text.trim().is_empty();
+        element.text = if keeps_whitespace { text } else { text.trim().to_owned() };
         Some(element)
     }
 
@@ -149,15 +149,15 @@ impl Element {
 
     /// Returns all elements at a relative path such as `devices/disk`.
     pub fn all(&self, path: &str) -> Vec<&Self> {
-        path.split('/').fold(vec![self], |found, name| {
-            found.into_iter().flat_map(|parent| &parent.children).filter(|child| child.name == name).collect()
+        path.split('/').fold(vec![self], |parents, name| {
+            parents.into_iter().flat_map(|parent| &parent.children).filter(|child| child.name == name).collect()
         })
     }
 
     /// Returns mutable references to all elements at a relative path such as `devices/disk`.
     pub fn all_mut(&mut self, path: &str) -> Vec<&mut Self> {
-        path.split('/').fold(vec![self], |found, name| {
-            found.into_iter().flat_map(|parent| &mut parent.children).filter(|child| child.name == name).collect()
+        path.split('/').fold(vec![self], |parents, name| {
+            parents.into_iter().flat_map(|parent| &mut parent.children).filter(|child| child.name == name).collect()
         })
     }
 

@@ -13,8 +13,8 @@ pub(in crate::libvirt::replicas) fn trial_domain(mut test: Element, failed_over:
     let devices = test.ensure("devices");
     for adapter in devices.all_mut("interface") {
         let has_same_mac = |other: &&Element| other.child("mac") == adapter.child("mac");
-        if let Some(joined) = failed_over.all("devices/interface").into_iter().find(has_same_mac) {
-            attach_with_link_down(adapter, joined, host);
+        if let Some(real_adapter) = failed_over.all("devices/interface").into_iter().find(has_same_mac) {
+            attach_with_link_down(adapter, real_adapter, host);
         }
         adapter.remove(&["mac"]);
     }
@@ -28,23 +28,23 @@ pub(in crate::libvirt::replicas) fn trial_domain(mut test: Element, failed_over:
     test
 }
 
-/// Attaches `adapter`, with its link down, to the network of `joined`, if that is or uses a Linux bridge.
-fn attach_with_link_down(adapter: &mut Element, joined: &Element, host: &Host) {
+/// Attaches `adapter`, with its link down, to the network of `real_adapter`, if that is or uses a Linux bridge.
+fn attach_with_link_down(adapter: &mut Element, real_adapter: &Element, host: &Host) {
     unplug(adapter);
-    let key = joined.get("type").unwrap_or_default();
-    let Some(name) = joined.of_child("source", key) else { return };
-    let is_plain = match key {
+    let key = real_adapter.get("type").unwrap_or_default();
+    let Some(name) = real_adapter.of_child("source", key) else { return };
+    let uses_linux_bridge = match key {
         "bridge" => host.bridges.contains(name),
         "network" => host.described.get(name).is_some_and(|network| network.bridge.is_some() && !network.is_switch),
         _ => false,
     };
-    if is_plain {
+    if uses_linux_bridge {
         let mut source = Element::new("source").with(key, name);
-        joined.of_child("source", "portgroup").into_iter().for_each(|group| source.set("portgroup", group));
+        real_adapter.of_child("source", "portgroup").into_iter().for_each(|group| source.set("portgroup", group));
         adapter.set("type", key);
         // A port's MTU would change the MTU of the bridge.
         adapter.remove(&["mtu"]);
         adapter.children.push(source);
-        adapter.children.extend(joined.child("vlan").cloned());
+        adapter.children.extend(real_adapter.child("vlan").cloned());
     }
 }
