@@ -30,7 +30,7 @@ const RELOCATION_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long to leave a stopped VM's image alone after a snapshot, so that a scripted `virsh start` finds it unlocked.
 const SNAPSHOT_SETTLE_TIME: Duration = Duration::from_secs(4);
 
-/// Spawns the background tasks. If the `cables` listener is missing, only drills fail.
+/// Spawns the background tasks. `cables` accepts the agent's links to drill VMs; without it, only drills fail.
 pub(super) fn spawn_tasks(inner: &Arc<Inner>, cables: Option<UnixListener>) -> Vec<AbortHandle> {
     let tasks = [
         tokio::spawn(watch_events(inner.clone())),
@@ -47,7 +47,7 @@ pub(super) fn spawn_tasks(inner: &Arc<Inner>, cables: Option<UnixListener>) -> V
 }
 
 impl Inner {
-    /// Aborts the jobs left by a previous service process and its guard, and deletes their scratch files.
+    /// Aborts the backup jobs that outlived a previous service process, and deletes their scratch files.
     async fn remove_leftovers(&self) -> Result<(), Failure> {
         let files_in_use = clean_up_leftovers(&self.host.virsh).await?;
         self.host.scratch.remove_unused(&files_in_use);
@@ -138,7 +138,8 @@ async fn watch_events(inner: Arc<Inner>) {
     tokio::join!(inner.catalog.listen(&inner.host, unblock), inner.obstacles.keep_updated(&inner.host, &inner.catalog));
 }
 
-/// Relocates bitmaps as soon as internal snapshots change, because a user can revert before the next cycle.
+/// Moves dirty bitmaps between image and memory as soon as a disk's internal snapshots change. A bitmap in the image
+/// makes a revert fail, and a user can revert before the next cycle.
 async fn watch_snapshots(inner: Arc<Inner>) {
     let mut polls = inner.catalog.polls();
     let mut delays = BTreeMap::new();

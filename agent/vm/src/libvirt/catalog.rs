@@ -60,8 +60,8 @@ pub(super) struct Catalog {
     vms: Mutex<BTreeMap<VmId, Arc<Entry>>>,
     /// The VMs to reread at the next poll. The value is true if the VM may have run since it was last read.
     invalid: Mutex<BTreeMap<VmId, bool>>,
-    /// For each running VM, the number of the first point-in-time view since which no event was missed and no block
-    /// pull has happened. `None` while the event stream is down.
+    /// For each running VM, the number of a point-in-time view. Since that view, every event of the VM was seen and no
+    /// block pull has run. `None` while the event stream is down.
     watched_since: Mutex<Option<BTreeMap<VmId, u64>>>,
     /// The VMs whose guests may have rebooted since the last call of `take_rebooted`.
     rebooted: Mutex<BTreeSet<VmId>>,
@@ -232,7 +232,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the number of the view since which no event of `vm` was missed, starting at `view_number` on the first call.
+    /// Returns the number of the oldest view since which every event of `vm` was seen, or `None` while the event stream
+    /// is down. If there is no such view yet, records and returns `view_number`.
     pub(super) fn watch(&self, vm: VmId, view_number: u64) -> Option<u64> {
         self.watched_since.lock().as_mut().map(|watched| *watched.entry(vm).or_insert(view_number))
     }

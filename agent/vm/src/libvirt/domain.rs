@@ -52,7 +52,7 @@ pub(super) struct Domain {
     pub has_unplugged_adapter: bool,
     /// Whether the guest agent is used to set the IP addresses in `adapters` after each boot.
     pub is_readdressed: bool,
-    /// For a test VM in a drill: the MAC address of each adapter, and the loopback port that it connects to.
+    /// For a test VM in a drill: each adapter's MAC address, and the loopback port that links it to the test network.
     pub cables: Vec<(String, u16)>,
     /// The change tracking marks stored in the domain's metadata.
     pub marks: Vec<MarkRecord>,

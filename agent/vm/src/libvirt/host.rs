@@ -45,7 +45,7 @@ pub(super) struct Host {
     pub guard: Guard,
     /// The scratch space for data that guests overwrite during a backup job.
     pub scratch: Scratch,
-    /// A generator of unique numbers.
+    /// A counter that never repeats, even after a restart. It numbers views, sockets, bitmaps and temporary files.
     pub numbers: DurableCounter,
     /// The directory for this service's internal files.
     pub private_dir: PathBuf,
@@ -180,7 +180,8 @@ impl Host {
         }
     }
 
-    /// Like [`Host::inspect_images`]. A poll passes a `token`, which selects cached sizes and is held until the I/O ends.
+    /// Like [`Host::inspect_images`], but uses cached sizes if there is a `token`. The catalog passes one, and the I/O
+    /// thread holds it until it ends, so that the catalog can detect a hung inspection.
     pub(super) async fn inspect_checked(
         self: &Arc<Self>,
         domain: &Domain,

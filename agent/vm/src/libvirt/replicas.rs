@@ -88,7 +88,7 @@ pub struct Replicas {
     networks: BTreeMap<String, String>,
     root: PathBuf,
     hook: Hook,
-    /// The conditions under which this process last verified the hook, or the reason not to reinstall it.
+    /// The hook's ctime and the SELinux status when it was last verified, or the error that forbids reinstalling it.
     verified: Mutex<Result<Option<Conditions>, Refusal>>,
     cached_host: OnceCell<Host>,
 
@@ -335,7 +335,7 @@ impl Replicas {
     /// Installs the libvirt hook that [`Replicas::lock`] relies on, and verifies it unless nothing has changed.
     pub async fn prove_lock(&self) -> Result<(), Refusal> {
         let (mut verified, hook) = (self.verified.lock().await, self.hook.clone());
-        // Do not retry a forbidden hook: each attempt would briefly keep all VMs on the host from starting.
+        // Do not reinstall a hook that libvirt may not execute: each attempt would briefly block all VM starts.
         let last_verified = verified.clone()?;
         let conditions = blocking(move || hook.install().map(|_| hook.conditions())).await?;
         if last_verified.as_ref() == Some(&conditions) {

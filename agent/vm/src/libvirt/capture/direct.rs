@@ -11,7 +11,7 @@ use crate::libvirt::disks::open_files::open_descriptors;
 use crate::service::{Image, ImageFormat};
 
 /// Returns a `DirectFile` for each of `images` that can be read directly. QEMU must have the same file open, because
-/// after a rename the configured path leads to other data. Performs blocking I/O.
+/// after a rename the path in the domain XML can name another file. Performs blocking I/O.
 pub(super) fn readable_files(vm: VmId, images: &[Image]) -> Vec<Option<DirectFile>> {
     let descriptors = open_descriptors(vm);
     let file = |image: &Image| {

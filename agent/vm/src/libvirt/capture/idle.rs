@@ -22,8 +22,8 @@ pub(in crate::libvirt) struct IdleInstant {
 }
 
 impl IdleInstant {
-    /// Returns an idle view if QEMU has recorded no write to `disks`, and `None` in case of doubt. If any disk stores
-    /// its bitmap, the checkpoint of `since` must be defined in libvirt.
+    /// Returns an idle view if QEMU has recorded no write to `disks`, and `None` in case of doubt. If any image stores
+    /// its bitmap, the caller must first define the checkpoint of the mark `since` in libvirt.
     pub(in crate::libvirt) async fn detect(
         host: &Host,
         vm_state: &DomainState,
@@ -53,8 +53,8 @@ impl IdleInstant {
         View { unchanged: true, ..View::new(disk.image.target.clone(), PathBuf::new(), String::new()) }
     }
 
-    /// Closes the view and records the first of `marks`, which is new only if the VM's definition has changed. The
-    /// existing bitmaps were empty, so the new mark can reuse them.
+    /// Closes the view. `marks` holds the mark to record and the one earlier mark to keep. The mark differs from the
+    /// last one only if the VM's definition has changed, and then reuses the existing bitmaps, which were empty.
     pub(in crate::libvirt) async fn end(self, host: &Host, marks: Option<(Mark, Option<Mark>)>) {
         let Some((mark, keep)) = marks.filter(|(mark, _)| *mark != self.since.mark) else { return };
         let earlier_marks = self.marks.into_iter().filter(|old| Some(old.mark) == keep && old.mark != mark);

@@ -1,4 +1,4 @@
-//! Manages the open instants (point-in-time views), one per VM. The agent closes each, unless time or space runs out.
+//! Manages the open instants (point-in-time views), one per VM. The agent closes each, or it expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::service::{FreezeId, FreezeMethod, Frozen, HOLD_MAX, Thawed, VmRole};
 
 /// The maximum number of open and waiting views. Normal operation needs fewer.
 const INSTANTS_MAX: usize = 256;
-/// How long a view waits for the VM's previous view. This exceeds the time for one slice of a long read.
+/// How long to wait for the VM's previous view to close. A long read uses a series of views, each shorter than this.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The open point-in-time views of this host.
@@ -108,8 +108,8 @@ impl Instants {
         self.run_locked(id, vm, hold, Box::pin(self.open_disks(id, vm, request))).await
     }
 
-    /// Blocks cycles of `vm` during its shutdown, until the result is thawed or `hold` passes. This tracks the last
-    /// writes to raw disks. Also, a power-off during a backup job can stall libvirt for 30 s or hang QEMU.
+    /// Blocks reads of `vm` during its shutdown, until `thaw` gets the returned ID or `hold` passes. Tracks the last
+    /// writes to raw disks meanwhile. A power-off during a backup job could stall libvirt for 30 s or hang QEMU.
     pub(in crate::libvirt) async fn hold_for_shutdown(self: &Arc<Self>, vm: VmId, hold: Duration) -> Option<FreezeId> {
         let entry = self.catalog.get(vm).ok().filter(|entry| entry.domain.run.is_some())?;
         let in_memory = self.host.uses_monitor && entry.domain.marks.iter().any(|mark| !mark.in_memory.is_empty());
@@ -136,7 +136,7 @@ impl Instants {
         })
     }
 
-    /// Runs `begin` under the VM's lock. The view expires after `hold`, or below the free space that `begin` returns.
+    /// Runs `begin` under the VM's lock. The view expires after `hold`, or below the free bytes that `begin` returns.
     async fn run_locked<T>(
         self: &Arc<Self>,
         id: FreezeId,
@@ -232,7 +232,7 @@ impl Instants {
             disk_images = host.readable_disks(&vm_state.domain).await?;
         }
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: entry.run };
-        // Copied before the view opens. A change in between is rare, and reaches the next recovery point.
+        // Copy the definition before the view opens. A change in between is rare, and reaches the next recovery point.
         let machine = host.write_machine(vm, vm_state.description.clone()).await?;
         let running = vm_state.domain.run.map(|_| vm_state.domain.clone());
         let disks = disk_images.clone();
@@ -267,7 +267,7 @@ impl Instants {
             let instant = Instant::viewed(frozen(originals.clone(), FreezeMethod::Off, consistency), views);
             (Source::Off(Box::new(off)), Instant { has_migrated, may_be_outdated, ..instant }, 0)
         };
-        // A snapshot or commit since the inspection would give the mark the wrong layers, and force a full read.
+        // After a snapshot or block commit just now, the mark would record a stale backing chain and force a resync.
         if let Some(domain) = running.filter(|_| !matches!(source, Source::Running(LiveSource::Idle(_))))
             && let Err(refusal) = host.confirm_disks(&domain).await
         {
@@ -385,7 +385,7 @@ impl Instants {
         }
     }
 
-    /// Closes a view, and records it under a mark if one is given. An unknown view is reported as not held.
+    /// Closes a view. `marks` holds the mark to record and an earlier one to keep. `held` is false for an unknown view.
     pub(in crate::libvirt) async fn thaw(
         self: &Arc<Self>,
         id: FreezeId,

@@ -80,8 +80,8 @@ struct BackupPlan<'a> {
 }
 
 impl Job {
-    /// Starts the backup job `number`, which exports the changes since the requested mark. `watched` is the number of
-    /// the view since which no libvirt event of the VM was missed.
+    /// Starts the backup job `number`, which exports the changes since the requested mark. The service has seen every
+    /// libvirt event of the VM since the view with the number `watched`.
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         number: u64,
@@ -121,7 +121,7 @@ impl Job {
         }
     }
 
-    /// Returns an idle view if nothing was written `since`, and then removes that checkpoint from libvirt.
+    /// Returns an idle view if nothing was written since the mark `since`, and then undefines that mark's checkpoint.
     async fn try_idle(&self, host: &Host, since: &MarkRecord) -> Result<Option<IdleInstant>, Refusal> {
         // A real job is needed to remove leftovers, and to restart the bitmap of a disk whose layers have changed.
         let expected_checkpoints = usize::from(!since.disks.is_empty());
@@ -296,7 +296,7 @@ impl Job {
         Some(kept)
     }
 
-    /// Releases the job's resources, first aborting the job unless `is_clean`.
+    /// Releases the job's resources. Aborts the job first, unless `is_clean` says that it has ended completely.
     async fn close(self, host: &Arc<Host>, is_clean: bool) {
         if !is_clean && let Err(failure) = self.force_end(host).await {
             // A job survives a libvirt restart. Left open, it would block the next cycle and fill its scratch files.

@@ -1,4 +1,5 @@
-//! Per-VM locks that admit one reader at a time. A second reader waits, as the first may be a just-replaced sender.
+//! Per-VM locks that admit one reader at a time. A second reader waits instead of failing, because the first may be a
+//! replication sender that has just been replaced.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -61,7 +61,7 @@ pub(in crate::libvirt) struct OfflineInstant {
     written: DirtyRanges,
     /// The modification stamps of the disks when the view was opened.
     stamps: Stamps,
-    /// Whether any later write would change the stamps.
+    /// Whether the stamps are old enough that any later write would change them.
     is_settled: bool,
     servers: Vec<Server>,
     helpers: Vec<Helper>,
@@ -94,7 +94,7 @@ async fn check_no_writer(disks: &[DiskImage]) -> Result<(), Refusal> {
 
 impl OfflineInstant {
     /// Serves the VM's disks, with the changes since the requested mark. Without a `request`, the agent reads the files
-    /// itself, and they are only checked for writes.
+    /// itself, and they are only checked for writes. `run` is the VM's current run number.
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         run: u64,
@@ -241,7 +241,8 @@ impl OfflineInstant {
         is_inactive && run == Some(self.stamps.run) && self.stamps.are_unchanged().await
     }
 
-    /// Closes the view, and records the first of `marks` if given. Returns true if the view stayed consistent.
+    /// Closes the view, and returns true if it stayed consistent. `run` is the VM's current run number. `marks` holds
+    /// the new mark to record and the one earlier mark to keep.
     pub(in crate::libvirt) async fn end(
         mut self,
         host: &Host,
@@ -266,7 +267,8 @@ impl OfflineInstant {
         is_consistent
     }
 
-    /// Records `mark` with the bitmaps of the base mark, a safe superset. No bitmap can be added while the VM is off.
+    /// Records `mark` with the bitmaps of the earlier mark `since`, because no bitmap can be added while the VM is off.
+    /// They cover a superset of the writes after `mark`, which is safe.
     async fn record_shared_mark(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
         let Some(since) = self.since.take().filter(|since| since.mark != mark && !self.written.is_empty()) else {
             return;

@@ -54,7 +54,7 @@ pub(in crate::libvirt) enum Cleanup {
     Server(i32, String),
     /// A VM's in-memory dirty bitmaps with this name. They are kept if a tracking mark refers to them.
     Bitmap(VmId, String),
-    /// The QEMU block jobs that track a VM's writes during its shutdown.
+    /// The QEMU block jobs that track a VM's writes during its shutdown; see `tracking::last_writes`.
     Witnesses(VmId),
     /// The frozen file systems of a guest.
     Frozen(VmId),
@@ -92,7 +92,8 @@ impl Cleanup {
         }
     }
 
-    /// Returns the deadline that applies even while the service is alive. Only resources that stall a guest have one.
+    /// Returns the time after which the guard runs this cleanup even if the service is alive, unless it is armed again.
+    /// Only resources that can stall a guest have such a limit.
     pub(super) fn lease(&self) -> Option<Duration> {
         match self {
             Self::Job(..) => Some(JOB_LEASE),
@@ -212,7 +213,7 @@ impl Guard {
         let State { process, all } = &mut *self.state.lock();
         all.remove(cleanup);
         if let Some((_, pipe)) = process {
-            // A write error is harmless: a restarted guard is not sent this entry.
+            // A write error is harmless: the guard is dead, and its successor gets only the cleanups still armed.
             _ = pipe.write_all(format!("ended {cleanup}\n").as_bytes());
         }
     }

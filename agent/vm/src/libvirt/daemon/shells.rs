@@ -29,7 +29,8 @@ const MAX_LINE_BYTES: usize = 1000;
 /// Prefixes of the commands that a modular libvirt daemon forwards to another daemon. After that daemon restarts, they
 /// keep failing on an existing connection, so they bypass the pool.
 const FORWARDED_PREFIXES: [&str; 5] = ["net-", "nwfilter-", "pool-", "secret-", "vol-"];
-/// Only three descriptors can be passed, so this moves the held file from stdout to fd 3, and uses stdin for output.
+/// Starts `virsh` line-buffered. `Command` passes only three descriptors, so the guard's pipe arrives as stdout and is
+/// moved to fd 3. Output goes to stdin, which is a bidirectional socket.
 const LAUNCH_SCRIPT: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
 
 /// The idle shells connected to one daemon, least recently used first.
@@ -51,7 +52,7 @@ struct Shell {
     errors: ChildStderr,
     /// A random number in the output markers, so that text from a VM cannot forge one.
     nonce: u64,
-    /// The inode of the file that the process keeps open.
+    /// The inode of the guard's pipe, if this process keeps it open; see `Guard::guarded_virsh`.
     held_inode: Option<u64>,
 }
 

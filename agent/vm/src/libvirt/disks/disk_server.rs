@@ -140,7 +140,7 @@ impl Helper {
         }
     }
 
-    /// Destroys the helper, and waits a bounded time for it to exit.
+    /// Destroys the helper domain, and waits up to `CHANGE` for it to exit.
     pub(in crate::libvirt) async fn destroy(self) {
         drop(self.stop);
         _ = tokio::time::timeout(CHANGE, self.task).await;

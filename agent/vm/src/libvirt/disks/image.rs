@@ -25,7 +25,8 @@ use crate::service::{Image, ImageFormat};
 /// including migrations, wait for that read: half a minute at 300 MiB/s.
 pub(super) const MAX_UNTRACKED_BYTES: u64 = 8 << 30;
 
-/// Images with internal snapshots and at most this much data use in-memory bitmaps, and are reread after each start.
+/// An image with internal snapshots and at most this much data uses in-memory bitmaps, so that it can be reverted. The
+/// price is a full read after each start.
 pub(in crate::libvirt) const MAX_REVERTIBLE_BYTES: u64 = 256 << 30;
 
 /// The longest backing chain that libvirt can read back from QEMU, in the versions that parse with json-c.
@@ -82,7 +83,7 @@ impl DiskImage {
         self.image.format == ImageFormat::Qcow2 && !self.read_only
     }
 
-    /// Returns Landfall's bitmaps in the top image, each with whether it is complete.
+    /// Returns the name of each Landfall bitmap in the top image, with true if QEMU saved it cleanly.
     pub(in crate::libvirt) fn stored_bitmaps(&self) -> &[(String, bool)] {
         self.layers.first().map_or(&[], |top| &top.bitmaps)
     }

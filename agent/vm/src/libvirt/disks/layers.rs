@@ -32,7 +32,7 @@ pub struct Layer {
     pub id: String,
     /// The virtual disk size, or 0 if the file is not a qcow2 image.
     pub bytes: u64,
-    /// Landfall's dirty bitmaps in the file, each with whether it is complete.
+    /// The name of each Landfall dirty bitmap in the file, with true if it is *complete*: QEMU saved it cleanly.
     pub bitmaps: Vec<(String, bool)>,
 }
 

@@ -27,7 +27,7 @@ pub(in crate::libvirt) fn data_files(disk: &DiskImage) -> Vec<(&Path, PathBuf)> 
     qcow2.filter_map(|qcow2_file| Some((qcow2_file, links::written(qcow2_file).ok()?.into_iter().nth(1)?))).collect()
 }
 
-/// Returns true if a qcow2 file with an external data file is on local storage; see
+/// Returns true if a *front*, which is a qcow2 file with an external data file, is on local storage; see
 /// [`Instant::has_local_front`](crate::instant::Instant::has_local_front). Performs blocking I/O.
 pub(in crate::libvirt) fn has_local_front(disks: &[DiskImage]) -> bool {
     disks.iter().filter(|disk| !disk.read_only).flat_map(data_files).any(|(qcow2_file, _)| !is_shared(qcow2_file))

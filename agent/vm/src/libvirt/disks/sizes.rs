@@ -51,7 +51,8 @@ impl SizeCache {
 }
 
 impl Host {
-    /// Returns the size of a network or encrypted `disk`, else `None`. `refresh` queries a running QEMU again.
+    /// Returns the size of a network or encrypted `disk`, or `None` for any other disk. With `refresh`, a running QEMU
+    /// is queried even if the size is cached.
     pub(in crate::libvirt) async fn indirect_size(
         self: &Arc<Self>,
         domain: &Domain,

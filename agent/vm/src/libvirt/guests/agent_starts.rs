@@ -39,7 +39,7 @@ struct AgentState {
     awaited_at: Option<Instant>,
     /// The start time of the last backup job.
     job_started_at: Option<Instant>,
-    /// Whether a long job has ended since the channel state was last checked.
+    /// Whether a backup job long enough to hide the agent's start has ended since the channel was last checked.
     may_be_lost: bool,
     is_lost: bool,
 }

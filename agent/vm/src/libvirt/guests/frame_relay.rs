@@ -1,6 +1,6 @@
 //! Relays Ethernet frames between a drill's test VMs and the agent. A *cable* is the link of one adapter.
 //!
-//! QEMU connects each adapter to a loopback port only once, while the agent can restart, so this service holds the
+//! QEMU connects each adapter to a loopback port only once. Landfall's agent can restart, so this service holds the
 //! port. It binds the port before QEMU starts, and accepts one connection at a time, from QEMU's user or root. So no
 //! other user can read or send frames. libvirt has no Unix socket adapter, and a tap device would expose the host.
 

@@ -27,7 +27,7 @@ pub(super) struct Resource {
     pub file: String,
     /// The later members of the resource's group, which stop before it and start after it.
     pub later_members: Vec<String>,
-    /// The parameter, if any, that makes a stop something other than a clean shutdown.
+    /// The resource parameter, such as `force_stop`, that makes Pacemaker stop the VM without a clean guest shutdown.
     pub unclean_stop: Option<&'static str>,
     /// Whether Pacemaker starts and stops the resource. False in maintenance mode.
     pub is_managed: bool,

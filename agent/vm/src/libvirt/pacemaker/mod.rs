@@ -129,7 +129,8 @@ impl Pacemaker {
         self.confirmed_locks.lock().clear();
     }
 
-    /// Returns `obstacles` without those that Pacemaker support resolves, plus the notes on Pacemaker's VMs.
+    /// Returns `obstacles` plus the notes on Pacemaker's VMs. A transient VM is no obstacle if Landfall can stop it
+    /// through Pacemaker, so that note is dropped.
     pub(super) fn notes(&self, obstacles: Vec<Note>) -> Vec<Note> {
         let resources = self.resources.lock();
         let reworded = |note: Note| {
@@ -159,7 +160,7 @@ impl Pacemaker {
         };
         let _guard = self.saved_states.lock().await;
         let xml = self.save_definition(vm).await?;
-        // The resource agent would not stop the VM cleanly, so keep it out of the shutdown.
+        // Pacemaker would not stop the VM cleanly, so make the resource unmanaged and let Landfall shut it down.
         if !resource.is_usable() {
             resource.set_managed(false).await?;
         }
@@ -215,7 +216,8 @@ impl Pacemaker {
         self.delete_definition(vm).await.map(|()| guard)
     }
 
-    /// Hands a VM that has returned home to Pacemaker without a restart, unless its disks or name differ from the file.
+    /// Lets Pacemaker manage a VM again after its failback, without a restart. The resource stays unmanaged if the VM's
+    /// disks or name differ from those in Pacemaker's XML file.
     pub(super) async fn hand_over(&self, vm: VmId) -> Result<(), Refusal> {
         self.refresh().await;
         let Some((resource, file)) = self.cached_resource(vm) else { return Ok(()) };
@@ -241,7 +243,7 @@ impl Pacemaker {
             timeout(ACTION_TIMEOUT, detection).await.map_err(|_| timeout_error(&resource, "found"))?;
             resource.set_enabled(true).await?;
         }
-        // An empty file allows Landfall to undefine the domain. `reconcile` fills it once the VM is a primary.
+        // An empty saved definition tells `reconcile` to undefine the domain and save it, once the VM is a primary.
         self.write_state_file(self.state_file(vm, "xml"), String::new()).await?;
         resource.set_managed(true).await
     }

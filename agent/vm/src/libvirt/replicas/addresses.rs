@@ -28,7 +28,8 @@ pub(in crate::libvirt) fn are_set_each_boot(domain: Node<'_, '_>) -> bool {
     find_element(domain).is_some_and(|element| element.has_attribute("away"))
 }
 
-/// Builds the `<metadata>` child, or `None` if nothing is assigned. Addresses are reapplied only if `is_away`.
+/// Builds the `<metadata>` child, or `None` if nothing is assigned. `is_away` means that this is not the VM's home
+/// site, so the addresses must be set again after each boot.
 pub(super) fn metadata_element(assigned: &BTreeMap<String, Addresses>, is_away: bool) -> Option<Element> {
     let text = serde_json::to_string(assigned).ok().filter(|_| !assigned.is_empty())?;
     let element = Element::new("landfall:addresses").with("xmlns:landfall", ADDRESSES_NAMESPACE).with_text(&text);

@@ -36,7 +36,7 @@ impl ArchiveWriter {
         self.archive.append_data(&mut header, name, content).map_err(|error| fault("write", &self.path, &error))
     }
 
-    /// Pads the archive to `bytes`, and atomically replaces the previous disk.
+    /// Pads the archive to `bytes`, and atomically replaces the previous disk. If `durably`, syncs the data first.
     pub(super) fn finish(self, bytes: u64, durably: bool) -> Result<(), Refusal> {
         let (path, temp_path) = (&self.path, temporary(&self.path));
         let failed = |error: io::Error| fault("write", path, &error);

@@ -16,7 +16,7 @@ use crate::instant::Note;
 
 /// The file in the `machine` disk that lists the guest's CPU features.
 pub(in crate::libvirt) const FEATURES_FILE: &str = "cpu-features";
-/// The x86 features that software commonly requires, by their kernel names. Most other features vary between hosts
+/// The x86 features that software commonly requires, as named in `/proc/cpuinfo`. Most others vary between hosts
 /// without affecting guests. The vendors are listed too, because a guest with the host's CPU sees them.
 const RELEVANT_FEATURES: &str = "ssse3 sse4_1 sse4_2 popcnt cx16 aes avx avx2 bmi1 bmi2 f16c fma abm movbe \
                             avx512f avx512bw avx512cd avx512dq avx512vl vmx svm GenuineIntel AuthenticAMD";

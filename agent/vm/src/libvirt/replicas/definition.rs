@@ -125,9 +125,9 @@ struct Derivation<'a> {
     trusted: bool,
     /// Whether the definition comes from this site, so its paths, devices and programs are kept.
     is_local: bool,
-    /// Whether this pass produces the persistent definition, [`Derived::lasting`].
+    /// Whether this derivation produces the persistent definition, [`Derived::lasting`], not the one to start now.
     is_persistent: bool,
-    /// The MAC addresses of the adapters in the VM's previous local definition.
+    /// The MAC addresses of the adapters that the VM had on this site before its failover.
     local_adapters: BTreeSet<String>,
     /// The firmware path from the recovery point. It is only a hint for choosing among this host's files.
     loader: Option<String>,

@@ -1,5 +1,5 @@
 //! Installs a recovery point's UEFI variables and TPM state for a VM. At the home site they replace files that the
-//! guest has written, so those are backed up first (R15).
+//! guest has written, so those are backed up first (invariant R15 in ARCHITECTURE.md).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +32,8 @@ pub(super) struct StateDirs {
 }
 
 impl StateDirs {
-    /// Installs the recovery point's variables if they are `compatible`, and otherwise those in the `local` file.
+    /// Installs the UEFI variables for the domain `xml`. `compatible` holds the recovery point's variables if they fit
+    /// the firmware. Otherwise the VM uses `local`, its existing variable store at the home site.
     pub(super) fn install_variables(
         &self,
         xml: &str,

@@ -107,7 +107,7 @@ impl Hook {
         }
     }
 
-    /// Returns the start blocks and reservations that the hook enforces. Performs blocking I/O.
+    /// Returns the *bars*: the start blocks and image reservations that the hook enforces. Performs blocking I/O.
     pub(super) fn bars(&self) -> Bars {
         let names = || {
             fs::read_dir(&self.locks).into_iter().flatten().filter_map(|file| file.ok()?.file_name().into_string().ok())

@@ -70,7 +70,7 @@ pub struct Host {
     pub renamed: BTreeMap<String, String>,
     /// The CPU and memory features available to VMs.
     pub offers: Offers,
-    /// The details of the libvirt networks that the VM might join.
+    /// The details of each libvirt network that the VM might join, by name.
     pub described: BTreeMap<String, Network>,
     /// The Linux bridges that have VLAN filtering enabled.
     pub filtering: BTreeSet<String>,
@@ -112,6 +112,7 @@ impl Guest {
 
 impl Host {
     /// Queries the capabilities that are relevant to `domain`. `root` is the libvirt daemon's root, normally `/`.
+    /// `renamed` maps the other site's network names to local ones.
     pub async fn read(
         virsh: &Virsh,
         root: &Path,
@@ -153,7 +154,7 @@ impl Host {
             xml.contains("secret"),
             xml.contains("<filterref"),
         ];
-        // The last list only improves a message, so it is never needed.
+        // The inactive networks only improve a message, so `are_needed` has no entry for them.
         let lists: [&[&str]; 4] =
             [&["net-list", "--name"], &["secret-list"], &["nwfilter-list"], &["net-list", "--name", "--inactive"]];
         let (mut answers, failure) = virsh.each_undiagnosed(ASK, &lists).await?;

@@ -1,6 +1,6 @@
 //! Records the definition that a domain was derived from, so that this host's adaptations are not replicated onward.
 //!
-//! The record holds the original definition and a baseline: libvirt's XML of the newly defined domain. Any later
+//! Each VM's file holds the original definition and a baseline: libvirt's XML of the newly defined domain. Any later
 //! difference from the baseline is a change by the user.
 
 use std::fs;
@@ -38,7 +38,8 @@ impl Origin {
         Self(replicas.join("origins").join(format!("{vm}.json")))
     }
 
-    /// Saves the original definition of a domain that is about to be defined.
+    /// Saves the original definition of a domain that is about to be defined. `adapted` is the fallback XML for a
+    /// start, without the resources that this host currently lacks.
     pub(super) fn save_original(&self, original: String, adapted: Option<String>) -> Result<(), Refusal> {
         self.write(&Record { original, print: None, adapted })
     }

@@ -208,7 +208,7 @@ impl Replicas {
     }
 }
 
-/// Returns true if `note` can change as soon as the host gains a network or firmware, or loses a mount.
+/// Returns true if `note` depends on host state that can change at any time, such as a network, firmware or a mount.
 fn awaits_remedy(note: &Note) -> bool {
     let is_curable_loss = admission::is_loss(note) && note.code != codes::CPU_FEATURES;
     is_curable_loss || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code)
@@ -266,7 +266,7 @@ fn load_newest_point(folder: &Path) -> Result<Option<NewestPoint>, Refusal> {
     }))
 }
 
-/// Builds the `Wanted` of a hypothetical failover. No files are created, so the paths are placeholders.
+/// Describes the domain of a hypothetical failover. No files are created, so the paths are placeholders.
 fn placeholder_wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted {
     let path = |name: &str| Path::new("/").join(name);
     let disks = targets.iter().filter(|target| is_disk_of_guest(target));

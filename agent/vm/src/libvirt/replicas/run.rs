@@ -87,7 +87,7 @@ impl Replicas {
         blocking(move || origin.save_baseline(baseline)).await
     }
 
-    /// Starts a returned VM with its fallback XML, which omits missing resources. Returns false if there is none.
+    /// Starts a VM at its home site with the fallback XML, which omits missing resources. Returns false if it has none.
     pub(super) async fn start_adapted(&self, domain: &Domain) -> Result<bool, Refusal> {
         let (origin, current) = (self.origin(domain.id), domain.xml.clone());
         match blocking(move || origin.adapted_xml(&current)).await? {
@@ -158,7 +158,7 @@ fn prepare_domain_files(
     let addressed = registration.vm.adapters.iter().filter(|adapter| !adapter.network.is_empty());
     let addresses = addressed.map(|adapter| (adapter.mac.to_ascii_lowercase(), adapter.network.clone()));
     let addresses: std::collections::BTreeMap<_, _> = addresses.collect();
-    // Skip Landfall's seed, which would select DHCP, if the guest's own seed has its home addresses.
+    // At the home site, the guest's own cloud-init seed has its addresses. Landfall's seed would select DHCP instead.
     let seed = run
         .seed
         .clone()

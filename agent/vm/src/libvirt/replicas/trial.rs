@@ -1,5 +1,5 @@
-//! Tests a definition with a *trial* start (R19): a paused, transient domain that is destroyed immediately. Its disks
-//! are empty, but have the same layout and storage as those of a real failover.
+//! Tests a definition with a *trial* start: a paused, transient domain that is destroyed immediately. Its disks
+//! are empty, but have the same layout and storage as those of a real failover. See invariant R19 in ARCHITECTURE.md.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ const DISK_BYTES: u64 = 1 << 20;
 /// The backing file that stands in for a recovery point.
 const BASE_IMAGE: &str = "base.qcow2";
 
-/// Returns the trial domain's UUID. It is in the helper range, so the domain is never listed as a VM.
+/// Returns the trial domain's UUID. It has the prefix of helper domains, so the domain is never listed as a VM.
 pub(in crate::libvirt) fn domain_id() -> VmId {
     helper_id(u64::MAX)
 }
@@ -93,7 +93,7 @@ impl Trial {
     /// Returns the cache key. Trials with equal keys have the same result.
     fn cache_key(&self, host: &Host) -> [u8; 32] {
         let variables_bytes = self.variables.as_ref().map(Vec::len);
-        // The content is left out, or each of the guest's writes to its TPM would cause a trial.
+        // The TPM state itself is not in the key, or each of the guest's writes to its TPM would cause a trial.
         let tpm_owner = (!self.tpm.is_empty()).then_some(self.vm);
         let key = format!("{} {} {:?} {variables_bytes:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
         blake3::hash(key.as_bytes()).into()

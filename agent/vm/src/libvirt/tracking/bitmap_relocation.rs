@@ -25,7 +25,8 @@ use crate::retired::REPLICAS_FOLDER;
 /// The bytes per bit of a stored bitmap, the same as in bitmaps that libvirt creates.
 const STORED_GRANULARITY: u64 = 65_536;
 
-/// Returns true if the disk has misplaced bitmaps that can be moved or dropped now.
+/// Returns true if the disk has *misplaced* bitmaps that can be moved or dropped now: bitmaps that are in the image but
+/// belong in QEMU's memory, or the reverse.
 pub(in crate::libvirt) fn is_due(host: &Host, domain: &Domain, disk: &DiskImage) -> bool {
     if !host.uses_monitor || !disk.can_store_bitmaps() {
         return false;
@@ -48,7 +49,7 @@ fn is_misplaced(mark: &MarkRecord, disk: &DiskImage) -> bool {
     if disk.tracked { mark.in_memory.contains(target) } else { mark.disks.contains_key(target) }
 }
 
-/// Moves or drops misplaced bitmaps, and returns true if any disk was due. The caller must hold the VM's lock.
+/// Moves or drops misplaced bitmaps, and returns true if any disk had some. The caller must hold the VM's lock.
 pub(in crate::libvirt) async fn relocate_bitmaps(
     host: &Arc<Host>,
     vm_state: &DomainState,
@@ -72,7 +73,8 @@ pub(in crate::libvirt) async fn relocate_bitmaps(
     let mut marks = vm_state.domain.marks.clone();
     for disk in due_disks {
         let Some(node) = top_node(&nodes, disk) else { continue };
-        // Below an external snapshot, an in-memory bitmap records the commit, and is complete again after the pivot.
+        // After an external snapshot, the in-memory bitmap is on the backing file's node. Leave it: it records the
+        // writes of a later block commit, and is complete again after the pivot.
         if disk.tracked
             && node.bitmaps.iter().all(|bitmap| bitmap.persistent || !bitmap.name.starts_with(BITMAP_PREFIX))
         {

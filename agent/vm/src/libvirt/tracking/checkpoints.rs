@@ -125,7 +125,8 @@ async fn list_checkpoints(virsh: &Virsh, id: &str) -> Result<Vec<String>, Failur
 }
 
 /// Removes Landfall's checkpoints of `vm` from libvirt, keeping the bitmaps that marks refer to. Does nothing if a
-/// Landfall job runs on a socket other than `ended_socket`: it belongs to a newer service process, which cleans up itself.
+/// Landfall backup job runs on a socket other than `ended_socket`: that job belongs to a newer service process, which
+/// does its own cleanup.
 pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ended_socket: &str) -> Result<(), Failure> {
     let id = vm.to_string();
     // List the checkpoints first. The job that created one is then either still open, or has written its mark.

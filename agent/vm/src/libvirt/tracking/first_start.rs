@@ -37,7 +37,7 @@ struct PendingMark {
 }
 
 /// Creates the bitmaps for `mark` in a stopped, failed-over VM that has no marks. Covers all qcow2 images if the VM has
-/// a start block, and otherwise only empty overlays.
+/// a start block, and otherwise only empty overlays. `run` is the VM's current run number.
 pub(in crate::libvirt) async fn create_initial_bitmaps(
     host: &Host,
     vm_state: &DomainState,

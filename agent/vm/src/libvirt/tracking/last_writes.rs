@@ -40,7 +40,7 @@ use crate::libvirt::host::{DomainState, Host};
 pub(in crate::libvirt) const WITNESS_BITMAP: &str = "last-writes";
 /// The bitmap granularity. QEMU copies each cluster only once, so a finer bitmap would miss later writes to it.
 const CLUSTER_BYTES: &str = "65536";
-/// The disk size divided by this bounds a witness's metadata: eight bytes and one bit per cluster.
+/// A witness needs at most one byte of metadata per this many bytes of disk: eight bytes and one bit per cluster.
 const METADATA_DIVISOR: u64 = 8000;
 /// An upper bound on the header and the remaining tables of a witness image.
 const SLACK_BYTES: u64 = 1 << 20;
@@ -153,7 +153,7 @@ fn json_file_name(path: &Path, bytes: u64) -> String {
 pub(in crate::libvirt) struct ShutdownJob {
     vm: VmId,
     disks: Vec<DiskImage>,
-    /// The marks since which the witness bitmaps cover all writes.
+    /// The witness bitmaps cover all writes since each of these marks.
     marks: Vec<Mark>,
     witnesses: BTreeMap<String, Arc<Witness>>,
 }
@@ -293,7 +293,8 @@ impl LastWrites {
         overlays.filter(fits).map(|(disk, overlay)| (disk.clone(), overlay.image.0.clone())).collect()
     }
 
-    /// Adds a `mark` set while the VM was off, for which the bitmaps are a superset. Drops other marks except `keep`.
+    /// Makes the saved bitmaps valid for `mark` too, which was set while the VM was off. They cover a superset of the
+    /// writes since then. Drops all other marks except `keep`.
     pub(in crate::libvirt) fn add_mark(&self, vm: VmId, mark: Mark, keep: Option<Mark>) {
         if let Some(saved) = self.0.lock().get_mut(&vm) {
             saved.marks.retain(|old| Some(*old) == keep);

@@ -2,7 +2,7 @@
 //!
 //! An external snapshot continues a bitmap in the new image, without the earlier writes. Such a continuation looks like
 //! a complete bitmap, and is all that remains after `blockpull` or `qemu-img convert`. So a mark records each disk's
-//! backing chain, and [`MarkRecord::layers`] trusts a bitmap only if the chain still contains its start.
+//! backing chain, and [`MarkRecord::layers`] trusts a bitmap only if the chain still has the image where it began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,8 +39,8 @@ impl MarkRecord {
     /// Returns the number of layers, from the top, that the disk's bitmap spans, or `None` if it may miss writes. The
     /// caller must still check the top layer's bitmap, which only QEMU knows while the VM runs.
     ///
-    /// `saw_all_events` means that this service has seen all of the VM's events since the mark, and no block pull. Only then
-    /// is a block commit trusted, because it merges an incomplete bitmap as if it were complete.
+    /// `saw_all_events` means that this service has seen every event of the VM since the mark, and no block pull. Only
+    /// then is a block commit trusted, because it merges an incomplete bitmap as if it were complete.
     pub(in crate::libvirt) fn layers(&self, disk: &DiskImage, saw_all_events: bool) -> Option<usize> {
         let recorded_ids = self.disks.get(disk.image.target.as_str()).filter(|_| disk.can_store_bitmaps())?;
         let lowest = disk.layers.iter().rposition(|layer| layer.bitmap(&self.checkpoint).is_some()).unwrap_or(0);

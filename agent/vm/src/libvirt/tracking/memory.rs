@@ -142,7 +142,8 @@ impl MemoryBitmaps {
         Ok(exports)
     }
 
-    /// Starts the shutdown tracking jobs for `disks`, and merges the bitmaps of `marks` into each witness's `name`.
+    /// Starts the jobs that track writes to `disks` during a shutdown, each in a *witness* image (see `last_writes`).
+    /// Merges the bitmaps of `marks` into each witness's bitmap `name`.
     pub(super) async fn start_witness_jobs(
         &self,
         virsh: &Virsh,

@@ -1,8 +1,9 @@
 //! Validates the dirty bitmaps of marks that were set while the VM was off.
 //!
 //! No bitmap can be added to a stopped VM, so such a mark shares an earlier mark's bitmap. That is valid only while the
-//! bitmap retains every bit that it had then: an image restored from a backup has the bitmap, but not the later writes.
-//! The ranges are too large for the VM's metadata, so they are saved in a local file. Without it, disks are resynced.
+//! bitmap has every bit that it had at the mark: an image restored from a backup has the bitmap, but not later writes.
+//! The dirty ranges at the mark are too large for the VM's metadata, so they are saved in a local file. Without that
+//! file, the disks are resynced.
 
 use std::collections::BTreeMap;
 use std::fs;

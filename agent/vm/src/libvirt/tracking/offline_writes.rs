@@ -43,7 +43,8 @@ pub(in crate::libvirt) struct Stamps {
     pub run: u64,
     /// The stamp of each image, backing file and external data file.
     all: Vec<(PathBuf, Stamp)>,
-    /// Whether the VM has a non-file disk and is about to move. This forces a resync, to catch other hosts' writes.
+    /// Whether the VM has a non-file disk and a start block, so it is about to move to another site. Setting the block
+    /// thus changes the stamps, which forces a resync that catches other hosts' writes.
     is_leaving: bool,
 }
 

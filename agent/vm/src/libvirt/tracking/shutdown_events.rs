@@ -1,4 +1,4 @@
-//! Decides from libvirt's events whether the bitmap of a shutdown has recorded every write.
+//! Decides from libvirt's events whether the bitmap that tracked a VM's shutdown has recorded every write.
 //!
 //! That requires that the guest stopped before its QEMU, and that the VM has stayed off. It also requires that no migration
 //! began, which includes a save and a memory dump: QEMU then stores the bitmap as complete and stops recording, even if the

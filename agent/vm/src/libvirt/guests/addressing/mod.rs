@@ -60,7 +60,7 @@ struct Attempts {
     last_error: String,
 }
 
-/// Returns the planned addresses of `adapters` that the guest's interfaces lack.
+/// Returns the failover addresses of `adapters` that the guest's `current` interfaces lack.
 fn missing_addresses(adapters: &[Adapter], current: &[Interface]) -> Vec<HostAddress> {
     let has = |adapter: &Adapter, address| {
         current.iter().any(|candidate| candidate.mac == adapter.mac && candidate.address == Some(address))
@@ -81,7 +81,7 @@ impl AddressAssigner {
         boot.clone()
     }
 
-    /// Reads the guest's addresses; if they are not the planned ones, sets them and reads them back.
+    /// Reads the guest's addresses; if a failover address is missing, sets them and reads them back.
     pub(in crate::libvirt) async fn assign(&self, virsh: &Virsh, domain: &Domain) -> Addressed {
         if !domain.is_readdressed {
             return Addressed::Unplanned;

@@ -183,7 +183,8 @@ impl Derivation<'_> {
         })
     }
 
-    /// Reports an inactive home network as missing, so that a brief outage does not cost a returning VM its adapter.
+    /// Reports an inactive network at the VM's home site as a missing resource. A planned failover is then refused, so
+    /// that a brief outage does not bring the VM back with a disconnected adapter.
     fn note_home_network_down(&mut self, mac: &str, name: &str) {
         let message = format!("the network {} of adapter {} is not active on this host", quoted(name), quoted(mac));
         self.add_missing(
@@ -193,7 +194,8 @@ impl Derivation<'_> {
         );
     }
 
-    /// Returns the interface type and `source` attribute that connect an adapter of type `kind` to the local `name`.
+    /// Returns the interface type and `source` attribute that connect an adapter of type `kind` to the local network
+    /// `name`. With `is_ovs`, an interface that is not a Linux bridge counts as an Open vSwitch bridge.
     fn resolve_network(&self, kind: &str, name: &str, is_ovs: bool) -> Option<(&'static str, &'static str)> {
         let host = self.host;
         match kind {

@@ -105,7 +105,7 @@ fn copy_element(element: &Element, path: &str, rule: &Rule, left_out: &mut BTree
         };
         if name == TEXT_KEY { value.clone_into(&mut copy.text) } else { copy.set(name, value) }
     }
-    // libvirt rejects most incomplete devices, so drop them entirely, except for these three essential kinds.
+    // libvirt rejects most incomplete devices, so drop them entirely, except for disks, adapters and controllers.
     let device = path.strip_prefix("devices/").and_then(|rest| rest.split('/').next());
     let needs_all = device.is_some_and(|device| !["disk", "interface", "controller"].contains(&device));
     (copy_children(element, path, &mut copy, left_out) || !needs_all).then_some(copy)

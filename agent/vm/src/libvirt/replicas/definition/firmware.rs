@@ -40,6 +40,7 @@ impl Derivation<'_> {
     }
 
     /// Configures UEFI. `loader_file` is the path and size of the VM's firmware file, if this host has it.
+    /// `has_defined_path` means that the path is from this site's own definition, not a hint from the recovery point.
     fn adapt_uefi(&mut self, os: &mut Element, loader_file: Option<(String, u64)>, has_defined_path: bool) {
         let (host, is_auto) = (self.host, os.is("firmware", &["efi"]));
         let variables_bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
@@ -106,7 +107,8 @@ impl Derivation<'_> {
         self.add_note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
     }
 
-    /// Selects firmware by its features, because firmware paths differ between distributions.
+    /// Selects firmware by its features, because firmware paths differ between distributions. `variables_bytes` is the
+    /// size that its variable store must have, if known.
     fn select_firmware(&self, os: &mut Element, variables_bytes: Option<u64>) {
         let wants = |feature: &&Element| feature.is("name", &["secure-boot"]) && feature.is("enabled", &["yes"]);
         let secure = os.of_child("loader", "secure") == Some("yes") || os.all("firmware/feature").iter().any(wants);

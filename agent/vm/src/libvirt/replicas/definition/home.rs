@@ -63,7 +63,8 @@ impl Derivation<'_> {
         (domain, derivation.result, left_out)
     }
 
-    /// Returns `retired` plus any new disks. Used when user changes cannot be told from another site's adaptations.
+    /// Returns `retired` plus any new disks. Used when the user's changes cannot be distinguished from the other site's
+    /// adaptations. `before` and `after` are the sanitized definitions of `retired` and of the recovery point.
     fn keep_retired(&mut self, retired: &Element, before: &Element, after: &Element) -> Element {
         let differing = differences(before, after);
         if !differing.is_empty() {
@@ -124,7 +125,8 @@ impl Derivation<'_> {
         }
     }
 
-    /// Removes passthrough devices that belong to another host, or that this host no longer has.
+    /// Removes passthrough devices that belong to another host, or that this host no longer has. `left_from_here` means
+    /// that the VM failed over from this host.
     pub(super) fn remove_absent_hostdevs(&mut self, domain: &mut Element, left_from_here: bool) {
         domain.ensure("devices").children.retain_mut(|device| {
             let is_adapter = device.name == "interface" && device.is("type", &["hostdev"]);

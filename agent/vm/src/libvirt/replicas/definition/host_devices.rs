@@ -1,4 +1,4 @@
-//! Checks that a VM's passthrough devices exist. A trial start cannot test them: it would detach them from the host.
+//! Checks that a VM's passthrough devices exist. A preflight start cannot: it would detach them from the host.
 
 use std::fs;
 use std::path::Path;

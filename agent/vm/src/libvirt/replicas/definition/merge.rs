@@ -39,7 +39,7 @@ fn keyed_children(parent: &Element) -> Vec<(Key, &Element)> {
     parent.children.iter().map(key).collect()
 }
 
-/// Applies the changes from `before` to `after` to `target`. Changes to elements that `target` lacks are dropped.
+/// Returns `target` with the edits that turned `before` into `after`. Edits to elements that `target` lacks are lost.
 pub(in crate::libvirt::replicas) fn merge(before: &Element, after: &Element, target: &Element) -> Element {
     if before == after {
         return target.clone();

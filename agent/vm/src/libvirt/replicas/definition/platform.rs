@@ -29,7 +29,7 @@ impl Derivation<'_> {
         let metadata = domain.ensure("metadata");
         metadata.children.push(wanted.role.to_element(wanted.id));
         metadata.children.extend(addresses::metadata_element(&wanted.addresses, self.terms.retired.is_none()));
-        // A VM that has moved into its own images was not rolled back, so it keeps its generation ID.
+        // A VM that fails back to its original images was not rolled back, so it keeps its generation ID.
         for generation in domain.all_mut("genid").into_iter().filter(|_| self.terms.own_disks.is_empty()) {
             generation.text = wanted.generation.to_string();
         }
