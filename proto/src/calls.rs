@@ -150,7 +150,7 @@ impl Calls {
         let required_level = frame::level(&frame).max(min_level);
         let expires_at = Instant::now() + deadline;
         let attempts = async {
-            let (link, was_pooled) = self.link_or_dial(to, alpn).await?;
+            let (link, was_pooled) = self.get_link_or_dial(to, alpn).await?;
             check_level(&link, required_level)?;
             let answer = tokio::select! {
                 answer = exchange(&link, &frame, max) => answer,
@@ -159,7 +159,7 @@ impl Calls {
             match answer {
                 Err(error) if was_pooled && should_redial(&link, &error) => {
                     self.remove_from_pool(to, alpn, &link);
-                    let (link, _) = self.link_or_dial(to, alpn).await?;
+                    let (link, _) = self.get_link_or_dial(to, alpn).await?;
                     check_level(&link, required_level)?;
                     exchange(&link, &frame, max).await
                 }
@@ -174,7 +174,7 @@ impl Calls {
     pub async fn open(&self, to: &Target, alpn: Alpn, deadline: Duration) -> Result<Session, CallError> {
         let expires_at = Instant::now() + deadline;
         let attempts = async {
-            let (link, was_pooled) = self.link_or_dial(to, alpn).await?;
+            let (link, was_pooled) = self.get_link_or_dial(to, alpn).await?;
             match link.connection().open_bi().await {
                 Ok((send, receive)) => Ok(Session { send, receive, link }),
                 Err(error) => {
@@ -183,7 +183,7 @@ impl Calls {
                         return Err(error);
                     }
                     self.remove_from_pool(to, alpn, &link);
-                    let (link, _) = self.link_or_dial(to, alpn).await?;
+                    let (link, _) = self.get_link_or_dial(to, alpn).await?;
                     match link.connection().open_bi().await {
                         Ok((send, receive)) => Ok(Session { send, receive, link }),
                         Err(error) => Err(connection_lost_error(&link, &error.to_string())),
@@ -196,7 +196,7 @@ impl Calls {
 
     /// Returns the pooled connection to `to`, dialling if there is none. Only the handshake timeout applies.
     pub async fn link(&self, to: &Target, alpn: Alpn) -> Result<Link, CallError> {
-        Ok(self.link_or_dial(to, alpn).await?.0)
+        Ok(self.get_link_or_dial(to, alpn).await?.0)
     }
 
     /// Returns the pooled connection to `to` if it is open. Never waits or dials.
@@ -228,10 +228,12 @@ impl Calls {
 
     /// Replaces each pooled connection over TCP with a UDP connection, if UDP now works.
     pub async fn return_to_udp(&self) {
-        let key_if_over_tcp = |(key, slot): (&PoolKey, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
+        let key_if_over_tcp =
+            |(key, slot): (&PoolKey, &Slot)| matches!(slot, Slot::Open(_, Route::Tcp)).then(|| key.clone());
         let keys: Vec<PoolKey> = self.0.slots.lock().iter().filter_map(key_if_over_tcp).collect();
         let attempts = keys.into_iter().map(async |(to, alpn)| {
-            let dial_result = dial(self.endpoint(alpn), self.candidate_routes(&to, alpn).without_tcp(), &to, alpn).await;
+            let dial_result =
+                dial(self.endpoint(alpn), self.candidate_routes(&to, alpn).without_tcp(), &to, alpn).await;
             let Some((link, route)) = dial_result.ok().filter(|(_, route)| *route != Route::Tcp) else { return };
             let old = self.0.slots.lock().insert((to, alpn), Slot::Open(link, route));
             if let Some(Slot::Open(old, _)) = old {
@@ -266,8 +268,8 @@ impl Calls {
     }
 
     /// Returns a connection to `to`, and true if it was already in the pool.
-    async fn link_or_dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, bool), CallError> {
-        match self.slot_or_dial(to, alpn)? {
+    async fn get_link_or_dial(&self, to: &Target, alpn: Alpn) -> Result<(Link, bool), CallError> {
+        match self.get_slot_or_start_dial(to, alpn)? {
             Slot::Open(link, _) => Ok((link, true)),
             Slot::Dialling(mut result) => {
                 let dial_result = result.wait_for(Option::is_some).await.map(|dial_result| dial_result.clone());
@@ -281,7 +283,7 @@ impl Calls {
     }
 
     /// Returns the pool slot for `to`. Starts dialling if there is no open connection or pending dial. Never waits.
-    fn slot_or_dial(&self, to: &Target, alpn: Alpn) -> Result<Slot, CallError> {
+    fn get_slot_or_start_dial(&self, to: &Target, alpn: Alpn) -> Result<Slot, CallError> {
         let key = (to.clone(), alpn);
         let mut slots = self.0.slots.lock();
         match slots.get(&key) {

@@ -134,7 +134,9 @@ impl BrokerClient {
         self.send_with_retries(&build_request, deadline, |answer| match answer {
             BrokerAnswer::Located(location) => {
                 let mut state = self.state.lock();
-                if state.epochs.get(&vm).is_some_and(|seen_epoch| location.epoch < *seen_epoch) || location.position < at_least {
+                if state.epochs.get(&vm).is_some_and(|seen_epoch| location.epoch < *seen_epoch)
+                    || location.position < at_least
+                {
                     let behind_error = Refusal::new(
                         Class::Failed,
                         codes::BEHIND,
@@ -164,7 +166,9 @@ impl BrokerClient {
         let (mut newest, mut last_error) = (None::<Location>, None);
         for answer in futures_util::future::join_all(attempts).await {
             match answer {
-                Ok(AttemptOutcome::Done(location)) if newest.as_ref().is_none_or(|newest| newest.epoch < location.epoch) => {
+                Ok(AttemptOutcome::Done(location))
+                    if newest.as_ref().is_none_or(|newest| newest.epoch < location.epoch) =>
+                {
                     newest = Some(location)
                 }
                 Ok(AttemptOutcome::Done(_) | AttemptOutcome::Refer(_)) => {}
@@ -181,7 +185,7 @@ impl BrokerClient {
         self.send_mutation(
             |request| BrokerRequest::Remove { request, vm },
             deadline,
-            |answer| self.parse_commit(answer),
+            |answer| self.parse_commit_position(answer),
         )
         .await
     }
@@ -190,10 +194,10 @@ impl BrokerClient {
     /// log.
     pub async fn respecify(&self, vm: &VmSpec, deadline: Duration) -> Result<Position, Refusal> {
         let build_request = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
-        self.send_mutation(build_request, deadline, |answer| self.parse_commit(answer)).await
+        self.send_mutation(build_request, deadline, |answer| self.parse_commit_position(answer)).await
     }
 
-    fn parse_commit(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
+    fn parse_commit_position(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
         match answer {
             BrokerAnswer::Done { position } => {
                 self.state.lock().record_position(position);
@@ -219,12 +223,17 @@ impl BrokerClient {
             attempt_count.fetch_add(1, Ordering::Relaxed);
             build_request(*request_id)
         };
-        let answer = self.send_with_retries(&build_attempt, end.saturating_duration_since(Instant::now()), &parse).await;
+        let answer =
+            self.send_with_retries(&build_attempt, end.saturating_duration_since(Instant::now()), &parse).await;
         match answer {
             Err(refusal) if refusal.never_applied(attempt_count.into_inner()) => {
                 *request_id = RequestId { session: self.random.u128(), sequence: 1 };
-                self.send_with_retries(&|_| build_request(*request_id), end.saturating_duration_since(Instant::now()), &parse)
-                    .await
+                self.send_with_retries(
+                    &|_| build_request(*request_id),
+                    end.saturating_duration_since(Instant::now()),
+                    &parse,
+                )
+                .await
             }
             answer => answer,
         }
@@ -250,7 +259,7 @@ impl BrokerClient {
             let (agent, outcome, was_cut_short) = tokio::select! {
                 biased;
                 Some(finished_attempt) = attempts.next() => finished_attempt,
-                () = sleep_until_some(next_at.map(|at: Instant| at.min(end))) => {
+                () = sleep_until_if_set(next_at.map(|at: Instant| at.min(end))) => {
                     let now = Instant::now();
                     let time_left = end.saturating_duration_since(now);
                     if time_left.is_zero() {
@@ -271,7 +280,7 @@ impl BrokerClient {
                         Some(_) => next_at = None,
                         None => {
                             (untried_agents, referrals) = (self.shuffled_agents(), 0);
-                            next_at = Some(now + self.jittered(wait));
+                            next_at = Some(now + self.add_jitter(wait));
                             wait = (wait * 2).min(RETRY_WAIT_MAX);
                         }
                     }
@@ -343,7 +352,7 @@ impl BrokerClient {
     }
 
     /// Returns a random delay from half of `wait` to `wait`, so that clients do not retry in lockstep.
-    fn jittered(&self, wait: Duration) -> Duration {
+    fn add_jitter(&self, wait: Duration) -> Duration {
         let half = wait / 2;
         let span = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
         half + Duration::from_micros(self.random.u64() % span)
@@ -378,7 +387,7 @@ impl BrokerClient {
 }
 
 /// Sleeps until `at`. Returns immediately for `None`, without waiting for a timer tick.
-async fn sleep_until_some(at: Option<Instant>) {
+async fn sleep_until_if_set(at: Option<Instant>) {
     if let Some(at) = at {
         sleep_until(at).await;
     }

@@ -108,14 +108,16 @@ impl Ways {
             |member: &&Member| target.key.map_or(address_of(member) == target.address, |key| key == member.key);
         let member = list.members.iter().find(is_target)?;
         let is_from_target = |link: &&Link| {
-            let is_same_node = matches!(&*link.caller(), Caller::PeerNode { member: from, .. } if from.key == member.key);
+            let is_same_node =
+                matches!(&*link.caller(), Caller::PeerNode { member: from, .. } if from.key == member.key);
             dials_observed && is_same_node && link.direction() == Direction::Inbound
         };
         let mut observed: Vec<SocketAddr> =
             endpoint.links().iter().rev().filter(is_from_target).map(Link::remote).collect();
         observed.dedup();
         // If both sites use the same subnet, the listed address may belong to a local node.
-        let is_local_address = view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
+        let is_local_address =
+            view.own.iter().flat_map(|own| &own.list.members).any(|own| address_of(own) == target.address);
         Some(Self::new(role, (!is_local_address).then_some(target.address), &member.outside.0, &observed))
     }
 
@@ -158,7 +160,8 @@ impl Ways {
                 let link =
                     first_success(addresses.map(|(address, number)| (ATTEMPT_DELAY * number, dial_address(address))))
                         .await;
-                let link = link.map_err(|errors| most_informative(errors).unwrap_or(DialError::Silent(listed)))?;
+                let link =
+                    link.map_err(|errors| most_informative_error(errors).unwrap_or(DialError::Silent(listed)))?;
                 let route = if link.is_over_tcp() { Route::Tcp } else { route };
                 Ok((link, route))
             };
@@ -172,7 +175,7 @@ impl Ways {
                 }
                 other => other,
             });
-            most_informative(errors.collect()).unwrap_or(DialError::Silent(listed))
+            most_informative_error(errors.collect()).unwrap_or(DialError::Silent(listed))
         })
     }
 }
@@ -202,7 +205,7 @@ async fn resolve_destination(endpoint: &Endpoint, destination: Destination) -> R
 }
 
 /// Returns the most informative error: a rejection, then a timeout, then a route that could not be tried.
-fn most_informative(errors: Vec<DialError>) -> Option<DialError> {
+fn most_informative_error(errors: Vec<DialError>) -> Option<DialError> {
     errors.into_iter().min_by_key(|error| match error {
         DialError::Failed { .. } => 2,
         DialError::Silent(_) => 1,

@@ -184,7 +184,9 @@ pub fn check(known: &CaLine, received: &CaLine, cap: &Fqdn, now: UnixMillis) -> 
         previous_ca = is_accepted.then_some(ca);
     }
     let trusted_count = 1 + usize::from(received.rotating);
-    if acceptances.len() < trusted_count || !acceptances.iter().rev().take(trusted_count).all(|is_accepted| *is_accepted) {
+    if acceptances.len() < trusted_count
+        || !acceptances.iter().rev().take(trusted_count).all(|is_accepted| *is_accepted)
+    {
         return Err(last_rejection.err().unwrap_or(Unfit::Unconnected));
     }
     let dropped_successor = known.next().filter(|next| received.all().all(|ca| ca != next.ca));

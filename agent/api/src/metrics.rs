@@ -55,7 +55,10 @@ type VmMetric = (&'static str, &'static str, fn(&VmStatus) -> Option<f64>);
 
 const VM_METRICS: [VmMetric; 13] = [
     ("vm_health", "0 normal, 1 warning, 2 critical.", |vm| {
-        [Health::Normal, Health::Warning, Health::Critical].iter().position(|health| *health == vm.health).map(|rank| rank as f64)
+        [Health::Normal, Health::Warning, Health::Critical]
+            .iter()
+            .position(|health| *health == vm.health)
+            .map(|rank| rank as f64)
     }),
     ("vm_copies", "Number of hosts that have an up-to-date copy of the replica.", |vm| Some(vm.in_sync.len() as f64)),
     ("vm_last_point_timestamp_seconds", "Time of the newest recovery point.", |vm| vm.last_point_at.map(unix_seconds)),

@@ -113,7 +113,8 @@ macro_rules! describe {
 
 /// Returns the OpenAPI 3.1 description of the local API.
 pub fn description() -> Value {
-    let settings = SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
+    let settings =
+        SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut spec = SpecBuilder {
         requests: settings.clone().for_deserialize().into_generator(),
         responses: settings.for_serialize().into_generator(),

@@ -10,11 +10,11 @@ use landfall_proto::seam::Time;
 use landfall_proto::allowance::{Allowance, Quota};
 
 /// The rate limit for each combination of peer and kind.
-pub const OF_PEER: Quota = Quota { at_once: 3, every: Duration::from_secs(60) };
+pub const QUOTA_PER_PEER: Quota = Quota { at_once: 3, every: Duration::from_secs(60) };
 
 /// The rate limit for each kind across all peers, since an attacker can use many addresses and names. A burst fills 1 %
 /// of the event log, and an hour of flooding still leaves space for other events.
-pub const OF_KIND: Quota = Quota { at_once: 10, every: Duration::from_secs(10) };
+pub const QUOTA_PER_KIND: Quota = Quota { at_once: 10, every: Duration::from_secs(10) };
 
 /// The maximum number of peer and kind combinations tracked. The least recently refused is evicted first.
 pub const REMEMBERED_MAX: usize = 512;
@@ -48,11 +48,11 @@ impl RefusalLimit {
             let oldest = self.peers.iter().min_by_key(|(_, bucket)| bucket.last_refused).map(|(key, _)| key.clone());
             oldest.and_then(|oldest| self.peers.remove(&oldest));
         }
-        let peer_bucket = self.peers.entry(key).or_insert_with(|| Bucket::new(OF_PEER, now));
-        let kind_bucket = self.kinds.entry(kind).or_insert_with(|| Bucket::new(OF_KIND, now));
+        let peer_bucket = self.peers.entry(key).or_insert_with(|| Bucket::new(QUOTA_PER_PEER, now));
+        let kind_bucket = self.kinds.entry(kind).or_insert_with(|| Bucket::new(QUOTA_PER_KIND, now));
         peer_bucket.last_refused = now;
         // Check the peer's limit first, so that a peer over its limit does not consume the shared quota.
-        if peer_bucket.allowance.take(OF_PEER, now) && kind_bucket.allowance.take(OF_KIND, now) {
+        if peer_bucket.allowance.take(QUOTA_PER_PEER, now) && kind_bucket.allowance.take(QUOTA_PER_KIND, now) {
             return Some(std::mem::take(&mut kind_bucket.suppressed));
         }
         kind_bucket.suppressed += 1;

@@ -32,7 +32,7 @@ pub(super) struct WaitArgs<const DEFAULT: u64> {
     #[arg(long)]
     wait: bool,
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    #[arg(help = format!("Like --wait, with this time limit (s, m, h, d). Default: {}", whole_units(DEFAULT)))]
+    #[arg(help = format!("Like --wait, with this time limit (s, m, h, d). Default: {}", format_whole_units(DEFAULT)))]
     timeout: Option<WaitSeconds>,
 }
 
@@ -55,7 +55,7 @@ impl<const DEFAULT: u64> WaitArgs<DEFAULT> {
 }
 
 /// Formats seconds in the largest unit that divides them, as [`parse_duration`] accepts: 30s, 5m, 1h.
-pub(super) fn whole_units(total_seconds: u64) -> String {
+pub(super) fn format_whole_units(total_seconds: u64) -> String {
     match (total_seconds % HOUR, total_seconds % MINUTE) {
         (0, _) => format!("{}h", total_seconds / HOUR),
         (_, 0) => format!("{}m", total_seconds / MINUTE),

@@ -32,7 +32,11 @@ fn parse_past_at(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
 /// Rewrites `text` into a format that [`parse_time`] accepts. Returns it unchanged if that is unnecessary or impossible.
 fn normalize(text: &str, now: &Zoned, direction: i16) -> String {
     let normalize_pasted = || pasted_time::normalize(text, now.date(), direction);
-    parse_time(text, now, direction.into()).is_none().then(normalize_pasted).flatten().unwrap_or_else(|| text.to_owned())
+    parse_time(text, now, direction.into())
+        .is_none()
+        .then(normalize_pasted)
+        .flatten()
+        .unwrap_or_else(|| text.to_owned())
 }
 
 /// Fails for a past local time that daylight saving repeated or skipped, because a guess could be an hour off.

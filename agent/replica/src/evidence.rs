@@ -154,7 +154,9 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
     };
     let message = match by {
         User::Vm(_, name) | User::SetAside(_, name) => format!("the VM {name} uses the image {quoted_path}"),
-        User::Image(other) => format!("{} uses the image {quoted_path} as a backing file", quoted(&other.to_string_lossy())),
+        User::Image(other) => {
+            format!("{} uses the image {quoted_path} as a backing file", quoted(&other.to_string_lossy()))
+        }
     };
     Err(Refusal::new(Class::Refused, IN_USE, message))
 }

@@ -96,7 +96,8 @@ impl Host for LinuxHost {
         cap_addresses.retain(|assigned_address| !assigned_address.permanent && self.is_cap_address(assigned_address));
         let mut removed_count = 0;
         for assigned_address in cap_addresses {
-            let address = HostAddress::new(assigned_address.ip, assigned_address.prefix_len).map_err(io::Error::other)?;
+            let address =
+                HostAddress::new(assigned_address.ip, assigned_address.prefix_len).map_err(io::Error::other)?;
             removed_count += usize::from(self.kernel.delete_address(assigned_address.index, &address)?);
         }
         Ok(removed_count)

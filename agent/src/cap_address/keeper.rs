@@ -176,7 +176,12 @@ impl Keeper {
         let mut add_result = Ok(());
         for address in self.cap.addresses() {
             // Read the clock immediately before and after the kernel call. Do not add other work in between.
-            match cap_address::decide_renewal(address_lease.requested_at, address_lease.not_before, self.lease, self.clock.now()) {
+            match cap_address::decide_renewal(
+                address_lease.requested_at,
+                address_lease.not_before,
+                self.lease,
+                self.clock.now(),
+            ) {
                 Renewal::Wait(_) => {
                     self.deferred = Some(address_lease);
                     return;

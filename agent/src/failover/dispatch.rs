@@ -53,7 +53,7 @@ impl Failover {
         self.failbacks.prune_write_states(state);
         self.failed_over.test_networks.prune_ended(state);
         self.tasks.prune_waiters();
-        self.failed_over.forget_retained_points(state);
+        self.failed_over.forget_pruned_copies(state);
         self.local.prune_shutdown_requests(state);
         self.node.failover_progress.lock().retain(|vm, _| {
             state.vm(*vm).is_in_failover() || state.site.restore_of(*vm).is_some() || state.site.inbound.contains(vm)

@@ -87,7 +87,8 @@ fn plan_updates(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus)
         }
         let local_primary = primary
             .filter(|primary| is_trusted && primary.sender == Some(node.me) && state.level >= feature::IMAGE_FORMATS);
-        let formats = local_primary.map(|primary| uncommitted_formats(primary, report)).filter(|formats| !formats.is_empty());
+        let formats =
+            local_primary.map(|primary| uncommitted_formats(primary, report)).filter(|formats| !formats.is_empty());
         updates.to_commit.extend(formats.map(|formats| (id, formats)));
     }
     updates

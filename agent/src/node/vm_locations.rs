@@ -63,7 +63,9 @@ struct HostsSinceRun {
 /// Returns the live hosts whose VM service is running, according to gossip.
 pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
     let is_reporting = |status: &MemberStatus| {
-        status.live && !status.is_stopping && status.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
+        status.live
+            && !status.is_stopping
+            && status.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
     };
     node.view.borrow().iter().filter(|(_, status)| is_reporting(status)).map(|(host, _)| *host).collect()
 }

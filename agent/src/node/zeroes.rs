@@ -62,8 +62,12 @@ pub fn check_local(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
 
 /// Fails while gossip shows that the zero table of `member` is far from covering `disk`. Ignores a member that is down.
 pub fn check_member(node: &Node, member: MemberId, disk: &DiskSpec) -> Result<(), Refusal> {
-    let covered =
-        node.view.borrow().get(&member).filter(|status| status.live).and_then(|status| status.facts.as_ref()?.zeroes_bytes);
+    let covered = node
+        .view
+        .borrow()
+        .get(&member)
+        .filter(|status| status.live)
+        .and_then(|status| status.facts.as_ref()?.zeroes_bytes);
     node.state()
         .members
         .get(&member)
@@ -140,5 +144,7 @@ fn largest_disk(node: &Node) -> u64 {
         report.vm.disks.iter().filter(move |disk| disk.bytes <= max_bytes)
     });
     let primary_disks = state.primaries.values().flat_map(|primary| &primary.vm.disks);
-    placement::largest_disk(primary_disks.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local))
+    placement::largest_disk(
+        primary_disks.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local),
+    )
 }

@@ -25,7 +25,7 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
     let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
     let (owner, term, gap_ms) = match change_owner(node, Some(to.id)).await {
         // A request is resent if its connection closes, as after a CA rotation, and may find its first attempt running.
-        Err(busy) if busy.code == codes::BUSY => wait_for_owner(node, to.id).await.ok_or(busy)?,
+        Err(busy) if busy.code == codes::BUSY => wait_for_new_leader(node, to.id).await.ok_or(busy)?,
         changed => changed?,
     };
     let owner = node.state().members.get(&owner).map_or(to.node, |member| member.node.clone());
@@ -45,7 +45,7 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
 }
 
 /// Waits for a leadership transfer in progress. Returns `None` unless `member` becomes the leader.
-async fn wait_for_owner(node: &Node, member: MemberId) -> Option<(MemberId, Term, u64)> {
+async fn wait_for_new_leader(node: &Node, member: MemberId) -> Option<(MemberId, Term, u64)> {
     let started = Instant::now();
     let mut states = node.consensus.watch_state();
     let claimed = states.wait_for(|state| state.claim.is_some_and(|claim| claim.member == member));

@@ -93,7 +93,8 @@ async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str
     let [control, data] = preferred_addresses(member, is_peer);
     probe.record_link([me, label], "control", control, outbound.map(|(_, path, _)| path));
     probe.record_link([me, label], "data", data, data_result);
-    let [control, data] = state.members.get(&node.me).map(|host| preferred_addresses(host, is_peer)).unwrap_or_default();
+    let [control, data] =
+        state.members.get(&node.me).map(|host| preferred_addresses(host, is_peer)).unwrap_or_default();
     let outcome = |Reach { mtu, fault, route }| fault.map_or(Ok(LinkInfo { mtu, route: route.0 }), Err);
     match inbound {
         Some(Ok(reached)) => {

@@ -181,7 +181,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let own_expiry = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|gossip| gossip.facts.clone());
     let now = node.outside.clock.wall();
-    let are_settings_new = state.settings.history.iter().any(|change| may_be_spreading(change.at, now));
+    let are_settings_new = state.settings.history.iter().any(|change| is_recent_change(change.at, now));
     Ok(Facts {
         now,
         cluster: ClusterFact {
@@ -282,7 +282,7 @@ fn node_fact(
 }
 
 /// Returns true if a change of settings is too recent to expect that every VM service has applied it.
-fn may_be_spreading(changed_at: UnixMillis, now: UnixMillis) -> bool {
+fn is_recent_change(changed_at: UnixMillis, now: UnixMillis) -> bool {
     now.0.abs_diff(changed_at.0) < SETTINGS_GRACE_MS
 }
 
@@ -293,8 +293,8 @@ mod tests {
     #[test]
     fn settings_that_are_a_second_old_cause_no_warning() {
         let changed_at = UnixMillis(100_000);
-        assert!(may_be_spreading(changed_at, UnixMillis(101_000)));
-        assert!(may_be_spreading(changed_at, UnixMillis(99_000)), "the leader's clock may be ahead");
-        assert!(!may_be_spreading(changed_at, UnixMillis(160_000)));
+        assert!(is_recent_change(changed_at, UnixMillis(101_000)));
+        assert!(is_recent_change(changed_at, UnixMillis(99_000)), "the leader's clock may be ahead");
+        assert!(!is_recent_change(changed_at, UnixMillis(160_000)));
     }
 }

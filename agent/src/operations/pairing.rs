@@ -109,7 +109,9 @@ async fn ask_with_tcp_fallback(
 ) -> Result<(JoinAnswer, Fingerprint), Refusal> {
     let (udp_error, given_address) =
         match (join::request_with_responder(endpoint, invitation, ask).await, manual_address(invitation)) {
-            (Err(udp_error), Some(given_address)) if udp_error.class == Class::Unreachable => (udp_error, given_address),
+            (Err(udp_error), Some(given_address)) if udp_error.class == Class::Unreachable => {
+                (udp_error, given_address)
+            }
             (answer, _) => return answer,
         };
     let over_tcp = |port| {

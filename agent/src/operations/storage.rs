@@ -109,8 +109,8 @@ pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<St
         }
         let Some(manifest) = stored.manifest else { continue };
         let trash_folder = context.replicas.move_for_deletion(id, folder.clone(), manifest).await?;
-        let trash_folder =
-            trash_folder.ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
+        let trash_folder = trash_folder
+            .ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
         freed_bytes += blocking(move || remove_folder(&trash_folder)).await?;
         let message = format!(
             "the replica files of {vm} in {} were removed from this host, as an operator asked",

@@ -43,7 +43,7 @@ const MAX_PLACE_ATTEMPTS: u32 = 3;
 
 /// How long a placement waits for a leader. Longer than an election, but shorter than the client's timeout per agent
 /// ([`landfall_proto::limits::ATTEMPT_TIME`]), so that the client receives the error.
-const OWNER_WAIT: Duration = Duration::from_secs(4);
+const LEADER_WAIT: Duration = Duration::from_secs(4);
 
 /// How long a forwarded placement waits for a new leader to acquire its lease: two commits and a round trip.
 const CLAIM_WAIT: Duration = Duration::from_secs(1);
@@ -171,7 +171,7 @@ async fn fetch_holder_status(
 /// Places the replica if this node is the leader, and otherwise forwards the request. Waits if there is no leader,
 /// because an agent notices a new leader immediately whereas a client could only poll.
 async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
-    let deadline = Instant::now() + OWNER_WAIT;
+    let deadline = Instant::now() + LEADER_WAIT;
     let (mut status, mut tenure) = (node.consensus.watch_status(), node.owner.watch());
     let mut states = node.consensus.watch_state();
     loop {

@@ -152,7 +152,7 @@ impl AgentContext {
             ControlRequest::AwaitSettings(revision) => done_or_refused(await_settings(node, revision).await),
             ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),
             ControlRequest::VmsAfter(_, after) => list_vms_after(node, after).await,
-            ControlRequest::Confirm => confirm_ownership(node),
+            ControlRequest::Confirm => confirm_leadership(node),
             ControlRequest::Prove { vm, point, begin } => {
                 let proof = Box::pin(self.replicas.verify_point(vm, point, begin)).await;
                 proof.map_or_else(ControlAnswer::Refused, ControlAnswer::Proof)
@@ -247,7 +247,7 @@ async fn list_vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
     ControlAnswer::VmsAfter(Form, vms, more)
 }
 
-fn confirm_ownership(node: &Node) -> ControlAnswer {
+fn confirm_leadership(node: &Node) -> ControlAnswer {
     match (node.owner.active_term(), node.state().applied) {
         (Some(term), position) => ControlAnswer::Confirmed { term, position },
         (None, _) => ControlAnswer::Refused(no_quorum_error()),

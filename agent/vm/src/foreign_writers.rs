@@ -125,7 +125,7 @@ fn loop_devices() -> Vec<(FileId, String)> {
 }
 
 /// Returns the first user of `file` outside `vm_session`, the Unix session of the VM's own processes.
-pub(crate) fn first_external(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> Option<&FileUser> {
+pub(crate) fn first_external_user(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> Option<&FileUser> {
     external_users(users, file, vm_session).next()
 }
 
@@ -136,7 +136,7 @@ fn external_users(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> i
 
 /// Returns true if a user of `file` outside `vm_session` is still alive. `users` may be stale, and list the VM's own
 /// exited processes.
-pub(crate) fn has_live_external(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> bool {
+pub(crate) fn has_live_external_user(users: &FileUsers, file: FileId, vm_session: Option<i32>) -> bool {
     let is_alive = |pid| Process::read(pid).is_some_and(|process| process.alive);
     external_users(users, file, vm_session).any(|user| user.pid.is_none_or(is_alive))
 }
@@ -148,7 +148,7 @@ pub(crate) fn conflicting_locker(
     vm_session: Option<i32>,
     readonly: bool,
 ) -> Option<&FileUser> {
-    first_external(lockers, file, vm_session).filter(|locker| !(readonly && locker.is_shared))
+    first_external_user(lockers, file, vm_session).filter(|locker| !(readonly && locker.is_shared))
 }
 
 /// Returns all other processes that hold flock(2) locks, by file.
@@ -188,9 +188,13 @@ pub(crate) fn image_error(image: &Path, why: &str) -> Refusal {
 
 /// Returns the error for an image that another process has locked.
 pub(crate) fn locked_error(image: &Path, locker_name: &str) -> Refusal {
-    Refusal::new(Class::Failed, Code::ImageLocked.word(), format!("image {} is locked by {locker_name}", image.display()))
-        .field("disk.path")
-        .remedy("stop the process that uses the image; the VM can be used once the lock is released")
+    Refusal::new(
+        Class::Failed,
+        Code::ImageLocked.word(),
+        format!("image {} is locked by {locker_name}", image.display()),
+    )
+    .field("disk.path")
+    .remedy("stop the process that uses the image; the VM can be used once the lock is released")
 }
 
 /// Returns the error for an image that another process has open for writing.

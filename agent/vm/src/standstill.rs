@@ -23,7 +23,7 @@ const FREEZE_HOLD_MAX: Duration = Duration::from_secs(15 * 60);
 const FREEZE_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
 /// The freeze timeout for reading only part of a VM's disks. A migration waits at most 30 s for a freeze to end.
-const SLICE_HOLD: Duration = Duration::from_secs(10);
+const PARTIAL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the VM service may take to freeze or thaw. A hung guest agent causes two waits of 20 s each.
 const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
@@ -78,7 +78,7 @@ impl Standstill {
 
     /// Opens a short-lived point-in-time view, for reading part of the disks.
     pub async fn slice(service: &Arc<dyn VmService>, vm: VmId) -> Result<(Self, Instant), Refusal> {
-        Self::hold(service, vm, SLICE_HOLD, Asked::default()).await
+        Self::hold(service, vm, PARTIAL_READ_TIMEOUT, Asked::default()).await
     }
 
     /// Opens a point-in-time view that the service ends automatically after `hold`.

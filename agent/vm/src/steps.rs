@@ -47,7 +47,9 @@ pub fn list(folder: &Path) -> Vec<StepFile> {
     let mut names: Vec<String> = match fs::read_dir(folder) {
         Ok(entries) => entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        Err(error) => return folder_error(format!("cannot be read: {error}"), "make it a directory that root can read"),
+        Err(error) => {
+            return folder_error(format!("cannot be read: {error}"), "make it a directory that root can read");
+        }
     };
     names.retain(|name| !name.starts_with('.') && !IGNORED_SUFFIXES.iter().any(|end| name.ends_with(end)));
     names.sort();

@@ -15,7 +15,12 @@ use crate::transport;
 use crate::trust::{Caller, Distrust, Proven};
 
 impl Inner {
-    pub(super) async fn dial(&self, to: SocketAddr, alpn: Alpn, expected_server: ExpectedServer) -> Result<Link, DialError> {
+    pub(super) async fn dial(
+        &self,
+        to: SocketAddr,
+        alpn: Alpn,
+        expected_server: ExpectedServer,
+    ) -> Result<Link, DialError> {
         let driver = self.driver.load_full();
         if driver.has_exited() {
             return Err(DialError::Lost);
@@ -40,7 +45,8 @@ impl Inner {
             }
             Ok(Ok(Ok(connection))) => connection,
         };
-        let Some((_, level)) = Alpn::negotiated(&connection).filter(|(negotiated_alpn, _)| *negotiated_alpn == alpn) else {
+        let Some((_, level)) = Alpn::negotiated(&connection).filter(|(negotiated_alpn, _)| *negotiated_alpn == alpn)
+        else {
             return Err(DialError::Unwanted { address, alert: Alert::NO_PROTOCOL });
         };
         let proven = self.verify_server(&connection, &expected_server).map_err(|distrust| {
@@ -77,7 +83,11 @@ impl Inner {
         self.socket.set_source_ip(to, local_ip, |other| !self.table.links_to(other).is_empty());
     }
 
-    fn verify_server(&self, connection: &quinn::Connection, expected_server: &ExpectedServer) -> Result<Proven, Distrust> {
+    fn verify_server(
+        &self,
+        connection: &quinn::Connection,
+        expected_server: &ExpectedServer,
+    ) -> Result<Proven, Distrust> {
         let chain = peer_certificates(connection);
         let (leaf, rest) = chain.split_first().ok_or(Distrust::UnknownIssuer)?;
         tls::verify_server(&self.trust, expected_server, leaf, rest, self.trust.time(self.outside.clock.wall()))

@@ -79,7 +79,8 @@ impl Endpoint {
             }
             let bytes = Box::pin(open_stream(self.outside(), self.0.role, address)).await?;
             let registration = streams.add(bytes, address, Direction::Outbound, Arc::downgrade(&self.0.table));
-            let (virtual_address, task) = registration.ok_or_else(|| errors::busy_error("too many TCP streams are open"))?;
+            let (virtual_address, task) =
+                registration.ok_or_else(|| errors::busy_error("too many TCP streams are open"))?;
             self.outside().net.runtime().spawn(Box::pin(task));
             Ok(virtual_address)
         };

@@ -135,7 +135,8 @@ fn parse_hours(text: &str) -> Result<(u16, u16), &'static str> {
     let minute = |text: &str| {
         let (hour, minute) = text.split_once(':')?;
         let is_two_digits = |part: &str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
-        let (hour, minute) = (Some(hour).filter(|part| is_two_digits(part))?, Some(minute).filter(|part| is_two_digits(part))?);
+        let (hour, minute) =
+            (Some(hour).filter(|part| is_two_digits(part))?, Some(minute).filter(|part| is_two_digits(part))?);
         let (hour, minute) = (hour.parse::<u16>().ok()?, minute.parse::<u16>().ok()?);
         (minute < 60 && (hour < 24 || (hour, minute) == (24, 0))).then_some(hour * 60 + minute)
     };

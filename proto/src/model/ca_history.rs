@@ -57,7 +57,8 @@ impl CaLine {
     /// Returns the trusted CAs, oldest first.
     pub fn trusted(&self) -> Vec<Vec<u8>> {
         let trusts_previous_ca = self.rotating || planted::is(Bug::RetiredCaCounts);
-        let mut trusted: Vec<Vec<u8>> = self.all().rev().take(1 + usize::from(trusts_previous_ca)).map(<[u8]>::to_vec).collect();
+        let mut trusted: Vec<Vec<u8>> =
+            self.all().rev().take(1 + usize::from(trusts_previous_ca)).map(<[u8]>::to_vec).collect();
         trusted.reverse();
         trusted
     }

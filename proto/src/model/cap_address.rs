@@ -10,7 +10,7 @@ use crate::refusal::Refusal;
 
 /// The CAP's addresses, interface and port, fixed at `cluster init`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Unchecked", into = "Unchecked")]
+#[serde(try_from = "UncheckedCapAddress", into = "UncheckedCapAddress")]
 pub struct CapAddress {
     addresses: Vec<HostAddress>,
     interface: InterfaceName,
@@ -18,7 +18,7 @@ pub struct CapAddress {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Unchecked {
+struct UncheckedCapAddress {
     addresses: Vec<HostAddress>,
     interface: InterfaceName,
     port: u16,
@@ -91,14 +91,14 @@ fn is_link_local(ip: &IpAddr) -> bool {
     }
 }
 
-impl TryFrom<Unchecked> for CapAddress {
+impl TryFrom<UncheckedCapAddress> for CapAddress {
     type Error = Refusal;
-    fn try_from(Unchecked { addresses, interface, port }: Unchecked) -> Result<Self, Refusal> {
+    fn try_from(UncheckedCapAddress { addresses, interface, port }: UncheckedCapAddress) -> Result<Self, Refusal> {
         Self::new(addresses, interface, port)
     }
 }
 
-impl From<CapAddress> for Unchecked {
+impl From<CapAddress> for UncheckedCapAddress {
     fn from(CapAddress { addresses, interface, port }: CapAddress) -> Self {
         Self { addresses, interface, port }
     }
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn bytes_that_break_the_rules_are_no_address() {
-        let twice = Unchecked {
+        let twice = UncheckedCapAddress {
             addresses: vec!["10.0.0.5/24".parse().unwrap(), "10.0.0.6/24".parse().unwrap()],
             interface: "eth0".parse().unwrap(),
             port: 7443,

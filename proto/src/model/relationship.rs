@@ -169,7 +169,8 @@ impl Replica {
     /// Returns the log position at which `member` was assigned to copy the replica, as a joiner or for a hand-over.
     pub fn copying_since(&self, member: MemberId) -> Option<Position> {
         let join_position = self.joiner.filter(|joiner| joiner.member == member).map(|joiner| joiner.begun);
-        let handover_position = self.handover.as_ref().filter(|handover| handover.to == member).map(|handover| handover.begun);
+        let handover_position =
+            self.handover.as_ref().filter(|handover| handover.to == member).map(|handover| handover.begun);
         join_position.or(handover_position)
     }
 }

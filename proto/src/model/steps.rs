@@ -63,7 +63,8 @@ impl StepOutcome {
             None => "failed".to_owned(),
         };
         let last_line = self.output.lines().map(str::trim).rfind(|line| !line.is_empty());
-        let last_line = last_line.map(|line| format!(": {:.200}", line.replace(char::is_control, " "))).unwrap_or_default();
+        let last_line =
+            last_line.map(|line| format!(": {:.200}", line.replace(char::is_control, " "))).unwrap_or_default();
         let message = format!("the hook script {} {outcome} at {}{last_line}", quoted(&self.name), moment.word());
         let remedy = "run `landfall site report` at the site where the VMs start to see the script's output";
         Some(Refusal::new(Class::Failed, codes::STEP_FAILED, message).remedy(remedy))

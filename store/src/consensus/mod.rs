@@ -160,12 +160,8 @@ impl Consensus {
         let state = machine.watch();
         let retry_delay = Duration::from_millis(setup.timing.heartbeat_ms);
         let is_behind = Arc::<AtomicBool>::default();
-        let network = wire::Network {
-            wire: setup.wire.clone(),
-            tail: tail.clone(),
-            retry_delay,
-            is_behind: is_behind.clone(),
-        };
+        let network =
+            wire::Network { wire: setup.wire.clone(), tail: tail.clone(), retry_delay, is_behind: is_behind.clone() };
         let mut log = LogStore::new(setup.kv, setup.me, tail.clone());
         let began_alone = log.check_resume(machine.members()).map_err(store_error)?;
         let last = log.get_log_state().await.map_err(store_error)?.last_log_id;

@@ -216,7 +216,8 @@ impl LoadedJournal {
     fn find_entry(&self, at: usize) -> Option<(Entry, usize)> {
         self.parse_entry(at).or_else(|| {
             let rest = self.bytes.get(at..)?;
-            let magic_matches = rest.windows(RECORD_MAGIC.len()).enumerate().filter(|(_, bytes)| *bytes == RECORD_MAGIC);
+            let magic_matches =
+                rest.windows(RECORD_MAGIC.len()).enumerate().filter(|(_, bytes)| *bytes == RECORD_MAGIC);
             magic_matches.map(|(offset, _)| at + offset).find_map(|begin| self.parse_entry(begin))
         })
     }
@@ -294,7 +295,7 @@ impl LoadedJournal {
 
     /// Durably records that this version is about to open the store. After a crash, differences from the journal then
     /// count as corruption, not as writes by an older version.
-    pub(super) fn note_opening(&self) -> io::Result<()> {
+    pub(super) fn record_opening(&self) -> io::Result<()> {
         let Some(last) = self.entries.last() else { return Ok(()) };
         let stamp = CommitStamp { index_position: u64::MAX, ..last.stamp };
         if last.stamp == stamp {

@@ -89,7 +89,7 @@ impl Opener<'_> {
         if self.was_used_without_journal() {
             tracing::info!(folder = %self.folder.display(), "the state database was last used by a different version of Landfall");
         } else if let Some(journal) = self.journal.as_ref().filter(|_| content.is_some()) {
-            journal.note_opening().map_err(|error| self.unusable_error(&error))?;
+            journal.record_opening().map_err(|error| self.unusable_error(&error))?;
         } else {
             self.verify_copy()?;
         }

@@ -54,7 +54,7 @@ impl State {
                 format!("{here} has a newer or different version of {name} than the one that was failed over");
             blockers.push(vm_error(codes::OTHER_PROMOTION, message, COMPARE_STATUS_REMEDY));
         }
-        if let Err(blocker) = self.check_yielded(vm, id, name.as_str(), from) {
+        if let Err(blocker) = self.check_right_given_up(vm, id, name.as_str(), from) {
             blockers.push(blocker);
         }
         blockers.extend(Self::check_limit(self.replicas.len(), limits::REPLICAS, "replicas").err());
@@ -78,7 +78,7 @@ impl State {
     }
 
     /// Fails unless this site has given up the right to run `vm` in favour of failover `id`.
-    fn check_yielded(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
+    fn check_right_given_up(&self, vm: VmId, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
         if let Some(departure) = self.departures.get(&vm) {
             if departure.id == id && departure.state.released().is_some() {
                 return Ok(());

@@ -36,7 +36,7 @@ fn vm_error(code: &str, message: String, remedy: String) -> Refusal {
 impl State {
     pub(super) fn apply_history_step(&mut self, entry: Entry, vm: VmId, step: &HistoryStep) -> Answer {
         match step {
-            HistoryStep::Recover(step) => self.recover_vm(entry, vm, step),
+            HistoryStep::Recover(step) => self.fail_over_from_suspect_site(entry, vm, step),
             HistoryStep::Obey(step) => {
                 self.check_obeyed(vm, step).and_then(|()| self.apply_standalone_step(entry, vm, step))
             }

@@ -8,7 +8,9 @@ use crate::limits;
 impl SiteState {
     /// Returns the hook script results of `run`, ordered by event.
     pub fn steps_of(&self, run: u64) -> impl Iterator<Item = (Moment, &[StepOutcome])> {
-        self.steps.range((run, Moment::Begin)..=(run, Moment::End)).map(|((_, moment), outcomes)| (*moment, &outcomes[..]))
+        self.steps
+            .range((run, Moment::Begin)..=(run, Moment::End))
+            .map(|((_, moment), outcomes)| (*moment, &outcomes[..]))
     }
 
     /// Returns true if the hook scripts of `run` have run for `moment`.

@@ -144,7 +144,8 @@ impl State {
     /// Records that point `number` has the same disks as point `from`.
     pub(super) fn inherit_disks(&mut self, entry: Entry, vm: VmId, from: u64, number: u64) {
         if let Some(row) = self.site.disks_at(vm, from).filter(|row| !row.disks.is_empty()) {
-            let as_unchanged = |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
+            let as_unchanged =
+                |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
             let seen: Vec<SeenDisk> = row.disks.iter().map(as_unchanged).collect();
             self.site.record_disks(entry, vm, number, from, &seen);
         }
@@ -163,7 +164,8 @@ impl State {
         let Some(stay) = self.present_stay(vm) else { return };
         // A VM moves to its original images only if its set of disks is unchanged.
         let known_disks = self.site.disks_at(vm, stay.from).map_or(&[][..], |row| row.disks);
-        let disks = known_disks.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
+        let disks =
+            known_disks.iter().map(|disk| SeenDisk { target: disk.target.clone(), image: None, keeps_data: true });
         let import = TakenIn { point, is_abandoned: false, disks: disks.collect() };
         if import.disks.is_empty() {
             self.site.end_stays_at(vm, point);

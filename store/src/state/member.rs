@@ -105,7 +105,7 @@ impl State {
         }
         match replaced {
             Some(old) => {
-                self.refuse_owner(old)?;
+                self.refuse_removing_leader(old)?;
                 self.check_removable(old, !witness)?;
             }
             None => Self::check_limit(self.members.len(), limits::MEMBERS, "members")?,
@@ -206,12 +206,12 @@ impl State {
     pub(super) fn remove_member(&mut self, entry: Entry, id: MemberId) -> Answer {
         self.require_member(id).map_err(|_| Refusal::not_found("node", &id.to_string()))?;
         self.check_removable(id, false)?;
-        self.refuse_owner(id)?;
+        self.refuse_removing_leader(id)?;
         self.purge_member(entry, id);
         Ok(Outcome::Done)
     }
 
-    fn refuse_owner(&self, id: MemberId) -> Result<(), Refusal> {
+    fn refuse_removing_leader(&self, id: MemberId) -> Result<(), Refusal> {
         if self.claim.is_none_or(|claim| claim.member != id) {
             return Ok(());
         }

@@ -52,8 +52,10 @@ impl State {
         let spec = self.require_replicated(vm)?;
         let vm_adapter = find_adapter(spec, adapter).ok_or_else(|| unknown_adapter_error(spec, adapter))?;
         if vm_adapter.kind == AdapterKind::Legacy {
-            let message =
-                format!("adapter {} of {} is a legacy adapter, which cannot be given addresses", vm_adapter.name, spec.name);
+            let message = format!(
+                "adapter {} of {} is a legacy adapter, which cannot be given addresses",
+                vm_adapter.name, spec.name
+            );
             return Err(Refusal::new(Class::Refused, codes::LEGACY_ADAPTER, message).field("adapter").remedy(
                 "change it to a synthetic adapter at the primary site, or configure the addresses inside the \
                      guest",

@@ -82,7 +82,8 @@ impl State {
         check_member_list(list)?;
         let current_position = stored.list.position;
         let is_older = list.position < current_position && !planted::is(Bug::PeerListGoesBack);
-        if is_older || (list.position == current_position && list.clone().known_at(stored.list.level.0) != stored.list) {
+        if is_older || (list.position == current_position && list.clone().known_at(stored.list.level.0) != stored.list)
+        {
             let message = format!(
                 "the member list of {} as of {} is not newer than the one as of {current_position}",
                 list.cap, list.position

@@ -429,7 +429,7 @@ impl State {
             let message = format!("the replica of {} belongs to {}, not to {from}", replica.vm.name, replica.primary);
             return Err(Refusal::new(Class::Refused, codes::WRONG_PRIMARY, message).field("vm"));
         }
-        self.check_floor_limit(vm, from)?;
+        self.check_handover_record_limit(vm, from)?;
         self.promote(entry, vm, epoch, new)?;
         self.hand_off_floors.put((vm, from.clone()), order);
         Ok(Outcome::HandOff(HandOff::Taken))
@@ -438,7 +438,7 @@ impl State {
     fn decline_handover(&mut self, vm: VmId, id: PromotionId, order: Position, from: &Fqdn) -> Answer {
         match self.hand_off(vm, from, id, order) {
             HandOff::Open => {
-                self.check_floor_limit(vm, from)?;
+                self.check_handover_record_limit(vm, from)?;
                 self.hand_off_floors.put((vm, from.clone()), order);
                 Ok(Outcome::HandOff(HandOff::Declined))
             }
@@ -446,7 +446,7 @@ impl State {
         }
     }
 
-    pub(super) fn check_floor_limit(&self, vm: VmId, from: &Fqdn) -> Result<(), Refusal> {
+    pub(super) fn check_handover_record_limit(&self, vm: VmId, from: &Fqdn) -> Result<(), Refusal> {
         if self.hand_off_floors.contains(&(vm, from.clone())) {
             return Ok(());
         }

@@ -102,7 +102,8 @@ impl<'a> VmRecord<'a> {
 
     /// Returns true if this cluster has the right to run the VM. An unplanned failover runs without that right.
     pub fn may_run(&self) -> bool {
-        let is_active_primary = self.primary.is_some() && !self.is_released() && self.rival.is_none_or(|rival| !rival.yielded);
+        let is_active_primary =
+            self.primary.is_some() && !self.is_released() && self.rival.is_none_or(|rival| !rival.yielded);
         let was_handed_here = self.promotion.is_some_and(|promotion| promotion.order.is_some());
         (is_active_primary || was_handed_here) && !self.is_right_unknown()
     }

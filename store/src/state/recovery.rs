@@ -138,7 +138,9 @@ impl State {
             without_points: names(self.replicas.values().filter(has_no_points).collect()),
             older_points: names(self.replicas.values().filter(is_outdated).collect()),
             runs: runs
-                .map(|(vm, _)| self.replicas.get(vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()))
+                .map(|(vm, _)| {
+                    self.replicas.get(vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string())
+                })
                 .collect(),
             senders: self
                 .primaries

@@ -110,7 +110,7 @@ impl State {
         if self.is_right_unknown(vm) || self.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
             return Ok(Outcome::Right(self.right_for(vm, from)));
         }
-        self.check_floor_limit(vm, from)?;
+        self.check_handover_record_limit(vm, from)?;
         let floor = self.hand_off_floors.get(&(vm, from.clone())).copied().unwrap_or_default();
         self.hand_off_floors.put((vm, from.clone()), floor.max(before));
         if contested
@@ -267,7 +267,7 @@ impl State {
                 .field("vm")
                 .remedy("run `landfall failover resolve VM --keep there` to leave the VM at the other site"));
         };
-        self.check_floor_limit(vm, &from)?;
+        self.check_handover_record_limit(vm, &from)?;
         let loss = Loss::default();
         self.promote(
             entry,
@@ -283,7 +283,7 @@ impl State {
     /// Permanently declines the primary's handovers of `vm` up to position `order`.
     fn raise_handover_floor(&mut self, vm: VmId, order: Position) -> Result<(), Refusal> {
         let from = self.require_replica(vm)?.primary.clone();
-        self.check_floor_limit(vm, &from)?;
+        self.check_handover_record_limit(vm, &from)?;
         let floor = self.hand_off_floors.get(&(vm, from.clone())).copied().unwrap_or_default();
         self.hand_off_floors.put((vm, from), floor.max(order));
         Ok(())

@@ -65,7 +65,10 @@ impl State {
         let current = &self.settings;
         if expect.is_some_and(|expected| expected != current.revision) && !planted::is(Bug::ExpectedRevisionIgnored) {
             let expected_revision = expect.unwrap_or_default();
-            let message = format!("the settings have changed and are at revision {}, not at {expected_revision}", current.revision);
+            let message = format!(
+                "the settings have changed and are at revision {}, not at {expected_revision}",
+                current.revision
+            );
             return Err(Refusal::new(Class::Refused, codes::REVISION_CONFLICT, message).field("expect").remedy(
                 format!(
                     "check `landfall settings show`, then repeat the command with --expect {}",

@@ -83,7 +83,7 @@ impl State {
             && (self.is_recovered(vm) || self.site.takeovers.contains(&vm))
     }
 
-    pub(super) fn recover_vm(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
+    pub(super) fn fail_over_from_suspect_site(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {
         let outcome = self.apply_standalone_step(entry, vm, step)?;
         if let FailoverStep::Promote { id, .. } = step {
             self.site.recovered.put(vm, *id);

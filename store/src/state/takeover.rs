@@ -40,7 +40,8 @@ pub fn takeover_at_home(state: &State, vm: VmId) -> Option<UnixMillis> {
 /// Whether `vm` has two versions after a takeover, and no operator has chosen one.
 pub fn awaits_choice(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
-    let is_undecided_at_home = record.rival.is_some_and(|rival| rival.keep.is_none()) && takeover_here(state, vm).is_some();
+    let is_undecided_at_home =
+        record.rival.is_some_and(|rival| rival.keep.is_none()) && takeover_here(state, vm).is_some();
     is_undecided_at_home
         || (record.promotion.is_some_and(|promotion| !promotion.state.is_over())
             && takeover_at_home(state, vm).is_some())

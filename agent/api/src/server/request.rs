@@ -54,7 +54,8 @@ impl Extractor {
 
     /// Returns the identity of the process that opened the connection.
     pub(super) async fn caller(&mut self) -> Result<Caller, ErrorResponse> {
-        let unknown_caller_error = || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
+        let unknown_caller_error =
+            || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
         self.head.extensions.get().copied().ok_or_else(unknown_caller_error)
     }
 

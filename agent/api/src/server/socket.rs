@@ -76,7 +76,8 @@ impl LocalSocket {
 
 impl Drop for LocalSocket {
     fn drop(&mut self) {
-        let is_own_socket = fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity);
+        let is_own_socket =
+            fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity);
         if is_own_socket && let Err(error) = fs::remove_file(&self.path) {
             tracing::warn!(socket = %self.path.display(), err = %error, "failed to remove the agent's socket file");
         }

@@ -40,7 +40,9 @@ pub struct SettingsSet {
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-fn deserialize_as_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, Option<String>>, D::Error> {
+fn deserialize_as_text<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, Option<String>>, D::Error> {
     let to_text = |(key, value): (String, Value)| match value {
         Value::Null => Ok((key, None)),
         Value::String(text) => Ok((key, Some(text))),

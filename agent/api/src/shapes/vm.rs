@@ -183,8 +183,9 @@ impl VmStatus {
     /// is reachable. Returns `None` if the VM is not replicated or is in a failover.
     pub fn exposure(&self) -> Option<u64> {
         use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
-        let has_data_at_risk = !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)
-            && !matches!(self.phase, Some(Phase::Branched | Phase::Left));
+        let has_data_at_risk =
+            !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)
+                && !matches!(self.phase, Some(Phase::Branched | Phase::Left));
         has_data_at_risk.then(|| self.recoverable_rpo_seconds.unwrap_or(u64::MAX))
     }
 }

@@ -14,7 +14,7 @@ use super::scale::Scale;
 use super::until::{io_error, step_failed};
 
 /// The host that is configured, for testing, not to notify primaries when a replica moves.
-pub const NOT_NOTIFYING: &str = "r2";
+pub const NON_NOTIFYING_HOST: &str = "r2";
 
 /// The hosts, their processes and their folder.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl Nodes {
             ("p3", NodeRole::default()),
             ("p4", sender),
             ("r1", NodeRole::default()),
-            (NOT_NOTIFYING, NodeRole { drop_moved_notices: true, ..NodeRole::default() }),
+            (NON_NOTIFYING_HOST, NodeRole { drop_moved_notices: true, ..NodeRole::default() }),
             ("rw", NodeRole { witness: true, ..NodeRole::default() }),
         ];
         for ((name, options), ports) in hosts.iter().zip(free_ports(hosts.len())?) {

@@ -114,7 +114,12 @@ impl Scenario {
     }
 
     /// Waits until `node` reports a leader that satisfies `is_wanted`, and returns the leader's name.
-    pub async fn owner(&self, node: &str, limit: Duration, is_wanted: impl Fn(&str) -> bool) -> Result<String, Refusal> {
+    pub async fn owner(
+        &self,
+        node: &str,
+        limit: Duration,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<String, Refusal> {
         until("an owner of the CAP", limit, async || {
             let status: BrokerStatus = self.nodes.node_named(node)?.get("/v1/broker").await?;
             let owner = status.owner.map(|owner| owner.to_string()).ok_or("none")?;
@@ -128,7 +133,11 @@ impl Scenario {
         let previous_point_at = after.status.last_point_at;
         until("the next recovery point", limit, async || {
             let detail = self.show(node).await?;
-            if detail.status.last_point_at > previous_point_at { Ok(detail) } else { Err(describe_activity(&detail).into()) }
+            if detail.status.last_point_at > previous_point_at {
+                Ok(detail)
+            } else {
+                Err(describe_activity(&detail).into())
+            }
         })
         .await
     }

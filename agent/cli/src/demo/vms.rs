@@ -25,7 +25,7 @@ pub const GUEST_DISKS: [&str; 2] = ["vdb", "vdc"];
 /// The smallest disk that can be replicated.
 const SMALL_BYTES: u64 = 65_536;
 /// The disk size of the second VM and of the other single-disk VMs that run a guest.
-const SECOND_BYTES: u64 = 1 << 20;
+const SINGLE_DISK_BYTES: u64 = 1 << 20;
 /// The buffer size for writing and hashing images.
 const CHUNK_BYTES: usize = 1 << 20;
 /// The first bytes of a qcow2 file.
@@ -70,7 +70,7 @@ pub fn create_workload(vms: &Path, scale: &Scale) -> Result<Workload, Refusal> {
 /// Creates the small VMs and the second VM, each with one disk and no guest process.
 pub fn create_other_vms(vms: &Path) -> Result<(), Refusal> {
     let small = (1..=SMALL_VM_COUNT).map(|number| (small_vm_name(number), SMALL_BYTES));
-    for (name, bytes) in small.chain([(SECOND_VM.to_owned(), SECOND_BYTES)]) {
+    for (name, bytes) in small.chain([(SECOND_VM.to_owned(), SINGLE_DISK_BYTES)]) {
         let folder = create_vm_dir(vms, &name)?;
         create_pattern_disk(&folder.join("vda.raw"), bytes, &name)?;
         write_vm_file(&folder, &name, &[], &[("vda", "vda.raw".to_owned())], 1)?;
@@ -81,7 +81,7 @@ pub fn create_other_vms(vms: &Path) -> Result<(), Refusal> {
 /// Creates a VM with the given memory size, whose guest writes at a low rate.
 pub fn create_service_vm(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
     let folder = create_vm_dir(vms, name)?;
-    create_blank_disk(&folder.join("vda.raw"), SECOND_BYTES)?;
+    create_blank_disk(&folder.join("vda.raw"), SINGLE_DISK_BYTES)?;
     let program = std::env::current_exe().map_err(|error| io_error(Path::new("/proc/self/exe"), &error))?;
     let command = [
         &program.to_string_lossy(),
@@ -100,7 +100,7 @@ pub fn create_service_vm(vms: &Path, name: &str, memory_mib: u64) -> Result<(), 
 /// Creates a VM with one disk that runs a shell `script` as its guest. Returns the VM's directory.
 pub fn create_scripted_vm(vms: &Path, name: &str, script: &str) -> Result<PathBuf, Refusal> {
     let (folder, command) = (create_vm_dir(vms, name)?, ["/bin/sh", "-c", script].map(str::to_owned));
-    create_blank_disk(&folder.join("vda.raw"), SECOND_BYTES)?;
+    create_blank_disk(&folder.join("vda.raw"), SINGLE_DISK_BYTES)?;
     write_vm_file(&folder, name, &command, &[("vda", "vda.raw".to_owned())], 1).map(|_| folder)
 }
 

@@ -37,14 +37,14 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
     loop {
         output.explain("Enter cuts the power of Cluster-P. Ctrl-C ends the demo and removes everything.");
         presses.recv().await;
-        lab.map_or_else(|| p1.cut_power(), |lab| lab.cut_home(scenario))?;
+        lab.map_or_else(|| p1.cut_power(), |lab| lab.kill_primary_site(scenario))?;
         output.explain(
             "Cluster-P is down. Cluster-R's web interface shows this within 30 seconds. Press Enter to restart \
              Cluster-P.",
         );
         presses.recv().await;
         match lab {
-            Some(lab) => lab.power_home(scenario).await?,
+            Some(lab) => lab.restart_primary_site(scenario).await?,
             None => {
                 p1.start()?;
                 p1.wait_until_ready().await?;

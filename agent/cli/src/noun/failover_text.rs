@@ -139,7 +139,8 @@ impl ToText for FailoverStatus {
         if style.is_brief() {
             return brief_status(self, style);
         }
-        let verified_text = self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
+        let verified_text =
+            self.point_verified_at.map(|at| at.to_string()).or(self.point.map(|_| UNVERIFIED.to_owned()));
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("name", &self.name)
@@ -150,8 +151,8 @@ impl ToText for FailoverStatus {
             .fact("point verified", or_dash(verified_text))
             .each("read back", self.verified_percent.map(|percent| format!("{percent} %")))
             .fact("started", or_dash(self.started_at))
-            .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
-            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
+            .fact("loss", format_lost_time(self.loss_seconds, self.loss_if_died))
+            .fact("lost changes", format_lost_changes(self.loss_seconds, self.loss_bytes))
             .fact("node", or_dash(self.node.as_ref()))
             .fact("runs as", or_dash(self.run_vm))
             .fact("parent", or_dash(self.parent.as_ref()))
@@ -174,8 +175,8 @@ impl ToText for FailoverPlan {
             .fact("taken", or_dash(self.taken_at))
             .fact("verified", verified_text)
             .fact("node", or_dash(self.node.as_ref()))
-            .fact("loss", lost_time(self.loss_seconds, self.loss_if_died))
-            .fact("lost changes", lost_changes(self.loss_seconds, self.loss_bytes))
+            .fact("loss", format_lost_time(self.loss_seconds, self.loss_if_died))
+            .fact("lost changes", format_lost_changes(self.loss_seconds, self.loss_bytes))
             .each("command", (!style.is_brief() || !self.command.is_empty()).then(|| self.command.join(" ")));
         for (number, step) in self.steps.iter().enumerate() {
             text = text.fact(&format!("step {}", number + 1), step);
@@ -190,12 +191,12 @@ impl ToText for FailoverPlan {
     }
 }
 
-fn lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
+fn format_lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
     or_dash(age.map(|age| loss::text(age, if_died, |seconds| format!("{seconds} s"))))
 }
 
 /// Formats the size of the lost changes. Only replicated changes can be counted, so zero may mean unknown.
-fn lost_changes(seconds: Option<u64>, counted_bytes: Option<u64>) -> String {
+fn format_lost_changes(seconds: Option<u64>, counted_bytes: Option<u64>) -> String {
     match counted_bytes {
         Some(0) if seconds > Some(0) => "unknown".to_owned(),
         counted_bytes => or_dash(counted_bytes.map(bytes)),

@@ -137,7 +137,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         }
         Verb::Clear { vm, adapter, ipv4, ipv6 } => {
             let family_flags = [(ipv4, Family::Ipv4), (ipv6, Family::Ipv6)];
-            let families = family_flags.into_iter().filter_map(|(selected, family)| selected.then_some(family)).collect();
+            let families =
+                family_flags.into_iter().filter_map(|(selected, family)| selected.then_some(family)).collect();
             let request = NetworkClear { adapter, families };
             let path = route(&["vms", &vm.to_string(), "network", "clear"]);
             session.request(Method::POST, &path, Some(&request), None, "clearing").await?

@@ -144,7 +144,8 @@ fn power_off_advice(drained: &NodeDrained) -> Option<String> {
     }
     let all_have_copies = drained.remaining.iter().all(|replica| replica.kept_by.is_some());
     let running_vms = drained.running.as_deref().filter(|running_vms| !running_vms.is_empty());
-    let running_vms = running_vms.filter(|_| drained.state == NodeState::Drained && !drained.owner && all_have_copies)?;
+    let running_vms =
+        running_vms.filter(|_| drained.state == NodeState::Drained && !drained.owner && all_have_copies)?;
     let names: Vec<String> = running_vms.iter().map(|vm| printable(&vm.name)).collect();
     Some(format!("Before you power off {node}, move or stop the VMs running on it: {}.", names.join(", ")))
 }

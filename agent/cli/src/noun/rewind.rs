@@ -27,7 +27,7 @@ use crate::time_argument::parse_past;
 /// The maximum number of journal gaps that `point list` and `vm show` print.
 const GAPS_SHOWN_MAX: usize = 3;
 /// The timeout for fetching optional journal details, which may be stored at a site that is down.
-const TRAIL_TIMEOUT: Duration = Duration::from_secs(2);
+const JOURNAL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn vm_route(vm: &VmSelector, rest: &[&str]) -> String {
     route(&[&["vms", &vm.to_string()], rest].concat())
@@ -54,7 +54,8 @@ impl PointArgs {
         let new_point: PointStatus =
             session.request_long(Method::POST, &path, Some(&choice), None, "rewinding").await?.shape()?;
         let console = session.console();
-        let summary = Summary::new(format!("Using recovery point {}, taken at {}.", new_point.point, new_point.taken_at));
+        let summary =
+            Summary::new(format!("Using recovery point {}, taken at {}.", new_point.point, new_point.taken_at));
         console.hint(summary.text(&console.style).trim_end());
         Ok(Some(new_point.point))
     }
@@ -83,7 +84,7 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
         return list_on_terminal(&vm, session).await;
     }
     let list_result = session.fetch_and_print::<Vec<PointStatus>>(&vm_route(&vm, &["points"])).await;
-    let trail = fetch_trail(&vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
+    let trail = fetch_rewind_journal(&vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
     if trail.is_none() {
         list_result?;
     }
@@ -95,22 +96,26 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
         text.push_str(&format!("At {site}:\n{}", trail.points.text(&console.style)));
     }
     text.push_str(&format_holds(&point_holds, &console.style));
-    text.extend(trail.map(|trail| format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style))));
+    text.extend(trail.map(|trail| format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style))));
     Ok(console.write_data(text.as_bytes())?)
 }
 
 /// Runs `point list` for a terminal, where the reasons for keeping a point are in its row instead of a second table.
 async fn list_on_terminal(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let list_result = session.fetch::<Vec<PointStatus>>(&vm_route(vm, &["points"])).await;
-    let trail = fetch_trail(vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
+    let trail = fetch_rewind_journal(vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
     let local_points = if trail.is_some() { list_result.ok() } else { Some(list_result?) };
     let point_holds = fetch_holds(vm, session).await;
     let console = session.console();
-    let mut text = local_points.map(|points| format_points(&points, None, &point_holds, &console.style)).unwrap_or_default();
+    let mut text =
+        local_points.map(|points| format_points(&points, None, &point_holds, &console.style)).unwrap_or_default();
     if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
-        text.push_str(&format!("At {site}:\n{}", format_points(&trail.points, Some(site), &point_holds, &console.style)));
+        text.push_str(&format!(
+            "At {site}:\n{}",
+            format_points(&trail.points, Some(site), &point_holds, &console.style)
+        ));
     }
-    text.extend(trail.map(|trail| format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style))));
+    text.extend(trail.map(|trail| format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style))));
     Ok(console.write_data(text.as_bytes())?)
 }
 
@@ -118,7 +123,7 @@ async fn list_on_terminal(vm: &VmSelector, session: &mut Session<'_>) -> Result<
 fn format_points(points: &[PointStatus], site: Option<&Fqdn>, point_holds: &[PointHolds], style: &Style) -> String {
     let kept_for = |point: &PointStatus| {
         let point_entry = point_holds.iter().find(|entry| entry.site.as_ref() == site && entry.point == point.point);
-        let Some(entry) = point_entry.filter(|entry| is_unusual(entry)) else { return "-".to_owned() };
+        let Some(entry) = point_entry.filter(|entry| has_special_retention(entry)) else { return "-".to_owned() };
         let abandoned = entry.is_abandoned.then(|| "abandoned by a failover".to_owned());
         entry.holds.iter().map(describe_hold).chain(abandoned).collect::<Vec<_>>().join("; ")
     };
@@ -132,7 +137,7 @@ fn format_points(points: &[PointStatus], site: Option<&Fqdn>, point_holds: &[Poi
 
 /// Returns true if the point is kept for a reason other than normal retention, or if a failover has abandoned it, so
 /// that the VM's disks no longer derive from it.
-fn is_unusual(point: &PointHolds) -> bool {
+fn has_special_retention(point: &PointHolds) -> bool {
     let is_usual = |hold: &HoldStatus| matches!(hold.reason, HoldReason::Newest | HoldReason::RecoveryPoint);
     point.is_abandoned || !point.holds.iter().all(is_usual)
 }
@@ -142,13 +147,14 @@ async fn fetch_holds(vm: &VmSelector, session: &mut Session<'_>) -> Vec<PointHol
     if !session.prints_tables() {
         return Vec::new();
     }
-    let response = tokio::time::timeout(TRAIL_TIMEOUT, session.fetch(&vm_route(vm, &["points", "holds"]))).await;
+    let response =
+        tokio::time::timeout(JOURNAL_FETCH_TIMEOUT, session.fetch(&vm_route(vm, &["points", "holds"]))).await;
     response.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Formats a table of the points that are kept beyond normal retention, or that a failover has abandoned.
 fn format_holds(point_holds: &[PointHolds], style: &Style) -> String {
-    let unusual_points: Vec<_> = point_holds.iter().filter(|point| is_unusual(point)).collect();
+    let unusual_points: Vec<_> = point_holds.iter().filter(|point| has_special_retention(point)).collect();
     if unusual_points.is_empty() {
         return String::new();
     }
@@ -188,22 +194,22 @@ fn describe_hold(hold: &HoldStatus) -> String {
 }
 
 /// Fetches the rewind journal's summary. Returns `None` for JSON output, or if the VM has no journal or labels.
-async fn fetch_trail(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
+async fn fetch_rewind_journal(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
     let path = session.prints_tables().then(|| vm_route(vm, &["trail"]))?;
-    let trail: TrailStatus = tokio::time::timeout(TRAIL_TIMEOUT, session.fetch(&path)).await.ok()?.ok()?;
+    let trail: TrailStatus = tokio::time::timeout(JOURNAL_FETCH_TIMEOUT, session.fetch(&path)).await.ok()?.ok()?;
     (trail.rewind_seconds.is_some() || !trail.labels.is_empty()).then_some(trail)
 }
 
 /// Runs `vm show` and appends the summary of the rewind journal.
 pub(super) async fn show_vm(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     session.fetch_and_print::<VmDetail>(&vm_route(vm, &[])).await?;
-    let Some(trail) = fetch_trail(vm, session).await else { return Ok(()) };
+    let Some(trail) = fetch_rewind_journal(vm, session).await else { return Ok(()) };
     let console = session.console();
-    Ok(console.write_data(format!("\n{}", format_trail(&trail, GAPS_SHOWN_MAX, &console.style)).as_bytes())?)
+    Ok(console.write_data(format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style)).as_bytes())?)
 }
 
 /// Formats the rewind journal's time span, its labels, and at most `max_gaps` of its latest gaps.
-fn format_trail(trail: &TrailStatus, max_gaps: usize, style: &Style) -> String {
+fn format_rewind_journal(trail: &TrailStatus, max_gaps: usize, style: &Style) -> String {
     let span = match (trail.first_at.zip(trail.last_at), trail.rewind_seconds) {
         (_, None) => "off; to enable it, run `landfall settings set rewind=24h` at the replica site".to_owned(),
         (None, _) => "starts with the next replication cycle".to_owned(),
@@ -241,7 +247,7 @@ impl ToText for TrailStatus {
         } else {
             ""
         };
-        format!("{}{hint}\n{}", table.text(style), format_trail(self, usize::MAX, style))
+        format!("{}{hint}\n{}", table.text(style), format_rewind_journal(self, usize::MAX, style))
     }
 }
 
@@ -271,8 +277,10 @@ pub(super) async fn create(
             Consistency::Crash => "The point is crash-consistent, because no guest agent froze the file systems.",
         };
         let retention = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
-        Summary::new(format!("Point {point} of {vm} is stored at the other site and will be kept for {retention}. {kind}"))
-            .and([format!("To restore this point, run `landfall vm restore {vm} --point {point}`.")])
+        Summary::new(format!(
+            "Point {point} of {vm} is stored at the other site and will be kept for {retention}. {kind}"
+        ))
+        .and([format!("To restore this point, run `landfall vm restore {vm} --point {point}`.")])
     })
 }
 

@@ -70,8 +70,10 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             let label = "waiting for every host's VM service";
             let answer = session.request(Method::PATCH, "/v1/settings", Some(&request), wait, label).await?;
             session.report(&answer, |saved: Settings| {
-                let changed_lines = request.settings.keys().map(|key| format!("{key} = {}", format_setting(&saved, key)));
-                Summary::new(format!("Saved the site's settings (revision {}):", saved.revision)).each("  ", changed_lines)
+                let changed_lines =
+                    request.settings.keys().map(|key| format!("{key} = {}", format_setting(&saved, key)));
+                Summary::new(format!("Saved the site's settings (revision {}):", saved.revision))
+                    .each("  ", changed_lines)
             })
         }
         Verb::History => session.fetch_and_print::<Vec<SettingsRevision>>("/v1/settings/history").await,

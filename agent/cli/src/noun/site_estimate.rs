@@ -122,7 +122,8 @@ impl ToText for SiteEstimate {
 /// Returns the closing line, which says whether disk space and bandwidth are sufficient.
 fn verdict(estimate: &SiteEstimate) -> String {
     let shortage = |host: &HostEstimate| {
-        let missing_bytes = host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing_bytes| *missing_bytes > 0)?;
+        let missing_bytes =
+            host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing_bytes| *missing_bytes > 0)?;
         Some(format!("{} needs {} more disk space", host.node.as_ref()?, bytes(missing_bytes)))
     };
     let mut shortages: Vec<String> = estimate.hosts.iter().filter_map(shortage).collect();

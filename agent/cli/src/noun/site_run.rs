@@ -129,7 +129,9 @@ pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Sess
         session.console().progress("");
         let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
         let vm_without_point = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
-        let Some(vm) = vm_without_point.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else { return Ok(()) };
+        let Some(vm) = vm_without_point.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else {
+            return Ok(());
+        };
         if started.elapsed() >= limit.duration() {
             return Err(timed_out(
                 "site protection is enabled",
@@ -160,7 +162,10 @@ pub(super) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(
         (_, Some(fault)) => {
             // List the VMs' errors only if a hook script failed. Otherwise they just follow from the run's error.
             let independent_errors = vm_errors.filter(|_| fault.code == landfall_proto::model::StepOutcome::FAILED);
-            [Refusal { class: Class::Failed, ..site_text::to_refusal(fault) }].into_iter().chain(independent_errors).collect()
+            [Refusal { class: Class::Failed, ..site_text::to_refusal(fault) }]
+                .into_iter()
+                .chain(independent_errors)
+                .collect()
         }
         _ => vm_errors.collect(),
     };

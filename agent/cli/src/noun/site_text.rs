@@ -9,7 +9,7 @@ use landfall_api::shapes::site::{
 };
 use landfall_proto::{Class, Refusal};
 
-use crate::amount::{bytes, seconds, whole_units};
+use crate::amount::{bytes, format_whole_units, seconds};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize, vm_names};
 use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
@@ -29,19 +29,19 @@ pub(super) fn vm_error(vm: &RunVmStatus) -> Option<Refusal> {
     })
 }
 
-fn with_remedy(error: &ErrorBody) -> String {
+fn format_with_remedy(error: &ErrorBody) -> String {
     error.remedy.iter().fold(error.message.clone(), |message, remedy| format!("{message}; {remedy}"))
 }
 
 fn format_rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
     let points = pluralize(usize::from(*recovery_points), "hourly point");
-    format!("to {to}, every {} with {points}", whole_units(u32::from(*frequency_seconds).into()))
+    format!("to {to}, every {} with {points}", format_whole_units(u32::from(*frequency_seconds).into()))
 }
 
 fn describe_unprotected(vm: &UnprotectedVm) -> String {
     match &vm.fault {
         _ if vm.is_exempt => format!("{} (exempt)", vm.name),
-        Some(fault) => format!("{}: {}", vm.name, with_remedy(fault)),
+        Some(fault) => format!("{}: {}", vm.name, format_with_remedy(fault)),
         None => vm.name.clone(),
     }
 }
@@ -96,7 +96,8 @@ fn plan_table(run: &RunStatus) -> Table {
     ]);
     for vm in run.vms.iter().filter(|vm| is_planned_for(vm)) {
         let loss_text = vm.loss_if_died.map(|loss| loss.seconds).or(vm.loss_seconds).map(seconds);
-        let last_boot_check = vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
+        let last_boot_check =
+            vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
         table.row([
             vm.order.to_string(),
             vm.name.clone(),
@@ -125,8 +126,9 @@ impl ToText for RunStatus {
             let skip_reason = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
             // Skip a branch that a note already mentions, as it does for branches kept at the other site.
             let unmentioned_branch = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
-            let branch = unmentioned_branch.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
-            let obstacle_text = vm.obstacle.as_ref().map(with_remedy);
+            let branch =
+                unmentioned_branch.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
+            let obstacle_text = vm.obstacle.as_ref().map(format_with_remedy);
             notes.extend(
                 skip_reason
                     .iter()
@@ -153,7 +155,7 @@ impl ToText for RunStatus {
         let summary = Summary::new("")
             .and(notes)
             .each("Warning: ", &self.warnings)
-            .each("Refused: ", self.blockers.iter().map(with_remedy));
+            .each("Refused: ", self.blockers.iter().map(format_with_remedy));
         let table = if is_planned { plan_table(self) } else { result_table(self) };
         table.text(style) + &summary.and(self.blockers.is_empty().then_some(&self.summary)).text(style)
     }
@@ -214,7 +216,8 @@ impl ToText for SiteStatus {
             .fact("protection", protection.unwrap_or_else(|| no_rule.to_owned()))
             .each("no replica", self.unprotected.iter().map(describe_unprotected));
         let peers = self.peers.iter().map(|peer| {
-            let open_or_failed = peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
+            let open_or_failed =
+                peer.run.as_ref().filter(|run| run.ended_at.is_none() || run.state == RunState::Failed);
             format!(
                 "\n{}{}",
                 peer_facts(peer).text(style),

@@ -133,9 +133,13 @@ impl ToText for Overview {
             .fact("to do", &top_finding.remedy)
             .each(
                 "all VMs",
-                next.map(|next| &next.sentence).filter(|next| style.width.is_none() || !repeats(next, &top_finding.remedy)),
+                next.map(|next| &next.sentence)
+                    .filter(|next| style.width.is_none() || !repeats(next, &top_finding.remedy)),
             )
-            .each("also", (!other_findings.is_empty()).then(|| format!("{} more; run `landfall doctor`", other_findings.len())))
+            .each(
+                "also",
+                (!other_findings.is_empty()).then(|| format!("{} more; run `landfall doctor`", other_findings.len())),
+            )
             .text(style)
     }
 }

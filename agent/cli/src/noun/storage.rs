@@ -68,7 +68,8 @@ impl ToText for StorageList {
             return table.text(style);
         }
         // A version 0.1.0 agent lists only its own files, and reports the other hosts as not asked.
-        let unlisted_hosts = if self.silent_nodes.is_empty() { joined(&self.not_asked) } else { joined(&self.silent_nodes) };
+        let unlisted_hosts =
+            if self.silent_nodes.is_empty() { joined(&self.not_asked) } else { joined(&self.silent_nodes) };
         format!(
             "{}\nThe files on these hosts are not listed; run `landfall storage list` there: {}\n",
             table.text(style),

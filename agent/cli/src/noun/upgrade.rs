@@ -69,9 +69,10 @@ fn check_quorum(cluster: &ClusterStatus) -> Remark {
                 down_host.node
             ),
         ),
-        (Some(down_host), true) => {
-            (Level::Warning, format!("{} is unreachable; wait until that host is back before you upgrade", down_host.node))
-        }
+        (Some(down_host), true) => (
+            Level::Warning,
+            format!("{} is unreachable; wait until that host is back before you upgrade", down_host.node),
+        ),
         (None, true) => {
             (Level::Ok, format!("all hosts are reachable, and the site keeps quorum while {this_node} restarts"))
         }

@@ -6,7 +6,7 @@ use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, 
 use landfall_proto::message::control::Consistency;
 use landfall_vm::launching::is_disk_of_guest;
 
-use crate::amount::{bytes, format_progress, format_rate, seconds, whole_units};
+use crate::amount::{bytes, format_progress, format_rate, format_whole_units, seconds};
 use crate::codes;
 use crate::table::{Facts, joined, json_name};
 
@@ -93,7 +93,8 @@ pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
 
 /// Formats a VM's replication options as a phrase, such as "every 5m, keeping 5 points".
 pub(super) fn format_options(vm: &VmDetail) -> String {
-    let interval = vm.frequency_seconds.map(|frequency| format!("every {}", whole_units(u32::from(frequency).into())));
+    let interval =
+        vm.frequency_seconds.map(|frequency| format!("every {}", format_whole_units(u32::from(frequency).into())));
     let retention = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
     let limit = vm.bandwidth_limit.as_ref().map(|limit| format!("limit {limit} Mbit/s"));
     let exclusions = (!vm.excluded_disks.is_empty()).then(|| format!("without {}", joined(&vm.excluded_disks)));
@@ -183,7 +184,10 @@ fn replica_nodes(vm: &VmDetail) -> Option<String> {
         nodes => joined(nodes),
     };
     let moving = vm.moving_to.iter().map(|node| format!("; moving to {node}"));
-    Some(in_sync_hosts + &moving.chain(vm.copying_to.iter().map(|node| format!("; copying to {node}"))).collect::<String>())
+    Some(
+        in_sync_hosts
+            + &moving.chain(vm.copying_to.iter().map(|node| format!("; copying to {node}"))).collect::<String>(),
+    )
 }
 
 /// Formats the VM's average change rate in the current monitoring window. Both timestamps use the sender's clock.

@@ -75,8 +75,9 @@ impl ToText for Vec<VmStatus> {
             let reason = worst_reason.map(|reason| reason.message.clone());
             let progress = vm_brief::zero_hash_progress(vm).or_else(|| vm_brief::copy_progress(vm, true));
             let remark = progress.or(reason).or_else(|| vm_brief::wait_reason(vm.next.as_ref()))?;
-            let remedy =
-                worst_reason.and_then(|reason| reason.remedy.as_ref()).map(|remedy| style.paragraph("  ", &printable(remedy)));
+            let remedy = worst_reason
+                .and_then(|reason| reason.remedy.as_ref())
+                .map(|remedy| style.paragraph("  ", &printable(remedy)));
             Some(format!(
                 "\n{}{}",
                 style.paragraph("", &printable(&format!("{}: {remark}", vm.name))),

@@ -114,7 +114,14 @@ impl ElectionTimer {
     ///
     /// A defeated candidate waits half a lease to a full lease, so that a node with a longer log gets its first
     /// attempt. A candidate that has learned of a longer log leaves the next attempts to that log's node.
-    pub fn next(current_timer: Option<Self>, quiet_from: Time, ballot: Ballot, now: Time, lease: Duration, random: u64) -> Self {
+    pub fn next(
+        current_timer: Option<Self>,
+        quiet_from: Time,
+        ballot: Ballot,
+        now: Time,
+        lease: Duration,
+        random: u64,
+    ) -> Self {
         let Ballot { vote_term, is_behind, place: (place, places) } = ballot;
         // Scale the random number to the range 0..1000.
         let random = ((u128::from(random) * 1_000) >> u64::BITS) as u32;

@@ -57,7 +57,8 @@ impl StagingFailures {
 
     /// Returns when the member became unable to store changes for `replica`.
     pub fn since(&self, replica: &Replica) -> Option<Time> {
-        let (storage_failure, replica_failure) = (self.storage.get(&replica.storage), self.replicas.get(&replica.vm.id));
+        let (storage_failure, replica_failure) =
+            (self.storage.get(&replica.storage), self.replicas.get(&replica.vm.id));
         storage_failure.into_iter().chain(replica_failure).min().copied()
     }
 }
@@ -104,7 +105,8 @@ pub fn reassign(
             nodes.failing_since(receiver, replica).filter(|since| now.since(*since) >= timeouts.down_after)
         })?;
     let candidates = if planted::is(Bug::RehomedToAnyNode) { &nodes.up } else { &replica.in_sync };
-    if let Some(copy) = most_stable(&mut candidates.iter().filter(|member| **member != receiver && is_healthy(member))) {
+    if let Some(copy) = most_stable(&mut candidates.iter().filter(|member| **member != receiver && is_healthy(member)))
+    {
         return Some(Reassignment::Assign(copy));
     }
     let has_timed_out = now.since(gone_since) >= timeouts.without_copy || planted::is(Bug::RehomedWithoutPatience);

@@ -71,9 +71,11 @@ pub fn detect_rollback(check: &RollbackCheck, lease: Duration) -> Verdict {
     let RollbackCheck { kept, answers, .. } = check;
     let lacks_committed = |mark: &LogMark| mark.vote > kept.vote || mark.index > kept.index;
     // If the node has since moved to a later term, another leader may have replaced the uncommitted entries.
-    let lacks_uncommitted = |mark: &LogMark| mark.vote > kept.vote || (mark.vote == kept.vote && mark.index > kept.index);
+    let lacks_uncommitted =
+        |mark: &LogMark| mark.vote > kept.vote || (mark.vote == kept.vote && mark.index > kept.index);
     let committed = answers.values().filter_map(|answer| answer.committed).filter(|mark| lacks_committed(mark));
-    let seen_by_leaders = answers.values().filter_map(|answer| answer.seen_as_leader).filter(|mark| lacks_uncommitted(mark));
+    let seen_by_leaders =
+        answers.values().filter_map(|answer| answer.seen_as_leader).filter(|mark| lacks_uncommitted(mark));
     if let Some(highest) = committed.chain(seen_by_leaders).reduce(LogMark::highest)
         && !planted::is(Bug::RollbackIgnored)
     {

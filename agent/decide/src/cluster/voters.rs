@@ -73,7 +73,8 @@ pub fn next_change(group: &ConsensusGroup) -> Option<Change> {
     }
     // A replaced voter returns as a learner. The voter set is full by then, so votes do not move back and forth.
     if let (Some(departing), Some(spare)) = (kept_voters.intersection(&group.long_down).next(), spare) {
-        let next: BTreeSet<MemberId> = kept_voters.iter().copied().filter(|voter| voter != departing).chain([*spare]).collect();
+        let next: BTreeSet<MemberId> =
+            kept_voters.iter().copied().filter(|voter| voter != departing).chain([*spare]).collect();
         return Some(Change::Voters(next));
     }
     group.learners.difference(&group.members).next().map(|departing| Change::Drop(*departing))

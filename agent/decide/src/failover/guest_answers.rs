@@ -39,7 +39,10 @@ impl GuestNetworkReports {
             answer.adapters.is_empty() && matches!(answer.readdressing, Readdressing::NoAgent | Readdressing::BySeed);
         let lacks_recorded_addresses =
             recorded.is_some_and(|recorded| !recorded.adapters.iter().all(|old| includes_adapter(&answer, old)));
-        if (has_no_agent || lacks_recorded_addresses) && self.repetitions < STABLE_REPEATS && self.deferrals < DEFERRALS_MAX {
+        if (has_no_agent || lacks_recorded_addresses)
+            && self.repetitions < STABLE_REPEATS
+            && self.deferrals < DEFERRALS_MAX
+        {
             self.deferrals += 1;
             return ReportAction::AskAgain;
         }

@@ -39,7 +39,9 @@ pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
 
 /// Returns the active failover that gives `host` the right to run `vm`, if any.
 pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> {
-    vm.promotion.filter(|promotion| promotion.holder == host && !promotion.state.is_over()).map(|promotion| promotion.id)
+    vm.promotion
+        .filter(|promotion| promotion.holder == host && !promotion.state.is_over())
+        .map(|promotion| promotion.id)
 }
 
 /// Returns true if the VM defined on `host` is an old copy, left behind when the VM moved to another site.

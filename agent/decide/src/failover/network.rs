@@ -201,7 +201,8 @@ fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
     // Only a report from Landfall's script in the guest is exact. The guest agent's own list lacks gateways and shows
     // leases as static.
     let is_from_script = |adapter: &GuestAdapter| !adapter.leased.is_empty() || !adapter.fixed.gateways.is_empty();
-    let script_report = state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
+    let script_report =
+        state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
     for plan in &mut plans {
         let Some(report) = script_report.and_then(|report| report.adapter(&plan.adapter.mac)) else { continue };
         // A static address next to a lease is an alias or a floating address, and the adapter needs DHCP.
@@ -250,9 +251,12 @@ pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<I
         for (family, FamilyPlan { origin, addresses }) in plan.families {
             let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
             // A guest that returns home uses the addresses configured on its disk.
-            let guest_adapter = at_home.and_then(|report| report.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
+            let guest_adapter =
+                at_home.and_then(|report| report.adapter(&plan.adapter.mac)).filter(|_| addresses.is_empty());
             let candidates = guest_adapter.map_or(addresses, |guest_adapter| guest_adapter.fixed.of(family)).addresses;
-            chosen.extend(candidates.iter().filter(|address| is_set || is_in_mapped_subnet(address)).map(HostAddress::ip));
+            chosen.extend(
+                candidates.iter().filter(|address| is_set || is_in_mapped_subnet(address)).map(HostAddress::ip),
+            );
         }
     }
     chosen

@@ -148,7 +148,8 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let is_failed_over = facts.role == Some(VmRole::FailedOver);
     let can_send = || state.sending(id).is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
     let must_delay_reversal = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
-    let is_reversing = failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !must_delay_reversal;
+    let is_reversing =
+        failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !must_delay_reversal;
     let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
@@ -173,7 +174,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_owned_by_site(state, id));
     add(Task::TakeHome, is_replica_host && vm.returning.is_some());
-    add(Task::PrepareHome, is_replica_host && !facts.is_home_fresh && is_written_ahead(state, id));
+    add(Task::PrepareHome, is_replica_host && !facts.is_home_fresh && should_prepare_home_images(state, id));
     add(Task::ApplyResolution, is_sender && vm.rival.is_some() && !is_coming_home);
     add(Task::StopGivenUp, is_sender && is_given_up && !vm.is_leaving_or_branched());
     add(Task::Restore, vm.primary.is_some() && is_restoring_on(state, id, host));
@@ -211,7 +212,7 @@ fn failback_task(state: &State, vm: VmId, host: MemberId) -> Option<Task> {
     }
 }
 
-fn is_written_ahead(state: &State, vm: VmId) -> bool {
+fn should_prepare_home_images(state: &State, vm: VmId) -> bool {
     let step = state.site.run_of(vm).map(|(_, row)| row.progress.step);
     matches!(step, Some(RunStep::Writing | RunStep::Prepared)) && is_arriving(state, vm)
 }

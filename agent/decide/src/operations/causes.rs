@@ -28,13 +28,17 @@ pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) ->
 
 /// Returns `findings` without those that follow from another finding. VMs that may be down come first.
 pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
-    let subjects_of =
-        |code: &str| findings.iter().filter(|finding| finding.code == code).map(|finding| finding.about.as_str()).collect::<Vec<_>>();
+    let subjects_of = |code: &str| {
+        findings.iter().filter(|finding| finding.code == code).map(|finding| finding.about.as_str()).collect::<Vec<_>>()
+    };
     let (down_hosts, unreachable_sites, orphaned_vms) =
         (subjects_of(codes::NODE_DOWN), subjects_of(codes::PEER_SILENT), subjects_of(codes::PRIMARY_SILENT));
     let peers = state.peers.values().filter(|peer| unreachable_sites.contains(&peer.list.cap.as_str()));
-    let unreachable_hosts: Vec<&str> =
-        peers.flat_map(|peer| &peer.list.members).map(|member| member.fqdn.as_str()).chain(down_hosts.clone()).collect();
+    let unreachable_hosts: Vec<&str> = peers
+        .flat_map(|peer| &peer.list.members)
+        .map(|member| member.fqdn.as_str())
+        .chain(down_hosts.clone())
+        .collect();
     let is_consequence = |finding: &Finding| match finding.code.as_str() {
         codes::UNREACHABLE_CONTROL | codes::UNREACHABLE_DATA | codes::NO_ANSWER => {
             let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);

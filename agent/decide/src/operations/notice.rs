@@ -110,15 +110,17 @@ impl AlertTracker {
         let since = |times: &BTreeMap<String, UnixMillis>, name: String| {
             (name.clone(), times.get(&name).copied().unwrap_or(now))
         };
-        self.present = findings.iter().chain(causes).map(|finding| since(&self.present, condition_key(finding))).collect();
+        self.present =
+            findings.iter().chain(causes).map(|finding| since(&self.present, condition_key(finding))).collect();
         let cleared = notified.keys().filter(|name| !self.present.contains_key(*name));
         self.absent = cleared.map(|name| since(&self.absent, name.clone())).collect();
 
         let resolved = self.absent.iter().filter(|(_, since)| age(**since) >= alert_delay);
         let resolved: BTreeMap<_, _> =
             resolved.map(|(name, end)| (name.clone(), end.0.saturating_sub(notified[name].0) / 1000)).collect();
-        let alerting =
-            causes.iter().filter(|finding| finding.level == Level::Critical || ALERTING_WARNINGS.contains(&finding.code.as_str()));
+        let alerting = causes
+            .iter()
+            .filter(|finding| finding.level == Level::Critical || ALERTING_WARNINGS.contains(&finding.code.as_str()));
         let (old, mut new): (Vec<_>, Vec<_>) =
             alerting.partition(|finding| notified.contains_key(&condition_key(finding)));
         let is_immediate = |finding: &Finding| IMMEDIATE_ALERTS.contains(&finding.code.as_str());
@@ -135,8 +137,8 @@ impl AlertTracker {
             conditions.extend((conditions.len() < limit).then(|| since(&self.present, condition_key(finding))));
         }
         let has_changed = conditions != *notified;
-        let is_urgent =
-            conditions.is_empty() || new.iter().any(|finding| is_immediate(finding) || finding.code == codes::PRIMARY_SILENT);
+        let is_urgent = conditions.is_empty()
+            || new.iter().any(|finding| is_immediate(finding) || finding.code == codes::PRIMARY_SILENT);
         let pause = match (has_changed, is_urgent) {
             (true, true) => alert_delay,
             (true, false) => 3 * alert_delay,

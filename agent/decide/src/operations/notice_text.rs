@@ -33,8 +33,10 @@ pub fn alert_notice(from: &Origin, update: AlertUpdate) -> Notice {
     };
     let level = open.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     let omitted_count = open.drain(open.len().min(FINDINGS_MAX)..).count();
-    let mut parts: Vec<String> =
-        open.iter().map(|finding| format!("{}: {}\nWhat to do: {}", finding.about, finding.message, finding.remedy)).collect();
+    let mut parts: Vec<String> = open
+        .iter()
+        .map(|finding| format!("{}: {}\nWhat to do: {}", finding.about, finding.message, finding.remedy))
+        .collect();
     parts.extend((omitted_count > 0).then(|| format!("And {omitted_count} more.")));
     parts.extend(resolved.iter().map(describe_resolved));
     Notice { level, findings: open, ..notice_with_footer(from, &subject, &parts.join("\n\n")) }

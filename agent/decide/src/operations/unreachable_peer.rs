@@ -40,7 +40,8 @@ fn add_duration(time: UnixMillis, span: Duration) -> UnixMillis {
 
 /// Classifies a peer that has not responded since `failing_since`, and whose last message arrived `heard_ago`.
 pub fn classify_peer(failing_since: UnixMillis, heard_ago: Option<Duration>, now: UnixMillis) -> UnresponsivePeer {
-    let heard_at = heard_ago.map(|ago| UnixMillis(now.0.saturating_sub(ago.as_millis().try_into().unwrap_or(u64::MAX))));
+    let heard_at =
+        heard_ago.map(|ago| UnixMillis(now.0.saturating_sub(ago.as_millis().try_into().unwrap_or(u64::MAX))));
     match heard_at.filter(|heard_at| *heard_at > add_duration(failing_since, IN_FLIGHT_TIME)) {
         Some(heard_at) if now < add_duration(heard_at, UNREACHABLE_AFTER) => UnresponsivePeer::OneWay,
         // The peer may have been alive until its next ping was due.

@@ -34,13 +34,7 @@ pub struct SeenPoint {
 impl SeenPoint {
     /// Records that `point` was first seen at the time `at`.
     pub fn new(point: &Point, at: UnixMillis, is_preexisting: bool) -> Self {
-        Self {
-            point: point_name(point),
-            taken_at: point.taken_at,
-            stays: point.stays,
-            seen_at: at,
-            is_preexisting,
-        }
+        Self { point: point_name(point), taken_at: point.taken_at, stays: point.stays, seen_at: at, is_preexisting }
     }
 }
 
@@ -111,7 +105,8 @@ pub fn newest_before<'a>(
     time: Option<UnixMillis>,
     seen_sequence: Option<u64>,
 ) -> Option<&'a Point> {
-    let is_before = |point: &Point, time| seen_sequence == Some(point.sequence) || had_arrived_by(state, vm, point, time);
+    let is_before =
+        |point: &Point, time| seen_sequence == Some(point.sequence) || had_arrived_by(state, vm, point, time);
     let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
     let is_abandoned = holds::abandoned_filter(state, vm, time);
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))

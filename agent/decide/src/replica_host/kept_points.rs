@@ -63,7 +63,8 @@ impl RetentionPolicy {
         let mut previous_kept_at: Option<u64> = None;
         kept.iter().filter_map(move |(sequence, at)| {
             let age = now.0.saturating_sub(at.0);
-            let is_close = previous_kept_at.is_some_and(|previous| at.0.saturating_sub(previous) < DAYS_PER_WEEK * self.day_ms);
+            let is_close =
+                previous_kept_at.is_some_and(|previous| at.0.saturating_sub(previous) < DAYS_PER_WEEK * self.day_ms);
             let is_expired = age / self.day_ms > self.days || (age / self.day_ms > DAYS_PER_WEEK && is_close);
             previous_kept_at = if is_expired { previous_kept_at } else { Some(at.0) };
             is_expired.then_some(*sequence)

@@ -164,7 +164,7 @@ pub fn is_size_outdated(committed: Option<u64>, measured: u64) -> bool {
 }
 
 /// Adds 50% and a fixed allowance to the allocated bytes, for future writes and older recovery points.
-fn with_growth(allocated_bytes: u64) -> u64 {
+fn add_growth_allowance(allocated_bytes: u64) -> u64 {
     allocated_bytes.saturating_add(allocated_bytes / 2).saturating_add(GROWTH_BYTES)
 }
 
@@ -172,7 +172,7 @@ fn with_growth(allocated_bytes: u64) -> u64 {
 fn required_bytes(bytes: u64, allocated: Option<u64>) -> u64 {
     // Metadata that scales with disk size: tables, per-point checksums, and hashes of holes in scattered data.
     let hashes = bytes / 2000;
-    allocated.map_or(bytes, |held| with_growth(held).saturating_add(hashes).min(bytes))
+    allocated.map_or(bytes, |held| add_growth_allowance(held).saturating_add(hashes).min(bytes))
 }
 
 /// Fails if the largest disk exceeds the file size limit on every host. Unlike low disk space, this is not worth a
@@ -299,7 +299,8 @@ pub fn promised_bytes<'a>(
     storage: &StorageName,
 ) -> u64 {
     let is_incoming = |replica: &Replica| {
-        let is_initial_replication = replica.receiver() == member && (!replica.acknowledged || replica.seeding == Some(member));
+        let is_initial_replication =
+            replica.receiver() == member && (!replica.acknowledged || replica.seeding == Some(member));
         is_initial_replication || replica.copying_since(member).is_some()
     };
     replicas

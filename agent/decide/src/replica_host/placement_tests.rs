@@ -94,7 +94,7 @@ fn a_thin_disk_needs_room_for_what_it_holds_and_for_growing_and_never_more_than_
 #[test]
 fn a_replica_is_measured_anew_in_the_committed_state_before_its_room_to_grow_is_used_up() {
     for committed in [0, 1 << 20, 10 << 30, 1 << 40] {
-        let counted = with_growth(committed);
+        let counted = add_growth_allowance(committed);
         assert!(!is_size_outdated(Some(committed), committed) && is_size_outdated(Some(committed), counted));
         let at = (committed..counted).step_by(1 << 26).find(|now| is_size_outdated(Some(committed), *now)).unwrap();
         assert!(at - committed <= (counted - committed) / 2 + (1 << 26), "{committed}: {at} of {counted}");

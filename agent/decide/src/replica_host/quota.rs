@@ -97,8 +97,10 @@ pub fn space_limit_error(replica: &Replica, site: &str, needed: u64, allowance: 
                 .remedy(format!("at {site}, {space_remedy}; replication then continues automatically"));
         }
     };
-    let message =
-        format!("the replicas of {primary} use {} on {node} at {site}, and {why}; {shortfall}", format_size(*used_bytes));
+    let message = format!(
+        "the replicas of {primary} use {} on {node} at {site}, and {why}; {shortfall}",
+        format_size(*used_bytes)
+    );
     Refusal::new(Class::Failed, code, message)
         .remedy(format!("{remedy}, or {fewer_points_remedy}; replication then continues automatically"))
 }

@@ -59,7 +59,8 @@ pub fn node_rate(rate: Option<u64>, senders: usize) -> Option<u64> {
 pub fn sending_nodes(state: &State) -> usize {
     let is_sending =
         |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
-    let senders: BTreeSet<_> = state.primaries.values().filter(is_sending).filter_map(|primary| primary.sender).collect();
+    let senders: BTreeSet<_> =
+        state.primaries.values().filter(is_sending).filter_map(|primary| primary.sender).collect();
     let outbound_vms =
         state.failovers().filter(|vm| state.outbound(vm.id).is_some() || next_destination(state, vm.id).is_some());
     senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()

@@ -111,7 +111,9 @@ pub fn resync_reason(
         _ if is_requested => ResyncReason::Asked,
         _ if newest.is_part() && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
         None => ResyncReason::NewSender,
-        Some(own_tip) if newest.is_part() || (own_tip == newest && indexes == IndexState::Ahead) => ResyncReason::OtherParts,
+        Some(own_tip) if newest.is_part() || (own_tip == newest && indexes == IndexState::Ahead) => {
+            ResyncReason::OtherParts
+        }
         Some(own_tip) if own_tip == newest && indexes == IndexState::Reshaped => ResyncReason::Reshaped,
         Some(own_tip) if own_tip.sequence < newest.sequence => ResyncReason::SentElsewhere,
         Some(_) if is_new_replica_host => ResyncReason::NewHome,

@@ -108,7 +108,7 @@ impl RoundHistory {
 
     /// Returns the spool limit for the next point-in-time view, and clears a recorded overflow.
     pub fn next_spool_limit(&mut self, available: u64) -> SpoolLimit {
-        match self.last_unless(is_converging) {
+        match self.last_round_if_not_shrinking(is_converging) {
             _ if std::mem::take(&mut self.has_failed) => SpoolLimit::Never,
             Some(last) if last.bytes <= max_spool_bytes(available) => SpoolLimit::Largest(max_spool_bytes(available)),
             _ => SpoolLimit::Within(spool_share(available)),
@@ -117,14 +117,14 @@ impl RoundHistory {
 
     /// Returns the last round if it failed to shrink, as judged by `is_smaller(last_bytes, previous_bytes)`. Returns
     /// `None` until there have been two rounds.
-    fn last_unless(&self, is_smaller: fn(u64, u64) -> bool) -> Option<Round> {
+    fn last_round_if_not_shrinking(&self, is_smaller: fn(u64, u64) -> bool) -> Option<Round> {
         self.last.filter(|last| self.before_last.is_some_and(|before| !is_smaller(last.bytes, before.bytes)))
     }
 
     /// Returns an error if `vm` cannot get a recovery point because its rounds neither shrink nor fit into a spool.
     pub fn convergence_error(&self, vm: VmId, available: u64) -> Option<Refusal> {
         let last = self
-            .last_unless(|bytes, before| bytes < before - before / 20)
+            .last_round_if_not_shrinking(|bytes, before| bytes < before - before / 20)
             .filter(|last| last.bytes > max_spool_bytes(available))?;
         // A round sends what was written during the round before.
         let rate = |took: Duration| last.bytes as f64 * 8e-6 / took.as_secs_f64().max(0.001);

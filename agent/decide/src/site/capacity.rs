@@ -107,6 +107,7 @@ pub fn full_nodes(state: &State, offers: &NodeCapacities) -> Vec<MemberId> {
         let replicas = state.replicas.values().filter(|replica| replica.holder == member);
         replicas.fold(0_u64, |sum, replica| sum.saturating_add(vm_resources(state, replica.vm.id).0))
     };
-    let is_full = |member, offer: &Option<NodeCapacity>| offer.is_some_and(|offer| replica_memory(member) >= offer.memory);
+    let is_full =
+        |member, offer: &Option<NodeCapacity>| offer.is_some_and(|offer| replica_memory(member) >= offer.memory);
     offers.iter().filter(|(member, offer)| is_full(**member, offer)).map(|(member, _)| *member).collect()
 }

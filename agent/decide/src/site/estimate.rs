@@ -144,7 +144,11 @@ fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>) -> Vec<HostEstimat
     let Some(remote) = remote else { return vec![per_host] };
     let hosts = remote.hosts.iter();
     hosts
-        .map(|host| HostEstimate { node: Some(host.node.clone()), free_bytes: Some(host.free_bytes), ..per_host.clone() })
+        .map(|host| HostEstimate {
+            node: Some(host.node.clone()),
+            free_bytes: Some(host.free_bytes),
+            ..per_host.clone()
+        })
         .collect()
 }
 
@@ -196,8 +200,9 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
     let space_warnings = space_warnings.map(|message| {
         warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {estimate_hint}"))
     });
-    let link_warning = slow_link_note(estimate)
-        .map(|message| warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {estimate_hint}")));
+    let link_warning = slow_link_note(estimate).map(|message| {
+        warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {estimate_hint}"))
+    });
     space_warnings.chain(link_warning).collect()
 }
 

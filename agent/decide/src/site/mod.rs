@@ -208,7 +208,12 @@ pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[Unprotec
             format!("VMs of {home} are running here, but that site is not paired; {ways}"),
         )
     });
-    peers.iter().filter_map(|peer| peer.next.clone()).chain(unpaired_home_step).chain(protect).min_by_key(|step| step.action)
+    peers
+        .iter()
+        .filter_map(|peer| peer.next.clone())
+        .chain(unpaired_home_step)
+        .chain(protect)
+        .min_by_key(|step| step.action)
 }
 
 fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into<String>) -> Finding {
@@ -266,7 +271,8 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
 /// drill, all started VMs count as failed.
 fn failed_drill_vms(drill: &RunStatus, is_included: impl Fn(VmId) -> bool) -> Vec<String> {
     let failed_by_hook = drill.fault.as_ref().is_some_and(|fault| fault.code == StepOutcome::FAILED);
-    let failed = drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (failed_by_hook && vm.started_at.is_some()));
+    let failed =
+        drill.vms.iter().filter(|vm| vm.result == RunResult::Failed || (failed_by_hook && vm.started_at.is_some()));
     failed.filter(|vm| is_included(vm.uuid)).map(|vm| vm.name.clone()).collect()
 }
 
@@ -304,7 +310,12 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
     }
     if let Some(time) = peer.drill_overdue_since {
         let remedy = "run `landfall site drill` to start it now, or to see what blocks it";
-        findings.push(warning(codes::DRILL_OVERDUE, cap, format!("the drill scheduled for {time} did not run"), remedy));
+        findings.push(warning(
+            codes::DRILL_OVERDUE,
+            cap,
+            format!("the drill scheduled for {time} did not run"),
+            remedy,
+        ));
     }
     let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < ABORTED_RUN_REPORT_MS;
     let recent_run = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
@@ -325,7 +336,8 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
 /// launch commands that a primary site supplies.
 pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let staying_vms: Vec<String> = site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
+    let staying_vms: Vec<String> =
+        site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
     if let Some((_, home)) = state.guests().next().filter(|_| !staying_vms.is_empty()) {
         let message = format!(
             "a failback to that site would leave these VMs behind without a replica: {}",

@@ -93,7 +93,7 @@ impl ReadinessProblems<'_> {
 }
 
 /// Returns the start of a sentence about VMs, such as "web has" or "db, web have".
-fn names_have(names: &[String]) -> String {
+fn format_names_with_verb(names: &[String]) -> String {
     format!("{} {}", summarize_names(names), if names.len() == 1 { "has" } else { "have" })
 }
 
@@ -120,7 +120,7 @@ impl ReadinessInputs<'_> {
                 level: Level::Critical,
                 code: code.to_owned(),
                 about: here.to_string(),
-                message: format!("{} {problem}", names_have(&names)),
+                message: format!("{} {problem}", format_names_with_verb(&names)),
                 remedy: "run `landfall doctor` for the cause".to_owned(),
             })
         };
@@ -140,12 +140,12 @@ impl ReadinessInputs<'_> {
         } else if !self.state.knows_own_points() {
             (Verdict::NotReady, format!("A host runs an older version, {total_loss}"))
         } else if !without_point.is_empty() {
-            let subject = names_have(&without_point);
+            let subject = format_names_with_verb(&without_point);
             let sentence =
                 format!("{subject} no recovery point since the failover. The first follows once a VM has booted");
             (Verdict::NotReady, sentence)
         } else if !single_copy.is_empty() {
-            (Verdict::NotReady, format!("{} no second copy, {total_loss}", names_have(&single_copy)))
+            (Verdict::NotReady, format!("{} no second copy, {total_loss}", format_names_with_verb(&single_copy)))
         } else {
             let cost = format_seconds(interval.into());
             (Verdict::Ready, format!("The loss of a host would cost about {cost} of the failed-over VMs' writes"))
@@ -193,8 +193,10 @@ impl ReadinessInputs<'_> {
     fn check_replication(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
         let (peer, local_unprotected) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
         // A peer below compatibility level 5 does not report which unprotected VMs are exempt.
-        let peer_unprotected = self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
-        let (count, site) = if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
+        let peer_unprotected =
+            self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
+        let (count, site) =
+            if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
         if count > 0 {
             let remedy = format!("run `landfall site protect` at {site}, with --except for VMs that need no replica");
             problems.add(
@@ -222,7 +224,9 @@ impl ReadinessInputs<'_> {
         );
         // An unreachable primary site is no obstacle, since that is when a takeover is needed.
         let is_broken = |vm: &VmStatus| {
-            vm.health_details.iter().any(|detail| detail.severity == Health::Critical && detail.code != codes::PRIMARY_SILENT)
+            vm.health_details
+                .iter()
+                .any(|detail| detail.severity == Health::Critical && detail.code != codes::PRIMARY_SILENT)
         };
         problems.add_for_vms(
             (Level::Critical, codes::VM_CRITICAL),

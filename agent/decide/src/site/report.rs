@@ -192,7 +192,8 @@ impl Report<'_> {
             let (took, output) = (format_duration(step.millis.div_ceil(1000)), escape_html(step.output.trim()));
             format!("<p><b>{title}</b>: <span class=\"{class}\">{code}</span> after {took}</p>\n<pre>{output}</pre>\n")
         };
-        let scripts_html = self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| render_step(*moment, step)));
+        let scripts_html =
+            self.steps.iter().flat_map(|(moment, steps)| steps.iter().map(|step| render_step(*moment, step)));
         let scripts_html: String = scripts_html.collect();
         if scripts_html.is_empty() { scripts_html } else { format!("<h2>Steps</h2>\n{scripts_html}") }
     }

@@ -102,7 +102,9 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
     let qualifier = if run.taking_part().count() > 1 { "longest " } else { "" };
-    status.summary.extend(downtime.map(|seconds| format!(" The {qualifier}downtime was {}.", format_duration(seconds))));
+    status
+        .summary
+        .extend(downtime.map(|seconds| format!(" The {qualifier}downtime was {}.", format_duration(seconds))));
     status
 }
 
@@ -290,7 +292,9 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         (_, Goal::Drill, _) => {
             let keep_hint =
                 if run.ended_at.is_none() { " The VMs keep running until you run `landfall site cancel`." } else { "" };
-            format!("{booted} of {vm_count} booted, {unproven} unproven, {failed} failed.{warning_text}{keep_hint} Report: {report}")
+            format!(
+                "{booted} of {vm_count} booted, {unproven} unproven, {failed} failed.{warning_text}{keep_hint} Report: {report}"
+            )
         }
         (_, Goal::Failover, _)
             if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) =>
@@ -302,7 +306,10 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
             )
         }
         (_, Goal::Failover, _) => {
-            format!("{succeeded} of {vm_count} came up here.{warning_text} Once {} is back, run `landfall site failback`.", run.peer)
+            format!(
+                "{succeeded} of {vm_count} came up here.{warning_text} Once {} is back, run `landfall site failback`.",
+                run.peer
+            )
         }
         _ if all_stay_here => format!("{succeeded} of {vm_count} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{succeeded} of {vm_count} moved to {to} without errors."),

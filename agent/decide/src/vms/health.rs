@@ -246,7 +246,8 @@ fn check_copy_count(reasons: &mut Reasons, replica: &Replica, possible: usize) {
     if !replica.acknowledged || replica.seeding.is_some() || copy_count >= possible {
         return;
     }
-    let copy_status = if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
+    let copy_status =
+        if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
     let message = format!("only {copy_count} of {possible} copies of the replica are complete; {copy_status}");
     reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
 }

@@ -122,7 +122,9 @@ pub fn failover_step(
         },
         FailoverAction::Resolve => match (params.keep, vm.rival) {
             (None, _) => return Err(missing_keep_error()),
-            (Some(keep), _) if resolves_unknown_right(vm) => FailoverStep::Decide { keep, right, begin: start_point().ok() },
+            (Some(keep), _) if resolves_unknown_right(vm) => {
+                FailoverStep::Decide { keep, right, begin: start_point().ok() }
+            }
             (Some(keep), Some(rival)) => FailoverStep::Resolve { id: rival.id, keep },
             (Some(Side::There), None) => FailoverStep::Abandon { id: promotion()?, decided_there: false },
             // The other site gives up its version, so nothing changes at this site.

@@ -168,7 +168,7 @@ impl ReplicaStore {
         // Load runs before retention: a run may need a point that has otherwise expired.
         self.runs = run::load_runs(&self.shared)?;
         self.branches = branch::load_branches(&self.shared)?;
-        self.reconcile_trail();
+        self.reconcile_journal();
         self.recover_rewrite()?;
         self.load_parts();
         // Check for external changes before applying anything on top of the files.
@@ -446,6 +446,6 @@ impl ReplicaStore {
             .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
         // A broken chain cannot take an overlay. Report that before any data is sent.
-        self.check_depth().inspect_err(|refusal| self.suspect_points_on_damage(refusal))
+        self.check_chain_depth().inspect_err(|refusal| self.suspect_points_on_damage(refusal))
     }
 }

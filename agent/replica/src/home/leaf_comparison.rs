@@ -98,7 +98,8 @@ impl<'a> DiskComparison<'a> {
                 let remote_hash = remote_hashes.next().unwrap_or_else(|| zeroes::node(disk_bytes, node_bytes, node));
                 let end = node * node_bytes + tree::node_length(disk_bytes, node_bytes, node);
                 differing.extend(
-                    (local_hash != remote_hash && node * node_bytes < self.bytes && !(self.is_done)(end)).then_some(node),
+                    (local_hash != remote_hash && node * node_bytes < self.bytes && !(self.is_done)(end))
+                        .then_some(node),
                 );
             }
         }

@@ -224,7 +224,7 @@ impl HomeDisks {
             self.drop_round()?;
         }
         self.record.disks[position].image = image;
-        self.record_root(target, root)?;
+        self.record_root_hash(target, root)?;
         self.save()
     }
 
@@ -232,7 +232,7 @@ impl HomeDisks {
         self.record.disks.iter().position(|disk| disk.image.target == *target)
     }
 
-    fn record_root(&mut self, target: &DiskTarget, root: Root) -> Result<(), Refusal> {
+    fn record_root_hash(&mut self, target: &DiskTarget, root: Root) -> Result<(), Refusal> {
         for disk in self.record.disks.iter_mut().filter(|disk| disk.image.target == *target) {
             disk.stamps = self.volumes.record(&disk.image.path)?;
             disk.root = Some(root);
@@ -242,7 +242,7 @@ impl HomeDisks {
 
     /// Records the files' metadata again. Opening an image for writing changes it, even if nothing is written.
     fn refresh_stamps(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
-        self.root(target).map_or(Ok(()), |root| self.record_root(target, root))
+        self.root(target).map_or(Ok(()), |root| self.record_root_hash(target, root))
     }
 
     fn root(&self, target: &DiskTarget) -> Option<Root> {

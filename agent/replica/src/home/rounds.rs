@@ -79,7 +79,10 @@ pub(super) fn leaf_requests(
 ) -> Result<Vec<RoundRequest>, Refusal> {
     let known_leaf =
         |leaf: &u64| Ok(KnownLeaf { leaf: *leaf, entry: Entry::to_bytes(&index.entries(*leaf, 1)?, LEAF_ENTRY_BYTES) });
-    leaves.chunks(LEAVES_MAX).map(|chunk| chunk.iter().map(known_leaf).collect::<Result<_, _>>().map(&request)).collect()
+    leaves
+        .chunks(LEAVES_MAX)
+        .map(|chunk| chunk.iter().map(known_leaf).collect::<Result<_, _>>().map(&request))
+        .collect()
 }
 
 fn missing_log_error() -> Refusal {
@@ -93,8 +96,8 @@ fn missing_log_error() -> Refusal {
 impl OpenLog {
     pub(super) fn resume(path: &Path) -> Result<Self, Refusal> {
         // The persisted state does not record the log as sealed, so drop any trailer, along with the last extent.
-        let extents =
-            crate::image::inspect(path).map(|inspection| inspection.counts.extents.saturating_sub(inspection.complete.into()));
+        let extents = crate::image::inspect(path)
+            .map(|inspection| inspection.counts.extents.saturating_sub(inspection.complete.into()));
         match extents.ok().filter(|extents| *extents > 0).map(|extents| ChangeSetWriter::resume(path, extents)) {
             Some(Ok((writer, inspection))) => {
                 Ok(Self { writer, order: inspection.order, bytes: path.metadata().map_or(0, |file| file.len()) })
@@ -359,7 +362,7 @@ impl HomeDisks {
         };
         for disk in &disks {
             disk.write(&log, uses, &self.volumes, progress)?;
-            self.record_root(&disk.image.target, disk.to)?;
+            self.record_root_hash(&disk.image.target, disk.to)?;
         }
         if is_whole == Some(true) {
             let disks = point.disks.iter().filter_map(|(disk, _)| self.disk(&disk.target)).cloned().collect();

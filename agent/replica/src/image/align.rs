@@ -57,7 +57,8 @@ impl<'a> Alignment<'a> {
     /// whole disk has been compared.
     pub fn step(&mut self, update: &mut IndexUpdate<'_>, max_log_bytes: u64) -> Result<bool, Refusal> {
         let count = tree::node_count(update.index().disk_bytes(), LEVEL_NODE_BYTES[0]);
-        let batch_nodes = (max_log_bytes / 2 / (LEVEL_NODE_BYTES[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, MAX_REQUEST_NODES);
+        let batch_nodes =
+            (max_log_bytes / 2 / (LEVEL_NODE_BYTES[0] / BLOCK_BYTES * HASH_BYTES)).clamp(1, MAX_REQUEST_NODES);
         loop {
             let nodes = self.next_node..count.min(self.next_node + batch_nodes);
             self.next_node = nodes.end;

@@ -43,7 +43,9 @@ pub fn fault(action: &str, path: &Path, error: &io::Error) -> Refusal {
         ErrorKind::ReadOnlyFilesystem => (Code::ReadOnly, "remount the file system read-write"),
         _ => (Code::IoError, "check the kernel log (`dmesg`) for disk errors"),
     };
-    Refusal::new(Class::Failed, code.word(), format!("cannot {action} {quoted_path}: {error}")).field("path").remedy(remedy)
+    Refusal::new(Class::Failed, code.word(), format!("cannot {action} {quoted_path}: {error}"))
+        .field("path")
+        .remedy(remedy)
 }
 
 /// Returns the bytes available to this process on the file system of `path`, which must exist.

@@ -133,7 +133,8 @@ impl HashIndex {
     pub(super) fn data_blocks(&self, region: u64) -> Result<impl DoubleEndedIterator<Item = u64>, Refusal> {
         let first = region * self.nodes_per_region();
         let entries = self.entries(first, self.nodes_per_region())?.into_iter().enumerate();
-        let known_entries = entries.filter(|(_, entry)| entry.hash != UNKNOWN && *entry != entry.without_fingerprints());
+        let known_entries =
+            entries.filter(|(_, entry)| entry.hash != UNKNOWN && *entry != entry.without_fingerprints());
         Ok(known_entries.flat_map(move |(position, entry)| {
             let node = first + position as u64;
             let zeroes = self.zero_entry(node);

@@ -130,7 +130,11 @@ pub fn check(extent: &Extent, sizes: &[u64]) -> Result<(), Refusal> {
 
 /// Fails unless [`matches_hash`] accepts `extent`.
 pub(crate) fn verify_hash(extent: &Extent, block_hashes: Option<&[Hash]>) -> Result<(), Refusal> {
-    if matches_hash(extent, block_hashes) { Ok(()) } else { Err(bad_extent_error(extent, "does not have the expected hash")) }
+    if matches_hash(extent, block_hashes) {
+        Ok(())
+    } else {
+        Err(bad_extent_error(extent, "does not have the expected hash"))
+    }
 }
 
 /// Like [`check`], but does not verify the hash.

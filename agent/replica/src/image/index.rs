@@ -226,7 +226,8 @@ impl HashIndex {
     /// Returns a lower bound on the number of consecutive all-zero regions from region `first`. Always returns 0 if
     /// the index is not thin (version 4).
     pub(crate) fn zero_regions(&self, first: u64) -> Result<u64, Refusal> {
-        let (nodes, regions_left) = (REGION_BYTES / self.node_bytes, regions::count(self.disk_bytes).saturating_sub(first));
+        let (nodes, regions_left) =
+            (REGION_BYTES / self.node_bytes, regions::count(self.disk_bytes).saturating_sub(first));
         if !self.is_thin() || regions_left == 0 {
             return Ok(0);
         }

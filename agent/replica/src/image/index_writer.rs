@@ -156,8 +156,10 @@ impl IndexWriter {
         let section_regions = std::mem::take(&mut self.regions);
         let number = (regions_done - 1) / SECTION_REGIONS;
         if self.version == V5_COMPACT && number < regions::sections(self.disk_bytes) {
-            let section =
-                Region::for_section(&section_regions, self.merger.last_subtree(SECTION_BYTES / LEAF_BYTES).unwrap_or_default());
+            let section = Region::for_section(
+                &section_regions,
+                self.merger.last_subtree(SECTION_BYTES / LEAF_BYTES).unwrap_or_default(),
+            );
             section.write(self.file.get_ref(), count + number)?;
             if section.hole_hash().is_some() {
                 return Ok(());
@@ -188,8 +190,10 @@ impl IndexWriter {
 
     /// Returns the error for a disk whose size, `actual_bytes`, is not the size that the writer was created for.
     pub(crate) fn size_mismatch_error(&self, actual_bytes: u64) -> Refusal {
-        let message =
-            format!("an index was started for a disk of {} bytes, but the disk has {actual_bytes} bytes", self.disk_bytes);
+        let message = format!(
+            "an index was started for a disk of {} bytes, but the disk has {actual_bytes} bytes",
+            self.disk_bytes
+        );
         Refusal::new(Class::Failed, codes::IMAGE_SIZE, message)
     }
 }

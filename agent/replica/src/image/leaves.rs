@@ -141,7 +141,8 @@ impl LeafWriter {
         let is_reusable = |old: &HashIndex| {
             has_one_link && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
         };
-        let old_hashes = HashIndex::open(spare).ok().flatten().filter(is_reusable).as_ref().and_then(SummaryHashes::open);
+        let old_hashes =
+            HashIndex::open(spare).ok().flatten().filter(is_reusable).as_ref().and_then(SummaryHashes::open);
         let file = if old_hashes.is_some() {
             // Sync the rename first, or a power failure could leave a spare file whose pages do not match their hashes.
             durable::rename(spare, &temporary)?;

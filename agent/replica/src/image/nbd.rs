@@ -191,15 +191,7 @@ impl NbdClient {
         let (negotiated, connection, listener) =
             connect().map_err(|error: io::Error| export_error(export, &error.to_string()))?;
         let (export, allocation_cache, listener) = (export.clone(), Mutex::default(), Some(listener));
-        Ok(Self {
-            export,
-            negotiated,
-            deadline,
-            connection,
-            allocation_cache,
-            buffers: Mutex::default(),
-            listener,
-        })
+        Ok(Self { export, negotiated, deadline, connection, allocation_cache, buffers: Mutex::default(), listener })
     }
 
     /// Returns the size of the disk.

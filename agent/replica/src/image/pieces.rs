@@ -122,8 +122,11 @@ pub(crate) fn process_with_workers<T: Send>(
     for _ in 0..workers + SPARE_BUFFERS {
         _ = buffer_tx.send(AlignedBuffer::default());
     }
-    let queue =
-        Mutex::new(WorkQueue { splitter: PieceSplitter::new(ranges, regions), next_number: 0, free_buffers: buffer_rx });
+    let queue = Mutex::new(WorkQueue {
+        splitter: PieceSplitter::new(ranges, regions),
+        next_number: 0,
+        free_buffers: buffer_rx,
+    });
     thread::scope(|scope| {
         let queue = &queue;
         let spawned = (0..workers).filter(|_| {

@@ -244,16 +244,7 @@ pub fn header(file: &File, path: &Path) -> Result<Layer, Refusal> {
     let backing = backing_name(file, path, &header)?;
     let backing_format = if backing.is_some() { backing_format(file, path, &header)? } else { None };
     let zstd = compression == 1;
-    Ok(Layer {
-        path: path.to_owned(),
-        bytes,
-        cluster_bytes,
-        backing,
-        backing_format,
-        l1_table,
-        extended_l2,
-        zstd,
-    })
+    Ok(Layer { path: path.to_owned(), bytes, cluster_bytes, backing, backing_format, l1_table, extended_l2, zstd })
 }
 
 fn backing_name(file: &File, path: &Path, header: &[u8]) -> Result<Option<String>, Refusal> {

@@ -192,7 +192,9 @@ pub fn search_range(
     let is_same = |piece: &Piece<'_>| {
         let Some(data) = piece.data.filter(|_| piece.length == REGION_BYTES) else { return Ok(false) };
         let stored_hash = index.region(piece.offset / REGION_BYTES)?.hash().filter(|_| index.disk_bytes() == bytes);
-        Ok::<_, Refusal>(stored_hash.is_some_and(|stored_hash| stored_hash == tree::data_hash(bytes, piece.offset, data)))
+        Ok::<_, Refusal>(
+            stored_hash.is_some_and(|stored_hash| stored_hash == tree::data_hash(bytes, piece.offset, data)),
+        )
     };
     let work = |piece: &Piece<'_>| match is_same(piece)? {
         true => Ok(Vec::new()),

@@ -107,8 +107,10 @@ async fn announce_if_due(node: &Node, advertised: NodeAddresses, worker_state: &
     if rejection.is_some() && rejection != *last_error {
         *last_error = rejection;
         if let Some(refusal) = last_error {
-            let message =
-                format!("{} cannot register its new address {} with the site: {refusal}", node.name, advertised.control);
+            let message = format!(
+                "{} cannot register its new address {} with the site: {refusal}",
+                node.name, advertised.control
+            );
             node.events.record(Happening::critical("address_refused", message).node(&node.name));
         }
     }

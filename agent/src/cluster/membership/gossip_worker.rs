@@ -14,7 +14,7 @@ use landfall_store::State;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::own_status::own_facts;
+use super::own_status::build_own_status;
 use crate::gossip::{ContactSchedule, Gossip, GossipInbox, GossipLinks, View};
 use crate::node::Node;
 
@@ -82,7 +82,7 @@ async fn exchange_status(
         }
         new_addresses.into_iter().for_each(|address| gossip.start_round_with(address));
         gossip.contact_due_members(&mut contact_schedule, state.members.values().filter(|member| member.id != node.me));
-        gossip.publish(&own_facts(node, &state)).await;
+        gossip.publish(&build_own_status(node, &state)).await;
         let members: BTreeSet<MemberId> = state.members.keys().copied().collect();
         gossip.refresh(&members).await;
         let latest_view = gossip.watch().borrow().clone();

@@ -13,7 +13,7 @@ const REPORTED_DUPLICATES_MAX: usize = 8;
 const REPORTED_QUARANTINES_MAX: usize = 32;
 
 /// Returns this node's current status for gossip.
-pub fn own_facts(node: &Node, state: &State) -> Facts {
+pub fn build_own_status(node: &Node, state: &State) -> Facts {
     let (service_state, reason) = node.vms.state().label_and_reason();
     let storage = node.vms.storage();
     let replicas = state.replicas.values().filter(|replica| replica.receiver() == node.me).count();

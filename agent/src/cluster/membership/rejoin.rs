@@ -67,7 +67,8 @@ fn readmit(
         // A witness cannot issue certificates, so the caller keeps its current certificate.
         None => Vec::new(),
     };
-    let members = own_cluster.list.members.iter().map(|member| address_change::with_current_addresses(node, member)).collect();
+    let members =
+        own_cluster.list.members.iter().map(|member| address_change::with_current_addresses(node, member)).collect();
     let members = MemberList { members, ..own_cluster.list.clone() };
     Ok(Welcome { member: member.id, certificate, found: enrolment.found, members, line: cas, ca_keys: Vec::new() })
 }

@@ -118,7 +118,8 @@ fn rotation_jitter(node: &Node) -> Duration {
 /// Returns true if the certificate is past half of its lifetime or was not issued by the newest CA.
 fn is_renewal_due(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
-    let expiry = own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_chain().newest()));
+    let expiry =
+        own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_chain().newest()));
     expiry.is_none_or(|expiry| renewal::is_due(now, expiry))
 }
 
@@ -157,7 +158,8 @@ async fn confirm_rotation(node: &Node, identity_files: &IdentityFiles) -> bool {
         return true;
     }
     let newest = state.ca.line.newest();
-    let has_new_certificate = own_certificate(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
+    let has_new_certificate =
+        own_certificate(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
     let has_key = node.config.witness || identity_files.authority(newest).is_ok_and(|authority| authority.is_some());
     if !has_new_certificate || !has_key {
         return false;

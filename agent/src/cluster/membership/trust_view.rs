@@ -55,7 +55,9 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
     loop {
         let (state, cas) = (states.borrow_and_update().clone(), node.ca_chain());
         // Most entries change neither members nor CAs. Skip those, because work in this loop delays replication.
-        let is_unchanged = last_synced.as_ref().is_some_and(|(previous_state, previous_cas)| *previous_cas == cas && previous_state.shares_lists(&state));
+        let is_unchanged = last_synced
+            .as_ref()
+            .is_some_and(|(previous_state, previous_cas)| *previous_cas == cas && previous_state.shares_lists(&state));
         if !is_unchanged && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
             let view = TrustView { own: Some(own_trust(found, &cas, list.clone())), peers: peer_trust(&state) };
             if *node.trust.view() != view {

@@ -57,7 +57,8 @@ async fn evacuate_drained(node: &Node, worker_state: &mut WorkerState) {
 async fn start_next_move(node: &Node, state: &State, member: MemberId, move_attempts: &mut BTreeMap<VmId, Time>) {
     let remaining: Vec<(&Replica, DrainAction)> = remaining_replicas(node, state, member);
     // Second copies are replaced in parallel, but replicas that `member` receives move one at a time.
-    let is_move_in_progress = remaining.iter().any(|(replica, action)| *action == DrainAction::UnderWay && replica.receiver() == member);
+    let is_move_in_progress =
+        remaining.iter().any(|(replica, action)| *action == DrainAction::UnderWay && replica.receiver() == member);
     if is_move_in_progress {
         return;
     }

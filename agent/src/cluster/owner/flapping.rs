@@ -86,7 +86,10 @@ pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
         false => {
             let view = node.view.borrow();
             let leader_status = view.get(&owner).filter(|status| status.live);
-            leader_status.and_then(|status| status.facts.as_ref()).map(|facts| facts.quarantined.clone()).unwrap_or_default()
+            leader_status
+                .and_then(|status| status.facts.as_ref())
+                .map(|facts| facts.quarantined.clone())
+                .unwrap_or_default()
         }
     };
     let with_name = |entry: QuarantineReport| Some((state.members.get(&entry.member)?.node.clone(), entry));

@@ -164,7 +164,11 @@ pub fn successor_candidates(node: &Node) -> Vec<LeaderCandidate> {
             quarantined: quarantined.contains_key(&member.id),
             up: live.get(&member.id) == Some(&true) && !down.contains_key(&member.id),
             is_voter: status.voters.contains(&member.id),
-            lag: status.followers.get(&member.id).filter(|progress| progress.matched.is_some()).map(|progress| progress.lag),
+            lag: status
+                .followers
+                .get(&member.id)
+                .filter(|progress| progress.matched.is_some())
+                .map(|progress| progress.lag),
         })
         .collect()
 }

@@ -94,7 +94,7 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
             staging_failures: storage.faults.clone(),
             quarantined: node.quarantines.snapshot().into_keys().collect(),
         };
-        drop_useless_copies(&node, &state, &nodes, timeouts).await;
+        drop_failed_second_copies(&node, &state, &nodes, timeouts).await;
         // Do not move a replica if it is failed over (its node may run the VM even while unreachable), if the VM's old
         // disks are not imported yet, or if a host that is not down has images newer than all recovery points.
         let has_newer_images =
@@ -111,7 +111,7 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
 
 /// Removes unusable second copies from the in-sync sets of failed-over VMs that have not started. Such a VM has no
 /// replication cycle that would detect the missing files.
-async fn drop_useless_copies(node: &Node, state: &State, nodes: &NodeConditions, timeouts: ReassignTimeouts) {
+async fn drop_failed_second_copies(node: &Node, state: &State, nodes: &NodeConditions, timeouts: ReassignTimeouts) {
     let unstarted = state.failovers().filter(|vm| vm.is_failed_over() && !state.has_forked(vm.id));
     for replica in unstarted.filter_map(|vm| vm.replica) {
         let failed_host = replica_reassignment::failed_copy(replica, nodes, timeouts, node.outside.clock.now());
@@ -217,7 +217,13 @@ async fn query_staging_faults(node: &Node, member: MemberId) -> StagingFaults {
     rpc::probe().try_ask_member(node, member, PROBE_DEADLINE).await.unwrap_or_default()
 }
 
-async fn reassign_replica(node: &Node, state: &State, replica: &Replica, reassignment: Reassignment, notices: &Notices) {
+async fn reassign_replica(
+    node: &Node,
+    state: &State,
+    replica: &Replica,
+    reassignment: Reassignment,
+    notices: &Notices,
+) {
     let (vm, epoch) = (replica.vm.id, replica.epoch);
     let command = match reassignment {
         Reassignment::Assign(to) => Command::Assign { vm, epoch, to },

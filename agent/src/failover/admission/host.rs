@@ -58,8 +58,12 @@ impl Admissions {
             .chain(state.site.inbound.keys())
             .filter(|other_vm| **other_vm != vm && self.is_about_to_start(&state, **other_vm))
         {
-            let known_demand =
-                self.verdicts.lock().get(other_vm).map(|cached_verdict| cached_verdict.demand).filter(|demand| demand.bytes > 0);
+            let known_demand = self
+                .verdicts
+                .lock()
+                .get(other_vm)
+                .map(|cached_verdict| cached_verdict.demand)
+                .filter(|demand| demand.bytes > 0);
             reserve_memory(
                 &mut verdict.supply,
                 known_demand.unwrap_or(Demand { bytes: capacity::vm_memory(&state, *other_vm), page_kib: None }),
@@ -71,7 +75,8 @@ impl Admissions {
     /// Checks the VM definition that a failback has fetched. Until there is one, only reports what the VM's old copy on
     /// this host is missing.
     async fn check_without_replica(&self, vm: VmId) -> Verdict {
-        let fetched_definition = self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.candidate.clone());
+        let fetched_definition =
+            self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.candidate.clone());
         if let Some(candidate) = fetched_definition {
             return self.check_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
         }

@@ -152,11 +152,12 @@ impl Failover {
             self.tasks.set_error(vm, Task::Depart, None);
         }
         self.tasks.set_step(vm, Step::Sending, None);
-        let point = match timeout(FINAL_SYNC_TIMEOUT, self.wait_for_final_point(&stopped_report, departure, &disks)).await {
-            Ok(Ok(point)) => point,
-            Ok(Err(why)) => return self.cancel_departure(vm, departure, why).await,
-            Err(_) => return Err(not_acknowledged_error(primary)),
-        };
+        let point =
+            match timeout(FINAL_SYNC_TIMEOUT, self.wait_for_final_point(&stopped_report, departure, &disks)).await {
+                Ok(Ok(point)) => point,
+                Ok(Err(why)) => return self.cancel_departure(vm, departure, why).await,
+                Err(_) => return Err(not_acknowledged_error(primary)),
+            };
         let Some(point) = point else { return Ok(()) };
         if is_release_blocked(&self.node.state(), vm) {
             self.tasks.set_step(vm, Step::Held, None);

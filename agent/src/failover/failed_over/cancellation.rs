@@ -18,7 +18,11 @@ use crate::node::vm_locations;
 impl FailedOverVms {
     /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits its end.
     /// The branch expires unless `keep_branch` is set.
-    pub(in crate::failover) async fn cancel_failover(&self, run: &DesiredRun, keep_branch: bool) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn cancel_failover(
+        &self,
+        run: &DesiredRun,
+        keep_branch: bool,
+    ) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
         self.tasks.set_step(vm, Step::Stopping, Some(vm));
 

@@ -20,7 +20,7 @@ impl FailedOverVms {
         vm.promotion.is_some_and(|failover| self.pruned_copies.lock().get(&vm.id) == Some(&failover.id))
     }
 
-    pub(in crate::failover) fn forget_retained_points(&self, state: &State) {
+    pub(in crate::failover) fn forget_pruned_copies(&self, state: &State) {
         self.pruned_copies.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
     }
 

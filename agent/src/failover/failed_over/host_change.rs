@@ -118,7 +118,7 @@ impl FailedOverVms {
         let capture = async {
             tokio::select! {
                 biased;
-                full = self.until_disks_are_served(vm) => full?,
+                full = self.wait_until_disks_are_served(vm) => full?,
                 captured = create_point => return captured.map(|captured| (point_name(&captured.point), Some(captured))),
             }
             self.read_live_disks(run, is_last).await.map(|point| (point, None))
@@ -136,7 +136,7 @@ impl FailedOverVms {
 
     /// Waits until a lack of disk space makes this host serve the VM's disks directly. Space can run out while any
     /// recovery point is being taken.
-    async fn until_disks_are_served(&self, vm: VmId) -> Result<(), Refusal> {
+    async fn wait_until_disks_are_served(&self, vm: VmId) -> Result<(), Refusal> {
         while !serves_disks(&self.node.state(), vm) {
             tokio::time::sleep(Duration::from_secs(1)).await;
             self.senders.serve_disks_if_full(vm).await?;
@@ -196,7 +196,8 @@ impl FailedOverVms {
         for _ in 0..FINAL_POINT_ATTEMPTS {
             let stopped = self.stopped_report(run).await?;
             let final_point = self.senders.create_point(vm, false).await?;
-            let is_sent = |disk: &_| excluded.contains(disk) || final_point.content.disks.iter().any(|(sent, _)| sent == disk);
+            let is_sent =
+                |disk: &_| excluded.contains(disk) || final_point.content.disks.iter().any(|(sent, _)| sent == disk);
             let has_all_disks = stopped.vm.disks.iter().all(|disk| is_sent(&disk.target));
             if has_all_disks && self.stopped_report(run).await?.run == stopped.run {
                 return Ok(final_point);

@@ -62,9 +62,10 @@ impl FailedOverVms {
         folder: RunFolder,
     ) -> Result<RunFolder, Refusal> {
         let (this, desired_run) = (self.clone(), run.clone());
-        let (should_shorten, folder) =
-            blocking(move || Ok((folder.may_have_long_chains() && !this.may_be_running(&desired_run, &folder), folder)))
-                .await?;
+        let (should_shorten, folder) = blocking(move || {
+            Ok((folder.may_have_long_chains() && !this.may_be_running(&desired_run, &folder), folder))
+        })
+        .await?;
         if !should_shorten {
             return Ok(folder);
         }

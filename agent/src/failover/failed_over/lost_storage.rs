@@ -30,7 +30,7 @@ fn is_chain_complete(image: &Path) -> bool {
 }
 
 impl FailedOverVms {
-    pub(super) async fn has_made_images(&self, run: &DesiredRun) -> Result<bool, Refusal> {
+    pub(super) async fn has_created_images(&self, run: &DesiredRun) -> Result<bool, Refusal> {
         let folder = self.replicas.folder(&run.replica.storage, run.replica.vm.id)?;
         let images = images_of(&folder, run.id);
         blocking(move || Ok(images.exists())).await
@@ -49,7 +49,8 @@ impl FailedOverVms {
         let image_paths =
             sending.into_iter().flat_map(|sending| sending.vm.launch.images).map(|image| PathBuf::from(image.path));
         blocking(move || {
-            let has_all_chains = image_paths.filter(|image| image.starts_with(&images)).all(|image| is_chain_complete(&image));
+            let has_all_chains =
+                image_paths.filter(|image| image.starts_with(&images)).all(|image| is_chain_complete(&image));
             Ok(check_acknowledged(&folder).is_err() || (were_created && !images.exists()) || !has_all_chains)
         })
         .await
@@ -68,8 +69,11 @@ impl FailedOverVms {
     /// `None`, only checks that the images are missing.
     pub(crate) async fn abandon_lost_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
         let state = self.node.state();
-        let replica =
-            state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me).ok_or_else(|| no_failover_error(vm))?;
+        let replica = state
+            .replicas
+            .get(&vm)
+            .filter(|replica| replica.holder == self.node.me)
+            .ok_or_else(|| no_failover_error(vm))?;
         if !self.lacks_images(vm).await? {
             let host = &self.node.name;
             let message = format!("{host} is still reachable and still has the disk images of {}", replica.vm.name);

@@ -51,7 +51,8 @@ impl FailedOverVms {
         if !self.node.state().may_give_back(vm) {
             return Box::pin(self.start_run(run.clone())).await;
         }
-        let initial = StartAttempts { may_have_started: self.has_made_images(run).await?, ..StartAttempts::default() };
+        let initial =
+            StartAttempts { may_have_started: self.has_created_images(run).await?, ..StartAttempts::default() };
         let mut attempts = self.start_attempts.lock().entry(run.id).or_insert(initial).clone();
         let why = match &attempts.rollback_reason {
             Some(why) => why.clone(),
@@ -102,7 +103,8 @@ impl FailedOverVms {
         if self.local.is_running_now(vm).await? {
             return Ok(false);
         }
-        let all_starts_failed = self.start_attempts.lock().get(&run.id).is_some_and(|attempts| !attempts.may_have_started);
+        let all_starts_failed =
+            self.start_attempts.lock().get(&run.id).is_some_and(|attempts| !attempts.may_have_started);
         if all_starts_failed && !self.was_started(vm, run.id).await? {
             return Ok(true);
         }

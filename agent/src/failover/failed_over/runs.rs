@@ -243,7 +243,8 @@ impl FailedOverVms {
     ) -> Result<bool, Refusal> {
         let DesiredRun { id, point, .. } = *run;
         let vm = run.replica.vm.id;
-        let all_raw = own_disks.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
+        let all_raw =
+            own_disks.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unverified = run.needs_verification && !all_raw && store.lock().await.is_unread(point.sequence);
         if is_unverified && let Err(refusal) = self.replicas.verify_point(vm, Some(point.sequence), true).await {
             tracing::warn!(%vm, %refusal, "could not start verifying the recovery point; starting the VM anyway");
@@ -265,7 +266,8 @@ impl FailedOverVms {
                 guard.release_run(id)?;
             }
             // If this point is damaged, an older point may be the only intact one.
-            let is_intact = guard.manifest().point(point.sequence).is_none_or(|entry| guard.damage_of(entry).is_empty());
+            let is_intact =
+                guard.manifest().point(point.sequence).is_none_or(|entry| guard.damage_of(entry).is_empty());
             // A modified file may mean that a `blockcommit` into a recovery point is in progress.
             if completed && is_intact && !guard.is_touched(point.sequence) {
                 guard.retain_only_and_from(point.sequence, first_own_point)
@@ -297,13 +299,20 @@ impl FailedOverVms {
         }
         let location_check = vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;
         if was_started {
-            return Ok(location_check.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running));
+            return Ok(
+                location_check.is_err() && self.node.vms.vm(vm).is_none_or(|report| report.state != VmState::Running)
+            );
         }
         location_check?;
         self.archive_old_copy(vm).await.map(|()| false)
     }
 
-    async fn register_and_start(&self, run: &DesiredRun, folder: &RunFolder, own_disks: OwnDisks) -> Result<(), Refusal> {
+    async fn register_and_start(
+        &self,
+        run: &DesiredRun,
+        folder: &RunFolder,
+        own_disks: OwnDisks,
+    ) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         let vm = spec_at_point(run, folder);
         let launch = &vm.launch;

@@ -29,8 +29,9 @@ impl LocalVms {
     /// Commits the definition that `vm` had when it left this host, so that any host of its home site can start it.
     pub(in crate::failover) async fn share_definition(&self, vm: VmId) -> Result<(), Refusal> {
         let (state, archived) = (self.node.state(), self.archived_definition(vm).await?);
-        let is_new =
-            |archived: &HomeDefinition| state.home_definition(vm).is_none_or(|committed| committed.left_by != archived.left_by);
+        let is_new = |archived: &HomeDefinition| {
+            state.home_definition(vm).is_none_or(|committed| committed.left_by != archived.left_by)
+        };
         let fits = |archived: &HomeDefinition| {
             state.level >= feature::HOME_DEFINITIONS && archived.xml.len() <= HOME_DEFINITION_MAX
         };

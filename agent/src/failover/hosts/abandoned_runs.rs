@@ -54,10 +54,7 @@ impl FailedOverVms {
             (self.node.config.data_dir.join(INCARNATIONS_DIR).join(vm.to_string()), self.node.state().incarnation);
         let folders = self.replicas.folders(vm);
         blocking(move || {
-            let started_in = std::fs::read_to_string(file)
-                .ok()
-                .and_then(|text| text.parse().ok())
-                .unwrap_or(0);
+            let started_in = std::fs::read_to_string(file).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
             let was_started_here = folders.iter().any(|folder| has_failovers(folder));
             Ok(Arrival { was_started_here, may_be_forgotten: started_in != current_incarnation })
         })
@@ -96,8 +93,8 @@ impl FailedOverVms {
         let old_folders: Vec<_> = self.replicas.folders(vm).iter().map(|folder| images_of(folder, ended)).collect();
         let mut images = report.images.clone();
         images.retain(|image| is_disk_of_guest(image.target.as_str()));
-        let has_other_images =
-            !images.is_empty() && !images.iter().any(|image| old_folders.iter().any(|folder| image.path.starts_with(folder)));
+        let has_other_images = !images.is_empty()
+            && !images.iter().any(|image| old_folders.iter().any(|folder| image.path.starts_with(folder)));
         let holder = state.vm(vm).promotion.map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
         let Some(holder) = holder.filter(|_| has_other_images && state.has_forked(vm)) else { return Ok(false) };
         let locations = vm_locations::recent_survey(&self.node, Duration::ZERO).await;

@@ -28,7 +28,8 @@ pub(super) fn ensure_discardable(image: &Image) -> Result<(), Refusal> {
     check_responds(&image.path)
         .map_err(|why| disk_damaged_error(&why).remedy("repeat the restore without --discard-damaged"))?;
     let has_valid_header = image.format == ImageFormat::Qcow2 && check_header(image).is_ok();
-    let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| has_valid_header).and_then(|layer| layer.backing) else {
+    let Some(backing) = qcow2::inspect(&image.path).ok().filter(|_| has_valid_header).and_then(|layer| layer.backing)
+    else {
         return Ok(());
     };
     let message = format!(
@@ -62,7 +63,9 @@ impl OwnImages {
             let targets = report.vm.disks.iter().map(|disk| &disk.target);
             let replicated_disks = targets
                 .filter(|target| is_disk_of_guest(target.as_str()) && !excluded_disks(&state, vm).contains(target));
-            Ok(replicated_disks.filter_map(|target| Some((target.clone(), disk_damaged_error(&damage(target)?)))).collect())
+            Ok(replicated_disks
+                .filter_map(|target| Some((target.clone(), disk_damaged_error(&damage(target)?))))
+                .collect())
         })
         .await
     }
@@ -86,7 +89,9 @@ impl OwnImages {
         let Some(disk) = disks.disk(target).filter(|disk| is_image_error && disk.new_because.is_none()) else {
             return Err(why);
         };
-        self.update_state(vm, |write_state| _ = write_state.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why)));
+        self.update_state(vm, |write_state| {
+            _ = write_state.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why))
+        });
         Err(Refusal { class: Class::Failed, ..why })
     }
 

@@ -109,7 +109,8 @@ impl OwnImages {
             for disk in &request.disks {
                 let mut inspection = request.inspect_image(disk, &uses, &mut volumes)?;
                 inspection.is_encrypted |= disk.image.is_none() && encrypted_disks(&state, vm).contains(&disk.target);
-                let needs_new_image = disk.wanted.is_some() && (disk.image.is_none() || inspection.write_blocker.is_some());
+                let needs_new_image =
+                    disk.wanted.is_some() && (disk.image.is_none() || inspection.write_blocker.is_some());
                 if needs_new_image && !disk.is_excluded && request.may_replace(disk) {
                     inspection.new_location = request.new_image_location(disk, pool.clone()?, &uses)?;
                 }
@@ -199,8 +200,11 @@ impl PlanRequest {
                 "specify a directory that exists on the VM's host, on a mounted file system",
             ));
         }
-        let freed_bytes = if self.choices.discard_damaged && image_dir.is_none() { self.damaged_bytes(disk) } else { 0 };
-        let Some(folder) = image_dir.into_iter().chain(sibling_folders).chain(pool).find(is_usable) else { return Ok(None) };
+        let freed_bytes =
+            if self.choices.discard_damaged && image_dir.is_none() { self.damaged_bytes(disk) } else { 0 };
+        let Some(folder) = image_dir.into_iter().chain(sibling_folders).chain(pool).find(is_usable) else {
+            return Ok(None);
+        };
         Ok(Some(NewImageLocation {
             path: unused_path(&folder, &self.vm, &disk.target, uses),
             free_bytes: room::available(&folder)?.saturating_add(freed_bytes),

@@ -101,7 +101,9 @@ impl Failbacks {
                 || state.site.restore_of(*vm).is_some()
         });
         // Release the volumes held for rounds. A failback through a replica opens them itself.
-        for (_, write_state) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm)) {
+        for (_, write_state) in
+            self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm))
+        {
             write_state.rounds = None;
         }
         // Discard the findings of an earlier failback, which do not apply to the next.
@@ -124,7 +126,12 @@ impl Failbacks {
     /// Returns the status of the writes to the original images of `vm`. The VM is not reported as ready to move while
     /// its definition points to other images.
     pub fn write_status(&self, vm: VmId) -> Signs {
-        let snapshot = self.disks.write_states.lock().get(&vm).map(|write_state| (write_state.status.clone(), write_state.rounds.clone()));
+        let snapshot = self
+            .disks
+            .write_states
+            .lock()
+            .get(&vm)
+            .map(|write_state| (write_state.status.clone(), write_state.rounds.clone()));
         let (mut status, rounds) = snapshot.unwrap_or_default();
         let definition_error =
             rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
@@ -199,8 +206,10 @@ impl Failbacks {
         // Up to `Prepared`, `run` is still the failover that the VM is about to leave for its original images.
         if arrival_step(&self.node.state(), vm).is_none_or(|step| step > RunStep::Prepared) {
             self.disks.update_state(vm, |write_state| {
-                *write_state =
-                    WriteState { status: Signs { note: own_disks.why_not, ..write_state.status.clone() }, ..WriteState::default() }
+                *write_state = WriteState {
+                    status: Signs { note: own_disks.why_not, ..write_state.status.clone() },
+                    ..WriteState::default()
+                }
             });
         }
         if !own_disks.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
@@ -230,7 +239,9 @@ impl Failbacks {
             let pass = WritePass::Last { run: Box::new(run.clone()), point: point.sequence };
             match self.write_back(&run.replica, &pass).await {
                 Ok(written) => own_disks = written,
-                Err(WriteError::Refused(why)) => own_disks.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?),
+                Err(WriteError::Refused(why)) => {
+                    own_disks.why_not = Some(fall_back_to_replica(&self.node.state(), vm, why)?)
+                }
                 Err(WriteError::RunEnded) => return Err(run_ended_error()),
             }
         }
@@ -253,8 +264,10 @@ impl Failbacks {
         if own_disks == OwnDisks::default() {
             return Ok(None);
         }
-        own_disks.is_all =
-            point.disks.iter().all(|disk| own_disks.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
+        own_disks.is_all = point
+            .disks
+            .iter()
+            .all(|disk| own_disks.disks.contains(&disk.target) || !is_disk_of_guest(disk.target.as_str()));
         folder.record_own_disks(&own_disks).map(|()| Some(own_disks))
     }
 

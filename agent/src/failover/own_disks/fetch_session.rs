@@ -39,12 +39,12 @@ struct Exchange {
 /// A blocking handle to a session with the replica host. The session closes when the last clone is dropped, or when the
 /// failback or restore ends.
 #[derive(Clone)]
-pub(super) struct HolderSession {
+pub(super) struct ReplicaHostSession {
     exchanges: mpsc::Sender<Exchange>,
     level: Level,
 }
 
-impl Holder for HolderSession {
+impl Holder for ReplicaHostSession {
     fn sizes_uploads(&self) -> bool {
         self.level >= feature::RECOVERY
     }
@@ -57,7 +57,10 @@ impl Holder for HolderSession {
 }
 
 impl OwnImages {
-    pub(super) async fn connect_to_holder(&self, primary: &Primary) -> Result<landfall_proto::calls::Session, Refusal> {
+    pub(super) async fn connect_to_replica_host(
+        &self,
+        primary: &Primary,
+    ) -> Result<landfall_proto::calls::Session, Refusal> {
         let location = self.senders.locate(&primary.to, primary.vm.id).await?;
         let key = self.node.state().peers.get(&primary.to).and_then(|peer| Some(peer.list.by_id(location.member)?.key));
         Ok(self
@@ -72,10 +75,10 @@ impl OwnImages {
         &self,
         primary: &Primary,
         is_wanted: impl Fn(&State) -> bool + Send + Sync + 'static,
-    ) -> Result<HolderSession, Refusal> {
+    ) -> Result<ReplicaHostSession, Refusal> {
         let vm = primary.vm.id;
         let site = primary.to.clone();
-        let mut session = self.connect_to_holder(primary).await?;
+        let mut session = self.connect_to_replica_host(primary).await?;
         let hello = Hello::Rounds(Form, vm);
         frame::send(&mut session.send, &hello, Alpn::Data.frame_max())
             .await
@@ -95,7 +98,7 @@ impl OwnImages {
                 _ = states.wait_for(|state| !is_wanted(state)) => {}
             }
         });
-        Ok(HolderSession { exchanges: queue, level: self.node.state().level_with(&primary.to) })
+        Ok(ReplicaHostSession { exchanges: queue, level: self.node.state().level_with(&primary.to) })
     }
 
     async fn send_requests(
@@ -109,8 +112,11 @@ impl OwnImages {
         let sending = async {
             for request in requests {
                 if let RoundRequest::Upload(extent) = request {
-                    sleep(throttle.charge(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)))
-                        .await;
+                    sleep(
+                        throttle
+                            .charge(self.node.outside.clock.as_ref(), landfall_replica::pack::carried_bytes(extent)),
+                    )
+                    .await;
                 }
                 // Ignore the error: the receiving half reports the cause.
                 if frame::send(&mut session.send, request, max_frame).await.is_err() {

@@ -96,8 +96,8 @@ impl WriteSource {
     /// Estimates how much the disk `target` differs from its image. Performs blocking I/O.
     fn estimate_change(&self, target: &DiskTarget) -> Change {
         let base_point = self.earlier.iter().find(|point| Some(point.entry().sequence) == self.old.point_of(target));
-        let overlap =
-            base_point.and_then(|point| PointsDisk { point: &self.to, target }.overlap(PointsDisk { point, target }).ok());
+        let overlap = base_point
+            .and_then(|point| PointsDisk { point: &self.to, target }.overlap(PointsDisk { point, target }).ok());
         overlap.map_or(Change::Unknown, Change::Estimated)
     }
 }
@@ -321,7 +321,9 @@ impl Failbacks {
             }
             // Stay below 100% until the data has been read back.
             let percent = Some(percent.min(99) as u8);
-            self.disks.update_state(vm, |write_state| write_state.status.written_percent = write_state.status.written_percent.max(percent));
+            self.disks.update_state(vm, |write_state| {
+                write_state.status.written_percent = write_state.status.written_percent.max(percent)
+            });
             Ok(())
         };
         let updated =

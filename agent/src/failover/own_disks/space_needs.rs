@@ -129,7 +129,8 @@ impl OwnImages {
         let old_images = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
             Some(report) => report.images,
             None => {
-                let recorded = self.old_images(vm).await?.filter(|old_images| Some(old_images.left_by) == state.left_by(vm));
+                let recorded =
+                    self.old_images(vm).await?.filter(|old_images| Some(old_images.left_by) == state.left_by(vm));
                 recorded.map(|old_images| old_images.images()).unwrap_or_default()
             }
         };
@@ -137,7 +138,8 @@ impl OwnImages {
         let comes_home = state.vm(vm).is_home || state.vm(vm).spec().is_none();
         let is_new = |disk: &DiskLoad| own_images.iter().all(|image| image.target != disk.disk.target);
         let needs_new_image = comes_home && load.disks.iter().any(is_new) && self.node.vms.defines_vms().await?;
-        let pool = if needs_new_image { self.node.vms.service()?.image_folder().await.unwrap_or_default() } else { None };
+        let pool =
+            if needs_new_image { self.node.vms.service()?.image_folder().await.unwrap_or_default() } else { None };
         let this = self.clone();
         blocking(move || {
             let mut needs = vec![this.space_for_indexes(&load)?];
@@ -158,12 +160,15 @@ impl OwnImages {
                 let bytes = base.saturating_sub(size_of(&folder)).saturating_add(passing_bytes);
                 needs.push(RoomNeed { passing_bytes, ..this.space_for_replica(&state, &folder, bytes)? });
             }
-            let image_dir = own_images.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
+            let image_dir =
+                own_images.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
             let new_image_dir = image_dir.or(pool.as_deref()).filter(|_| needs_new_image);
             for disk in load.disks.iter().filter(|disk| !excluded_disks(&state, vm).contains(&disk.disk.target)) {
                 let Some(image) = own_images.iter().find(|image| image.target == disk.disk.target) else {
                     needs.extend(
-                        new_image_dir.map(|folder| this.space_need(folder, disk.data_bytes, required_headroom)).transpose()?,
+                        new_image_dir
+                            .map(|folder| this.space_need(folder, disk.data_bytes, required_headroom))
+                            .transpose()?,
                     );
                     continue;
                 };

@@ -14,7 +14,7 @@ use landfall_replica::image::{durable, room};
 use landfall_replica::internal::check_responds;
 use landfall_vm::service::Image;
 
-use super::fetch_session::HolderSession;
+use super::fetch_session::ReplicaHostSession;
 use crate::codes;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::OwnImages;
@@ -51,7 +51,7 @@ struct Candidate {
 
 /// Returns the location with the most space. Each device is represented by its first candidate, and keeps the largest
 /// headroom of all its candidates.
-fn roomiest(candidates: &[Candidate]) -> Option<LogLocation> {
+fn location_with_most_space(candidates: &[Candidate]) -> Option<LogLocation> {
     let mut devices = BTreeMap::<u64, Vec<&Candidate>>::new();
     for candidate in candidates {
         devices.entry(candidate.balance.file_system.device).or_default().push(candidate);
@@ -113,7 +113,8 @@ impl OwnImages {
             };
             candidates.push(Candidate { folder: folder.to_owned(), balance, headroom_bytes });
         }
-        roomiest(&candidates).ok_or_else(|| Refusal::not_found("folder", &default_folder.to_string_lossy()))
+        location_with_most_space(&candidates)
+            .ok_or_else(|| Refusal::not_found("folder", &default_folder.to_string_lossy()))
     }
 
     /// Runs `best_log_location` on a blocking thread.
@@ -128,7 +129,7 @@ impl OwnImages {
         &self,
         disks: &HomeDisks,
         point: &OfferedPoint,
-        session: &mut HolderSession,
+        session: &mut ReplicaHostSession,
         bytes: &mut u64,
     ) -> Result<LogLocation, Refusal> {
         let location = self.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
@@ -144,7 +145,7 @@ impl OwnImages {
         &self,
         vm: VmId,
         disks: &mut HomeDisks,
-        session: &mut HolderSession,
+        session: &mut ReplicaHostSession,
         progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
     ) -> Result<bool, Refusal> {
         let log = self.log_path(vm);
@@ -193,7 +194,7 @@ mod tests {
         };
         let candidates =
             [candidate("work", 1, 100, 10), candidate("images", 1, 9000, 30), candidate("pool", 2, 500, 10)];
-        let best = |among: &[Candidate]| roomiest(among).map(|place| (place.folder, place.bytes));
+        let best = |among: &[Candidate]| location_with_most_space(among).map(|place| (place.folder, place.bytes));
         assert_eq!(best(&candidates[..2]), Some((PathBuf::from("work"), 70)));
         assert_eq!(best(&candidates), Some((PathBuf::from("pool"), 490)));
     }

@@ -218,6 +218,7 @@ fn old_disks(replica: &Replica, images: &[Image]) -> Vec<DiskSpec> {
 pub(crate) fn last_written(images: &[Image]) -> Option<UnixMillis> {
     // Ignore metadata disks, which Landfall writes even while the VM is off.
     let guest_images = images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-    let nanos = guest_images.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
+    let nanos =
+        guest_images.filter_map(|image| Some(FileStamp::of(stored_in(&image.path)).ok()??.mtime_nanos)).max()?;
     u64::try_from(nanos / 1_000_000).ok().map(UnixMillis)
 }

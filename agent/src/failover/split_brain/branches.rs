@@ -95,9 +95,9 @@ impl Replicas {
         };
         let (store, was_removed) = blocking(move || {
             let dropped = store.as_mut().map_or(Ok(false), |store| store.drop_branch(id, &evidence))?;
-            let was_removed = folders
-                .iter()
-                .try_fold(dropped, |was_removed, folder| Ok::<_, Refusal>(was_removed || remove_from(folder, id, &evidence)?))?;
+            let was_removed = folders.iter().try_fold(dropped, |was_removed, folder| {
+                Ok::<_, Refusal>(was_removed || remove_from(folder, id, &evidence)?)
+            })?;
             Ok((store, was_removed))
         })
         .await?;

@@ -80,8 +80,9 @@ impl Failover {
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
             let branch = rpc::branch(vm, id, parent, point);
-            let is_over =
-                |state: &Arc<State>| !state.vm(vm).promotion.is_some_and(|current| current.id == id && is_active_branch(current));
+            let is_over = |state: &Arc<State>| {
+                !state.vm(vm).promotion.is_some_and(|current| current.id == id && is_active_branch(current))
+            };
             tokio::select! {
                 answer = peers::ask_peer(&guard.this.node, peer, &branch) => {
                     is_answered = answer.is_ok();

@@ -33,7 +33,8 @@ struct Notice {
 
 /// Returns a notice for each old copy at a paired site that may not know of the failover, because it was unplanned.
 fn required_notices(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
-    let copies = state.old_copies().filter(|(_, old_copy)| old_copy.back.branch && state.peers.contains(&old_copy.site));
+    let copies =
+        state.old_copies().filter(|(_, old_copy)| old_copy.back.branch && state.peers.contains(&old_copy.site));
     copies.map(|(vm, old_copy)| {
         let runs_here = state.has_vm_itself(vm) && state.vm(vm).rival.is_none();
         (Notice { vm, site: old_copy.site.clone(), runs_here }, old_copy)
@@ -68,7 +69,12 @@ async fn notify_site(node: &Node, peer: &Peer, notices: &[(Notice, &OldCopy)]) -
 }
 
 /// Sends one notice. The outer error means that `peer` did not respond.
-async fn send_notice(node: &Node, peer: &Peer, notice: &Notice, old_copy: &OldCopy) -> Result<Result<(), Refusal>, Refusal> {
+async fn send_notice(
+    node: &Node,
+    peer: &Peer,
+    notice: &Notice,
+    old_copy: &OldCopy,
+) -> Result<Result<(), Refusal>, Refusal> {
     let branch = rpc::branch(notice.vm, old_copy.back.id, old_copy.parent, old_copy.back.point);
     let answer = peers::ask_peer(node, peer, &branch).await?;
     if answer.is_err() || !notice.runs_here {

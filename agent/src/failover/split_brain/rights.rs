@@ -58,7 +58,12 @@ async fn reconcile(node: &Node) {
     }
 }
 
-async fn reconcile_vm(node: &Node, state: &State, vm: VmId, unknown_right: Option<&UnknownRight>) -> Result<(), Refusal> {
+async fn reconcile_vm(
+    node: &Node,
+    state: &State,
+    vm: VmId,
+    unknown_right: Option<&UnknownRight>,
+) -> Result<(), Refusal> {
     let Some(unknown_right) = unknown_right else {
         let right = query_right(node, state, vm, true).await?;
         return if right == Right::NotTaken {
@@ -102,7 +107,11 @@ pub async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, before: Position, 
 
 impl Failover {
     /// Stops a VM that an operator has assigned to the other cluster.
-    pub(in crate::failover) async fn stop_reassigned_vm(&self, vm: VmId, unknown_right: UnknownRight) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn stop_reassigned_vm(
+        &self,
+        vm: VmId,
+        unknown_right: UnknownRight,
+    ) -> Result<(), Refusal> {
         self.local.lock(vm, true).await?;
         if self.node.state().vm(vm).unknown_right == Some(&unknown_right) {
             self.local.stop_primary(vm).await

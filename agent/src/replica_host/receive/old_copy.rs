@@ -195,7 +195,8 @@ impl Receiver {
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let this = self.clone();
         blocking(move || {
-            let upload = store.begin_upload(disks, start, base_hint.map(|point| point.sequence), this.branch_expiry())?;
+            let upload =
+                store.begin_upload(disks, start, base_hint.map(|point| point.sequence), this.branch_expiry())?;
             this.replicas.refresh_stats(vm, replica.epoch, &store);
             let mut session = session.lock();
             (session.offer, session.live) = (Some(Offer::new(store.pin(Some(upload.base()))?)), None);

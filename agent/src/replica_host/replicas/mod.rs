@@ -378,7 +378,7 @@ impl Replicas {
     }
 
     /// Returns true if the cached statistics of `vm` list a recovery point in the state `wanted`.
-    pub(crate) fn has_points_in(&self, vm: VmId, wanted: PointState) -> bool {
+    pub(crate) fn has_points_in_state(&self, vm: VmId, wanted: PointState) -> bool {
         let stats = self.stats_cache.lock();
         stats.get(&vm).is_some_and(|stats| stats.points.iter().any(|point| point.state == wanted))
     }

@@ -87,7 +87,7 @@ impl IncomingTransfer<'_> {
             (CopyAnswer::Handed(epoch), Purpose::Hold) => {
                 // Wait until the new assignment is applied here, or the worker would start the same move again.
                 let applied = node.proposer.wait_applied(epoch.0, Instant::now() + IO_TIMEOUT).await;
-                open_early(node, replicas, vm, applied.ok());
+                open_copied_replica(node, replicas, vm, applied.ok());
                 let message =
                     format!("the replica of {} has moved to this host ({bytes} bytes copied)", replica.vm.name);
                 Happening::info("replica_moved", message).with("epoch", &epoch)
@@ -105,7 +105,7 @@ impl IncomingTransfer<'_> {
             (other, _) => return Err(unexpected_answer_error(other)),
         };
         let now = node.outside.clock.now();
-        self.report_damaged(&damaged);
+        self.report_damaged_points(&damaged);
         let event =
             event.vm(vm).node(&node.name).with("bytes", &bytes).with("took_ms", &now.since(started_at).as_millis());
         node.events.record(event.with("frozen_ms", &now.since(frozen_at).as_millis()));
@@ -206,7 +206,7 @@ impl IncomingTransfer<'_> {
     }
 
     /// Reports the points that are damaged here because they were damaged at the source.
-    fn report_damaged(&self, damaged: &[u64]) {
+    fn report_damaged_points(&self, damaged: &[u64]) {
         if damaged.is_empty() {
             return;
         }
@@ -221,7 +221,7 @@ impl IncomingTransfer<'_> {
 
 /// Opens a newly copied replica, so that the first sender need not wait for the merges that the copy delayed. If
 /// opening fails, the first session reports why.
-fn open_early(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<State>>) {
+fn open_copied_replica(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<State>>) {
     let is_hosted_here = |replica: &Replica| replica.receiver() == node.me;
     let Some(replica) = state.and_then(|state| state.replicas.get(&vm).cloned()).filter(is_hosted_here) else { return };
     let replicas = replicas.clone();

@@ -100,8 +100,13 @@ async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMa
     };
     let assigned_at = replica.copying_since(node.me).unwrap_or_default();
     let history = failures.get(&(replica.vm.id, assigned_at)).copied().unwrap_or_default();
-    let transfer =
-        destination::IncomingTransfer { node, replicas, replica: &replica, purpose, from_scratch: history.from_scratch };
+    let transfer = destination::IncomingTransfer {
+        node,
+        replicas,
+        replica: &replica,
+        purpose,
+        from_scratch: history.from_scratch,
+    };
     if let Err(refusal) = Box::pin(transfer.run()).await {
         discard_import(replicas, &replica).await;
         let (count, from_scratch) = (history.count + 1, history.from_scratch || suggests_bad_files(&refusal));

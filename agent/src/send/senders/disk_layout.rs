@@ -30,8 +30,10 @@ impl Senders {
                 && primary.stopped.is_none()
                 && !state.vm(vm).is_released()
                 && !state.site.inbound.contains(&vm);
-            let Some(report) =
-                node.vms.vm(vm).filter(|report| can_commit && unsupported_disks::blocking_error(primary, report).is_none())
+            let Some(report) = node
+                .vms
+                .vm(vm)
+                .filter(|report| can_commit && unsupported_disks::blocking_error(primary, report).is_none())
             else {
                 continue;
             };
@@ -78,7 +80,8 @@ impl Senders {
         let mut skip_result = Ok(());
         while current != primary.vm && !current.disks.is_empty() {
             let new_disks = current.disks.iter().filter(|disk| disk_bytes(&primary.vm, &disk.target).is_none());
-            let suspect_disk = new_disks.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
+            let suspect_disk =
+                new_disks.max_by_key(|disk| if disk.bytes < MIN_DISK_BYTES { u64::MAX } else { disk.bytes }).cloned();
             match (self.commit_layout(primary, &current).await, suspect_disk) {
                 (Err(refusal), Some(suspect_disk)) if refusal.code == codes::DISK_SIZE => {
                     current = current.without(&[suspect_disk.target]);

@@ -55,8 +55,7 @@ impl Senders {
         recovery_points: u8,
     ) -> Result<Location, Refusal> {
         // Older sites treat every placement as a takeover.
-        let peer_level =
-            self.node().state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
+        let peer_level = self.node().state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
         self.request_placement(to, vm, (frequency, recovery_points), peer_level >= feature::FIXED_PRIMARY).await
     }
 

@@ -68,7 +68,8 @@ impl Senders {
         millis: u64,
     ) -> Result<(), Refusal> {
         // `until` holds a duration here. The replica site adds its own current time.
-        let label = Label { point: point_name(&requested.point), text, until: UnixMillis(millis), undoes: is_undo_point };
+        let label =
+            Label { point: point_name(&requested.point), text, until: UnixMillis(millis), undoes: is_undo_point };
         rewind::ask_replica_site(self.node(), primary, RewindRequest::Label(label)).await.map(drop)
     }
 }

@@ -28,7 +28,9 @@ impl Senders {
             }
             // This is only a hint. The leader decides for itself whether the sender is down before it commits.
             let is_sender_down = primary.sender.is_some_and(|sender| !view.get(&sender).is_some_and(|seen| seen.live));
-            let Some(step) = sender::next_step(primary, self.node().me, presence, is_sender_down, now) else { continue };
+            let Some(step) = sender::next_step(primary, self.node().me, presence, is_sender_down, now) else {
+                continue;
+            };
             if !self.try_begin_commit(vm) {
                 continue;
             }

@@ -43,7 +43,9 @@ type ReplacedDisks = BTreeMap<DiskTarget, bool>;
 /// Returns true if the replica's `newest` content matches `known_tip`. A fork, which lists an earlier point again as
 /// the newest, raises the sequence number but keeps the root hash.
 fn is_same_content(known_tip: Option<Tip>, newest: Option<Tip>) -> bool {
-    known_tip.zip(newest).is_some_and(|(known_tip, newest)| known_tip.root == newest.root && known_tip.sequence <= newest.sequence)
+    known_tip
+        .zip(newest)
+        .is_some_and(|(known_tip, newest)| known_tip.root == newest.root && known_tip.sequence <= newest.sequence)
 }
 
 impl SourceReader {

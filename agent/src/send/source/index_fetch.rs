@@ -68,9 +68,9 @@ impl SourceReader {
         let state = self.node.state();
         let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
         let request_roots = |from: Target| {
-            Box::pin(
-                async move { self.request_index(&from, IndexRequest::Roots(content_root)).await.map(|roots| (from, roots)) },
-            )
+            Box::pin(async move {
+                self.request_index(&from, IndexRequest::Roots(content_root)).await.map(|roots| (from, roots))
+            })
         };
         let requests: Vec<_> =
             others.filter_map(|member| control_target(&state, member.id)).map(request_roots).collect();

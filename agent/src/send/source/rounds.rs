@@ -174,7 +174,8 @@ impl SourceReader {
         let allocated = |image: &Image| allocated_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
         let allocated: BTreeMap<_, _> =
             blocking(move || Ok(images.iter().map(|image| (image.target.clone(), allocated(image))).collect())).await?;
-        let pending_bytes = |disk: &DiskBacklog| disk.left.bytes().min(allocated.get(&disk.spec.target).copied().unwrap_or_default());
+        let pending_bytes =
+            |disk: &DiskBacklog| disk.left.bytes().min(allocated.get(&disk.spec.target).copied().unwrap_or_default());
         let total_bytes = backlog.sent_bytes + backlog.disks.iter().map(pending_bytes).sum::<u64>();
         Ok(Progress::new(&self.reporter, total_bytes.min(allocated.values().sum())).starting_at(backlog.sent_bytes))
     }

@@ -91,7 +91,8 @@ impl SenderFolder {
         content: &dyn Readable,
     ) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
-        let has_ample_space = self.index_form().bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
+        let has_ample_space =
+            self.index_form().bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
         reserve(
             &self.path,
             target,

@@ -108,7 +108,8 @@ impl Transport {
 
     /// Records whether the last attempt failed because the replica host was unreachable.
     pub(crate) fn record_failure(&mut self, failure: Failure) {
-        self.unreachable_epoch = self.location.as_ref().map(|current| current.epoch).filter(|_| failure == Failure::NoNode);
+        self.unreachable_epoch =
+            self.location.as_ref().map(|current| current.epoch).filter(|_| failure == Failure::NoNode);
     }
 
     /// Returns a receiver of the notices that the replica has moved, for [`unless_moved`].

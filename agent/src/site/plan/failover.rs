@@ -401,7 +401,8 @@ pub(in crate::site) fn assign_hosts<'a>(
     let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
     let assignment = capacity::assign_vms(state, replicas, &offers);
     for row in &mut plan.run.vms {
-        row.progress.node = assignment.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| member_name(state, *member));
+        row.progress.node =
+            assignment.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| member_name(state, *member));
         if assignment.unassigned.contains(&row.vm) && !overcommit {
             let no_memory = Refusal::new(
                 Class::Refused,

@@ -133,7 +133,9 @@ async fn choose_host_and_point(
     for host in recovered_host.into_iter().chain(in_sync).chain(out_of_sync) {
         let Some(copy) = fetch_replica_report(context, host, vm).await else { continue };
         let newest_own_point = newest_reachable(&copy.points).filter(is_since_failover);
-        let start = state.runs_from(vm).filter(|_| newest_own_point.is_none() || !(state.has_forked(vm) || recovered_host.is_some()));
+        let start = state
+            .runs_from(vm)
+            .filter(|_| newest_own_point.is_none() || !(state.has_forked(vm) || recovered_host.is_some()));
         let start = start.map(|start| copy.points.iter().find(|point| arrival_times::point_name(point) == start));
         let Some(point) = start.unwrap_or(newest_own_point) else { continue };
         if replica.in_sync.contains(&host) {
@@ -195,7 +197,7 @@ pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: Membe
 }
 
 /// Skips the VMs that `host` refuses to release. Fails if the host refuses all of them.
-async fn skip_unreleased(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
+async fn skip_unreleased_vms(context: &AgentContext, host: MemberId, rows: &mut [RunVm]) -> Result<(), Refusal> {
     let state = context.node.state();
     let selected = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
     let check = async |row: &mut RunVm| {
@@ -231,7 +233,7 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
         join_bounded(replicas.iter().map(|replica| plan_row(context, &state, replica, &selection)).collect()).await;
     let warning = match member.filter(|member| replicas.iter().any(|replica| replica.holder == *member)) {
         Some(member) if is_reachable(node, &state, member).await => {
-            skip_unreleased(context, member, &mut rows).await?;
+            skip_unreleased_vms(context, member, &mut rows).await?;
             format!(
                 "{host} is reachable, but the disk images of these VMs are missing. If the storage is merely \
                  unmounted, mount it instead of failing over."

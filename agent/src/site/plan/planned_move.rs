@@ -228,7 +228,8 @@ async fn fetch_remote_plan(
             for row in &mut known_run.vms {
                 row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, local_vm)| !local_vm.running);
             }
-            let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known_run.row(*vm).is_some());
+            let unsent =
+                local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known_run.row(*vm).is_some());
             let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
             // In a large run, the rows leave no space in the message for disk lists.
             disks.truncate(if known_run.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { count_fitting(&disks) });
@@ -276,7 +277,9 @@ pub(in crate::site) async fn check_vm(
     let vm = state.vm(row.vm);
     let with_old_copy = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
     let mut check = match (vm.promotion, vm.primary) {
-        (Some(promotion), _) if promotion.state.is_over() => with_old_copy(State::not_final(promotion).into_iter().collect()),
+        (Some(promotion), _) if promotion.state.is_over() => {
+            with_old_copy(State::not_final(promotion).into_iter().collect())
+        }
         (_, Some(primary)) if primary.to == *to => {
             let mut blockers =
                 crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
@@ -347,7 +350,8 @@ pub(in crate::site) async fn handle_failback(
         });
     }
     let scope = FailbackScope { is_remote: true, ..FailbackScope::default() };
-    let affected_vms = vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
+    let affected_vms =
+        vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
     affected_vms.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
     let left_out = remote.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };

@@ -39,7 +39,8 @@ async fn points_by_host(
     let mut host_points = Vec::new();
     if let Some(replica) = state.replicas.get(&vm) {
         host_points.push((replica.holder, release::holder_report(context, state, replica).await?.points));
-        host_points.extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
+        host_points
+            .extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
     } else {
         host_points.extend(
             history::former_replicas(context, vm).await.into_iter().map(|(former, points)| (former.holder, points)),
@@ -75,8 +76,10 @@ pub async fn remove(
     let vm = resolve_including_former(context, selector).await?;
     let (state, now) = (context.node.state(), context.node.outside.clock.wall());
     let host_points = points_by_host(context, &state, vm).await?;
-    let selected: Vec<_> =
-        host_points.iter().map(|(member, points)| (*member, select_points(&state, vm, points, &request, now))).collect();
+    let selected: Vec<_> = host_points
+        .iter()
+        .map(|(member, points)| (*member, select_points(&state, vm, points, &request, now)))
+        .collect();
     let points: BTreeSet<u64> = selected.iter().flat_map(|(_, points)| points).map(|point| point.sequence).collect();
     if let Some(unknown) = request.points.iter().find(|number| !points.contains(number)) {
         let remedy = format!("run `landfall point list {vm}` to see the VM's recovery points");
@@ -123,9 +126,16 @@ pub(in crate::site) async fn remove_local(
     }
     let dropped_numbers: Vec<u64> =
         points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();
-    let hosted_replica = state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !dropped_numbers.is_empty());
+    let hosted_replica =
+        state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !dropped_numbers.is_empty());
     if let Some((replica, newest)) = hosted_replica.zip(newest) {
-        let change = SiteChange::Arrived { vm, epoch: replica.epoch, point: point_name(&newest), keep: false, drop: dropped_numbers };
+        let change = SiteChange::Arrived {
+            vm,
+            epoch: replica.epoch,
+            point: point_name(&newest),
+            keep: false,
+            drop: dropped_numbers,
+        };
         commit(node, change).await.map_err(|why| {
             Refusal::new(
                 Class::Failed,

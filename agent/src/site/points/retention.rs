@@ -30,12 +30,14 @@ pub(in crate::site) fn start_arrival_worker(context: &AgentContext) {
 async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let hosted_replicas = state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
+    let hosted_replicas =
+        state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
     let due_dates = |replica: &Replica| {
         let seen = context.replicas.arrival_times.get(replica.vm.id);
         arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
     };
-    let mut datings: Vec<Dating> = hosted_replicas.filter(|replica| replica.seeding.is_none()).filter_map(due_dates).collect();
+    let mut datings: Vec<Dating> =
+        hosted_replicas.filter(|replica| replica.seeding.is_none()).filter_map(due_dates).collect();
     while !datings.is_empty() {
         let rest = datings.split_off(count_fitting(&datings).max(1));
         commit(node, SiteChange::Dated(Form, node.me, datings)).await?;

@@ -49,8 +49,9 @@ pub async fn advice(context: &AgentContext) -> Vec<Finding> {
     for site in established.map(|primary| &primary.to).collect::<BTreeSet<_>>() {
         let mut request = EstimateRequest::default();
         request.to = Some(site.clone());
-        let is_included =
-            |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.to == *site && primary.created_at < cutoff);
+        let is_included = |vm: VmId| {
+            state.primaries.get(&vm).is_some_and(|primary| primary.to == *site && primary.created_at < cutoff)
+        };
         advice.extend(estimate::advice(site, &estimate_vms(context, &request, is_included).await));
     }
     advice
@@ -98,7 +99,9 @@ async fn estimate_vms(
         .notes
         .extend(peer_space.err().map(|why| format!("the free disk space at the other site is not known: {why}")));
     let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
-    result.notes.extend((omitted_count > 0).then(|| format!("the estimate omits {omitted_count} of the VMs because {why}")));
+    result
+        .notes
+        .extend((omitted_count > 0).then(|| format!("the estimate omits {omitted_count} of the VMs because {why}")));
     let unreachable = member_view::liveness(node).into_iter().filter(|(_, is_live)| !is_live);
     let unreachable = unreachable.filter_map(|(member, _)| state.members.get(&member)).filter(|member| !member.witness);
     result.notes.extend(

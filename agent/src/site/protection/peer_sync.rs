@@ -39,7 +39,8 @@ struct Unprotected {
 
 async fn count_unprotected(node: &Node) -> Unprotected {
     let unprotected = rule::list_unprotected(node).await;
-    let mut names: Vec<VmName> = unprotected.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
+    let mut names: Vec<VmName> =
+        unprotected.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
     names.truncate(count_fitting(&names));
     Unprotected { names, non_exempt_count: unprotected.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
@@ -69,7 +70,8 @@ fn split_requests<T: Serialize>(
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
     let sent_vms = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
-    let plans: Vec<(VmId, VmPlan)> = sent_vms().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
+    let plans: Vec<(VmId, VmPlan)> =
+        sent_vms().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
     let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
     let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
     let mut updates = Vec::from_iter(sent_vms().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));

@@ -50,7 +50,8 @@ pub(in crate::site) async fn list_unprotected(node: &Node) -> Vec<UnprotectedVm>
 }
 
 fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<UnprotectedVm> {
-    let unreplicated = inventory.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
+    let unreplicated =
+        inventory.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
     let mut vms: Vec<UnprotectedVm> = unreplicated
         .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
         .map(|local| UnprotectedVm {
@@ -215,7 +216,12 @@ fn is_unreported(vm: &UnprotectedVm) -> bool {
 }
 
 /// Enables replication for the eligible `vms`, and stores any error in the VM's `fault`. All VMs share one `inventory`.
-async fn enable_all(context: &AgentContext, rule: &Protection, inventory: &VmInventory, vms: &mut [&mut UnprotectedVm]) {
+async fn enable_all(
+    context: &AgentContext,
+    rule: &Protection,
+    inventory: &VmInventory,
+    vms: &mut [&mut UnprotectedVm],
+) {
     let node = &context.node;
     let is_local = |vm: VmId| inventory.vms.get(&vm).is_some_and(|(host, _)| *host == node.name);
     let ports = match vms.iter().find(|vm| is_eligible(vm) && is_local(vm.uuid)) {

@@ -164,7 +164,8 @@ async fn build_profile(
         }
     };
     let to_attachment = |(mac, network): &(String, String)| {
-        let old_adapter = old_profile.iter().flat_map(|old_profile| &old_profile.adapters).find(|adapter| adapter.mac == *mac);
+        let old_adapter =
+            old_profile.iter().flat_map(|old_profile| &old_profile.adapters).find(|adapter| adapter.mac == *mac);
         Attachment {
             mac: mac.clone(),
             network: network.clone(),

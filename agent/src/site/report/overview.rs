@@ -99,14 +99,18 @@ pub(in crate::site) fn memory_needs<'a>(
 ) -> (Vec<NodeMemory>, Vec<String>) {
     let offers = member_view::capacity_offers(&context.node);
     let assignment = capacity::assign_vms(state, replicas, &offers);
-    let per_host = assignment.usage.iter().filter(|(_, (bytes, _))| *bytes > 0).filter_map(|(member, (needed_bytes, _))| {
-        Some(NodeMemory {
-            node: member_name(state, *member),
-            needed_bytes: *needed_bytes,
-            offered_bytes: (*offers.get(member)?)?.memory,
-        })
-    });
-    (per_host.collect(), assignment.unassigned.iter().filter_map(|vm| Some(state.vm(*vm).spec()?.name.to_string())).collect())
+    let per_host =
+        assignment.usage.iter().filter(|(_, (bytes, _))| *bytes > 0).filter_map(|(member, (needed_bytes, _))| {
+            Some(NodeMemory {
+                node: member_name(state, *member),
+                needed_bytes: *needed_bytes,
+                offered_bytes: (*offers.get(member)?)?.memory,
+            })
+        });
+    (
+        per_host.collect(),
+        assignment.unassigned.iter().filter_map(|vm| Some(state.vm(*vm).spec()?.name.to_string())).collect(),
+    )
 }
 
 fn peer_status(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {

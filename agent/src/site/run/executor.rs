@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use super::batching::{VM_CONCURRENCY, scale_duration};
 use super::hook_scripts;
-use super::vm_probes::confirm_off;
+use super::vm_probes::confirm_vms_are_off;
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::site::hook_scripts::schedule_hooks;
@@ -228,7 +228,7 @@ impl<'p> RunExecutor<'p> {
             }
         }
         let mut signs = join_all(requests).await.into_iter().flatten().collect();
-        confirm_off(&self.context.node, run, &mut signs).await;
+        confirm_vms_are_off(&self.context.node, run, &mut signs).await;
         signs
     }
 
@@ -307,7 +307,7 @@ impl<'p> RunExecutor<'p> {
             .await
             .ok_or_else(|| crate::decide::vms::verb::no_replica_error(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let held_sequence = crate::vms::actions::failover::hold_newest_point(
+        let held_sequence = crate::vms::actions::failover::pin_newest_point(
             self.context,
             vm,
             action,

@@ -104,7 +104,7 @@ fn service_down_error(node: &Node) -> Option<Refusal> {
 
 /// Asks all hosts about departing VMs that appear to be off, and corrects `signs` if a VM just migrated or started
 /// (invariant R18).
-pub(in crate::site) async fn confirm_off(node: &Node, run: &SiteRun, signs: &mut BTreeMap<VmId, Signs>) {
+pub(in crate::site) async fn confirm_vms_are_off(node: &Node, run: &SiteRun, signs: &mut BTreeMap<VmId, Signs>) {
     let would_stay_off = |row: &&RunVm| match row.progress.step {
         RunStep::Prepared => true,
         RunStep::Stopping => row.progress.stays_off,
@@ -198,11 +198,7 @@ async fn monitor_boot(context: &AgentContext, id: PromotionId, vm: VmId) {
                 screenshot_at = Some(Instant::now());
             }
             let adapter_warning = find_unplugged_adapter(node, vm).await;
-            context
-                .monitor
-                .lock()
-                .guests
-                .insert(id, BootingGuest { signs, address_error, adapter_warning });
+            context.monitor.lock().guests.insert(id, BootingGuest { signs, address_error, adapter_warning });
         }
         sleep(PROBE_INTERVAL).await;
     }

@@ -70,7 +70,7 @@ pub async fn run_action(
     let id = resolve(&context.node, vm).await?;
     let branch = branches::select_for_request(context, id, &mut request).await?;
     if request.point.is_none() && !request.dry_run {
-        request.point = hold_newest_point(context, id, request.action, request.force).await;
+        request.point = pin_newest_point(context, id, request.action, request.force).await;
     }
     let mut prepared = prepare(context, id, &request).await;
     prepared.blockers.extend(Box::pin(planned::check_target_host(context, &request, &mut prepared.plan)).await);
@@ -93,7 +93,7 @@ pub async fn run_action(
 
 /// Pins the newest point if the primary may still be sending, and returns its number. `None` if that is unnecessary,
 /// or the replica host is unreachable, busy or too old; the newest listed point is then used.
-pub(crate) async fn hold_newest_point(
+pub(crate) async fn pin_newest_point(
     context: &AgentContext,
     vm: VmId,
     action: FailoverAction,

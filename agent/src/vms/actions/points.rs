@@ -29,7 +29,7 @@ pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
     let id = resolve_including_former(context, vm).await?;
     if !context.node.state().replicas.contains(&id) {
-        return list_former(context, id).await;
+        return list_former_points(context, id).await;
     }
     let (id, member, report) = fetch_points(context, &id.into(), None).await?;
     match &report.fault {
@@ -84,7 +84,7 @@ pub(crate) async fn resolve_including_former(context: &AgentContext, vm: &VmSele
 }
 
 /// Returns the points that former replicas of `vm` have left on any node.
-async fn list_former(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
+async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<Vec<PointStatus>, Refusal> {
     let (state, mut merged) = (context.node.state(), Vec::<PointStatus>::new());
     for (replica, points) in history::former_replicas(context, vm).await {
         for point in points {

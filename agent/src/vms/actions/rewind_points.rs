@@ -44,7 +44,7 @@ pub(crate) async fn handle_member_request(
         RewindRequest::List(window) => RewindAnswer::Listing(Box::new(context.replicas.list_trail(vm, window).await?)),
         RewindRequest::Make(which) => context.replicas.materialize_point(vm, which).await?,
         RewindRequest::Find(time) => RewindAnswer::Point(context.replicas.tick_before(vm, time).await?, Vec::new()),
-        RewindRequest::Label(label) => label_newest(context, vm, label).await.map(|()| RewindAnswer::Done)?,
+        RewindRequest::Label(label) => label_newest_point(context, vm, label).await.map(|()| RewindAnswer::Done)?,
         RewindRequest::SameDisks(_, root) => context.replicas.same_disks(vm, root).await?,
         RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.list_holds(vm).await?),
         RewindRequest::Plan(disks) => {
@@ -75,7 +75,7 @@ pub(crate) async fn handle_member_request(
             let millis = seconds.saturating_mul(1000);
             if state.makes_own_points(vm) {
                 let label = Label { point: point_name(&capture.point), text, until: UnixMillis(millis), undoes: false };
-                label_newest(context, vm, label).await?;
+                label_newest_point(context, vm, label).await?;
             } else {
                 context
                     .senders
@@ -155,7 +155,7 @@ pub(crate) async fn send_to_member(
     }
 }
 
-async fn label_newest(context: &AgentContext, vm: VmId, label: Label) -> Result<(), Refusal> {
+async fn label_newest_point(context: &AgentContext, vm: VmId, label: Label) -> Result<(), Refusal> {
     // Hold the store's lock until the label is committed, or the next change set could replace this point.
     let store = context.replicas.store(&context.replicas.find_replica(vm).await?).await?.lock_owned().await;
     if store.points().last().map(point_name) != Some(label.point) {

@@ -83,7 +83,8 @@ pub(crate) async fn prepare_resolve(
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let keep = request.keep.ok_or_else(missing_keep_error)?;
-    let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|failover| failover.order.is_none())) {
+    let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|failover| failover.order.is_none()))
+    {
         (Some(rival), _) => {
             plan.point = Some(rival.point.sequence);
             if keep == Side::Here && !state.is_recovered(vm) {

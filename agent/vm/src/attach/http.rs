@@ -88,7 +88,9 @@ impl SocketClient {
         let (response, connection) = transport::send(&self.path, request).await.map_err(to_refusal)?;
         match response.status() {
             status if status.is_success() => Ok(EventStream::new(response, connection, EVENT_MAX)),
-            status => Err(self.response_error(status, &transport::collect(response, BODY_MAX).await.map_err(to_refusal)?)),
+            status => {
+                Err(self.response_error(status, &transport::collect(response, BODY_MAX).await.map_err(to_refusal)?))
+            }
         }
     }
 

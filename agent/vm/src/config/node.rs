@@ -278,7 +278,8 @@ fn read_addresses(top: &Section<'_, '_>) -> Option<(SocketAddr, SocketAddr, Sock
         None => listen,
     };
     // Assume that a NAT router forwards consecutive ports to consecutive ports.
-    let next_port = advertise.port().checked_add(1).filter(|_| listen.port().checked_add(1) == Some(data_listen.port()));
+    let next_port =
+        advertise.port().checked_add(1).filter(|_| listen.port().checked_add(1) == Some(data_listen.port()));
     let data_advertise =
         given_data_advertise.unwrap_or(SocketAddr::new(advertise.ip(), next_port.unwrap_or(data_listen.port())));
     if data_advertise == advertise && data_listen.port() != listen.port() {

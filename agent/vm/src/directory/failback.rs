@@ -132,7 +132,8 @@ impl Inner {
         self.root.check_unchanged()?;
         let id = registration.vm.id;
         let (retired_file, text) = self.find_retired_file(id, terms)?;
-        let (folder, name) = (retired_file.parent().unwrap_or(&retired_file), retired_file.file_name().unwrap_or_default());
+        let (folder, name) =
+            (retired_file.parent().unwrap_or(&retired_file), retired_file.file_name().unwrap_or_default());
         let mut table: toml::Table =
             text.parse().map_err(|error| path_error(&retired_file)(std::io::Error::other(error)))?;
         table.insert("role".to_owned(), "failed_over".into());

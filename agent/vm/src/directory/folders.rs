@@ -27,7 +27,11 @@ pub(super) struct VmFolder {
 pub(super) fn read_all(path: &Path, known_paths: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {
     let folders = read_once(path, known_paths)?;
     // Retry if a directory is missing: a concurrent rename can hide both names, which would stop the VM.
-    if known_paths.iter().all(|folder| folders.contains_key(folder)) { Ok(folders) } else { read_once(path, known_paths) }
+    if known_paths.iter().all(|folder| folders.contains_key(folder)) {
+        Ok(folders)
+    } else {
+        read_once(path, known_paths)
+    }
 }
 
 fn read_once(path: &Path, known_paths: &BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, VmFolder>, Refusal> {

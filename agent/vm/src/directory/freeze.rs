@@ -256,7 +256,7 @@ impl Freezes {
     }
 
     /// Ends and removes a freeze that could not be set up.
-    pub(super) fn drop_failed(&self, freeze: &Freeze, clock: &dyn Clock) {
+    pub(super) fn discard_failed_freeze(&self, freeze: &Freeze, clock: &dyn Clock) {
         freeze.end(clock);
         self.0.lock().remove(&freeze.id);
     }

@@ -51,8 +51,11 @@ pub(super) fn lock_image(image: &Path, purpose: LockPurpose) -> Result<File, Ref
         }
         _ => {
             let is_shared = purpose == LockPurpose::Share;
-            let kind =
-                if is_shared { FlockOperation::NonBlockingLockShared } else { FlockOperation::NonBlockingLockExclusive };
+            let kind = if is_shared {
+                FlockOperation::NonBlockingLockShared
+            } else {
+                FlockOperation::NonBlockingLockExclusive
+            };
             flock(&file, kind).map_err(|error| Errno::from_raw(error.raw_os_error()))
         }
     };

@@ -94,11 +94,10 @@ fn check_no_external_users(core: &VmCore, fingerprints: &Fingerprints, processes
     let writers = foreign_writers::find_writers(&files);
     let lockers = foreign_writers::find_lockers(processes);
     for ((path, fingerprint), disk) in fingerprints.iter().zip(&core.file.disks) {
-        if let Some(user) = foreign_writers::first_external(&writers, fingerprint.file, vm_session) {
+        if let Some(user) = foreign_writers::first_external_user(&writers, fingerprint.file, vm_session) {
             return Err(foreign_writers::writer_error(path, &user.name));
         }
-        if let Some(user) = foreign_writers::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly)
-        {
+        if let Some(user) = foreign_writers::conflicting_locker(&lockers, fingerprint.file, vm_session, disk.readonly) {
             return Err(foreign_writers::locked_error(path, &user.name));
         }
     }

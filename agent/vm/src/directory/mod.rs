@@ -361,7 +361,8 @@ impl VmService for Directory {
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
         let (inner, command) = (self.inner.clone(), command.to_vec());
         blocking(move || {
-            let vm_folder = inner.catalog.lock().iter().find(|(_, entry)| entry.id == vm).map(|(folder, _)| folder.clone());
+            let vm_folder =
+                inner.catalog.lock().iter().find(|(_, entry)| entry.id == vm).map(|(folder, _)| folder.clone());
             let folder = vm_folder.unwrap_or_else(|| inner.replica_folder(vm));
             program::check_executable(&inner.options.node, &folder, &command, std::env::var_os("PATH").as_deref())
         })
@@ -406,7 +407,7 @@ impl VmService for Directory {
         blocking(move || {
             let frozen = instant::create_view(&inner, &freeze);
             if frozen.is_err() {
-                inner.freezes.drop_failed(&freeze, &*inner.options.clock);
+                inner.freezes.discard_failed_freeze(&freeze, &*inner.options.clock);
             }
             frozen
         })

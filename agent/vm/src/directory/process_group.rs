@@ -177,7 +177,8 @@ impl VmProcesses {
             self.session.signal(signal).map_err(|error| stop_error(error.to_string()))?;
             self.session.resume();
             loop {
-                let processes = Processes::read_session(self.session.pid).map_err(|error| stop_error(error.to_string()))?;
+                let processes =
+                    Processes::read_session(self.session.pid).map_err(|error| stop_error(error.to_string()))?;
                 if !self.session.members(&processes).is_empty() {
                     if clock.now().since(started_at) > wait {
                         break;

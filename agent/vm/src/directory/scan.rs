@@ -93,11 +93,14 @@ impl Inner {
     /// Adds the replica that was just written to `folder` to the catalog, without a full scan. Returns false if a scan
     /// is needed, for example because the directory's VM still has processes. The caller must hold the scan lock.
     pub(super) fn add_replica(&self, folder: &Path) -> bool {
-        let Some(vm_folder) = folders::read_folder(folder).filter(|vm_folder| vm_folder.error.is_none()) else { return false };
+        let Some(vm_folder) = folders::read_folder(folder).filter(|vm_folder| vm_folder.error.is_none()) else {
+            return false;
+        };
         let existing_vm = self.catalog.lock().get(folder).cloned();
         let vm = match existing_vm {
             Some(vm) => {
-                let idle_core = vm.core.try_lock().filter(|core| vm_folder.file.id == Some(core.id) && core.processes.is_none());
+                let idle_core =
+                    vm.core.try_lock().filter(|core| vm_folder.file.id == Some(core.id) && core.processes.is_none());
                 let (Some(mut core), false) = (idle_core, vm.is_removing.load(Ordering::Acquire)) else { return false };
                 update_definition(&mut core, vm_folder);
                 drop(core);
@@ -159,7 +162,9 @@ impl Inner {
                 Some(on_disk) if core.is_hidden_by(&on_disk) => {
                     core.mark_hidden(folder_visibility::hidden_vm_error(folder, folder_visibility::REPLACED_REASON))
                 }
-                Some(on_disk) if on_disk.file.id.is_none_or(|id| id == core.id) => update_definition(&mut core, on_disk),
+                Some(on_disk) if on_disk.file.id.is_none_or(|id| id == core.id) => {
+                    update_definition(&mut core, on_disk)
+                }
                 // The directory now defines another VM, which is added once the old VM is removed.
                 Some(_) => _ = removed_vms.insert(folder.clone(), vm.clone()),
                 None => match folder_visibility::classify_missing(folder, core.folder_id) {
@@ -167,7 +172,9 @@ impl Inner {
                     MissingReason::Emptied if core.processes.is_some() => {
                         (core.file_error, core.is_hidden) = (Some(missing_file_error(folder)), false);
                     }
-                    MissingReason::Emptied | MissingReason::Removed => _ = removed_vms.insert(folder.clone(), vm.clone()),
+                    MissingReason::Emptied | MissingReason::Removed => {
+                        _ = removed_vms.insert(folder.clone(), vm.clone())
+                    }
                 },
             }
         }

@@ -131,12 +131,13 @@ impl Vm {
         if core.file.role != VmRole::Replica {
             for (disk, fingerprint) in core.file.disks.iter().zip(&core.fingerprints) {
                 let Some(file) = fingerprint.map(|fingerprint| fingerprint.file) else { continue };
-                let find_external = |users| foreign_writers::first_external(users, file, vm_session);
+                let find_external = |users| foreign_writers::first_external_user(users, file, vm_session);
                 writer = writer.or_else(|| {
                     find_external(&snapshot.writers).map(|user| foreign_writers::writer_error(&disk.path, &user.name))
                 });
-                has_external_writer |= foreign_writers::has_live_external(&snapshot.writers, file, vm_session);
-                let find_locker = || foreign_writers::conflicting_locker(&snapshot.lockers, file, vm_session, disk.readonly);
+                has_external_writer |= foreign_writers::has_live_external_user(&snapshot.writers, file, vm_session);
+                let find_locker =
+                    || foreign_writers::conflicting_locker(&snapshot.lockers, file, vm_session, disk.readonly);
                 locker =
                     locker.or_else(|| find_locker().map(|user| foreign_writers::locked_error(&disk.path, &user.name)));
             }
@@ -222,7 +223,7 @@ impl Vm {
         let files = core.fingerprints.iter().flatten().map(|fingerprint| fingerprint.file).collect();
         let writers = foreign_writers::find_writers(&files);
         for (disk, fingerprint) in core.file.disks.iter().zip(core.fingerprints.iter().flatten()) {
-            if let Some(writer) = foreign_writers::first_external(&writers, fingerprint.file, None) {
+            if let Some(writer) = foreign_writers::first_external_user(&writers, fingerprint.file, None) {
                 return Err(foreign_writers::writer_error(&disk.path, &writer.name));
             }
         }

@@ -146,7 +146,8 @@ impl VmCore {
                 }
                 Err(refusal) => {
                     // Keep the last result for a running VM, which still has its original image open.
-                    let last_image = self.images.iter().find(|image| self.processes.is_some() && image.target == disk.target);
+                    let last_image =
+                        self.images.iter().find(|image| self.processes.is_some() && image.target == disk.target);
                     fingerprints.push(last_image.and_then(|_| self.fingerprints.get(index).copied().flatten()));
                     images.extend(last_image.cloned());
                     fault.get_or_insert(refusal);

@@ -121,7 +121,8 @@ impl VmFile {
 /// Reads and validates the `vm.toml` at `file`, and reports all errors together.
 pub fn check(file: &Path) -> Result<(), Faults> {
     let folder = file.parent().unwrap_or(Path::new(""));
-    let missing_error = || VmFile::read_error(folder, "there is no such file", "specify a VM's directory or its vm.toml");
+    let missing_error =
+        || VmFile::read_error(folder, "there is no such file", "specify a VM's directory or its vm.toml");
     let (_, faults) = VmFile::load(folder).ok_or_else(missing_error)?;
     faults.map_or(Ok(()), Err)
 }

@@ -116,8 +116,11 @@ async fn check_forever(inner: Arc<Inner>) {
             message,
             remedy: remedy.unwrap_or_default(),
         });
-        _ = timeout(if is_healthy { HEALTH_CHECK_INTERVAL } else { POLL_INTERVAL }, inner.replicas.hook_changed())
-            .await;
+        _ = timeout(
+            if is_healthy { HEALTH_CHECK_INTERVAL } else { POLL_INTERVAL },
+            inner.replicas.wait_for_hook_change(),
+        )
+        .await;
     }
 }
 

@@ -46,8 +46,9 @@ fn check_hooks() -> Result<(), Refusal> {
 pub(super) fn reload_daemon() {
     for name in ["libvirtd", "virtqemud"] {
         let pid = fs::read_to_string(format!("/run/{name}.pid")).ok().and_then(|pid| pid.trim().parse::<i32>().ok());
-        let is_daemon =
-            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|process_name| process_name.trim() == name);
+        let is_daemon = |pid: &i32| {
+            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|process_name| process_name.trim() == name)
+        };
         if let Some(pid) = pid.filter(is_daemon).and_then(Pid::from_raw) {
             tracing::info!("reloading {name} so that it picks up Landfall's hook");
             _ = kill_process(pid, Signal::HUP);

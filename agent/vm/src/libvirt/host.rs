@@ -203,12 +203,12 @@ impl Host {
     ) -> Vec<Result<DiskImage, Refusal>> {
         let mut disks = Vec::new();
         for disk in &domain.disks {
-            disks.push((disk.clone(), self.indirect_size(domain, disk, token.is_none()).await));
+            disks.push((disk.clone(), self.qemu_only_disk_size(domain, disk, token.is_none()).await));
         }
         let (uses_monitor, marks) = (self.uses_monitor, domain.marks.clone());
         let inspect = move || -> Vec<Result<DiskImage, Refusal>> {
             let inspect_disk = |(disk, size): (Disk, Option<Result<u64, Refusal>>)| match size {
-                Some(bytes) => image::describe_indirect(&disk, bytes?),
+                Some(bytes) => image::describe_qemu_only_disk(&disk, bytes?),
                 None => Ok(image::inspect(&disk, &image::path(&disk)?)?.choose_tracking(uses_monitor, &marks)),
             };
             let images = disks.into_iter().map(inspect_disk).collect();

@@ -63,8 +63,9 @@ impl Definitions {
             None => ("is running", "once it is ready, complete the job"),
         };
         let message = format!("the VM cannot be replicated while a block job on disk {target} {state}");
-        let remedy =
-            format!("{first_step} with `virsh blockjob {vm} {target} --pivot`, or use --abort to keep the current image");
+        let remedy = format!(
+            "{first_step} with `virsh blockjob {vm} {target} --pivot`, or use --abort to keep the current image"
+        );
         Some(Refusal::new(landfall_proto::Class::Failed, codes::VM_BUSY, message).field("vm").remedy(remedy))
     }
 
@@ -129,7 +130,8 @@ impl Host {
             let features = cpu_features::guest_features(Path::new("/"), &domain);
             let labels = write_boot_disk(&boot, domain, &machine)?;
             if fs::read_to_string(&file_list_path).unwrap_or_default() != labels {
-                fs::write(&file_list_path, labels).map_err(|error| access_error(&file_list_path.display().to_string(), &error))?;
+                fs::write(&file_list_path, labels)
+                    .map_err(|error| access_error(&file_list_path.display().to_string(), &error))?;
             }
             origin.restore_original(&mut machine)?;
             for (name, text) in [(clock::TIME_ZONE_FILE, zone), (cpu_features::FEATURES_FILE, features)] {

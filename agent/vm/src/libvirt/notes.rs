@@ -65,7 +65,13 @@ pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
         note(codes::NO_GENERATION_ID, message.to_owned(), format!("add <genid/> with `virsh edit {}`, then shut the VM down and start it again", domain.id))
     });
     let snapshots = snapshot_notes(entry).chain(snapshot_loss_note(entry));
-    bound_device_notes.chain(absent_device_notes).chain(generation).chain(snapshots).chain(full_reads).chain(idle_volumes).collect()
+    bound_device_notes
+        .chain(absent_device_notes)
+        .chain(generation)
+        .chain(snapshots)
+        .chain(full_reads)
+        .chain(idle_volumes)
+        .collect()
 }
 
 /// Warns that snapshots in a failover's overlays are lost when the VM moves, even if the failover is final.

@@ -351,7 +351,7 @@ impl Replicas {
     }
 
     /// Waits until the hook file or the SELinux state changes, which invalidates the last verification.
-    pub(super) async fn hook_changed(&self) {
+    pub(super) async fn wait_for_hook_change(&self) {
         let before = self.hook.conditions();
         while self.hook.conditions() == before {
             sleep(HOOK_CHECK_INTERVAL).await;
@@ -415,7 +415,9 @@ impl Replicas {
     /// Returns host capabilities that are read once. Use only the stable ones, such as domain types and QEMU's user.
     async fn cached_host(&self) -> Result<&Host, Refusal> {
         let empty_domain = Element::default();
-        self.cached_host.get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &empty_domain)).await
+        self.cached_host
+            .get_or_try_init(|| Host::read(&self.domains.virsh, &self.root, &self.networks, &empty_domain))
+            .await
     }
 }
 

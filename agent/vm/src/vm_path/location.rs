@@ -48,7 +48,8 @@ impl Location {
     /// Returns the result of the last probe, or an error report if the current probe is stuck.
     pub(crate) fn report(&self, clock: &dyn Clock) -> StorageReport {
         let state = self.state.lock();
-        let stuck_for = state.started_at.map(|since| clock.now().since(since)).filter(|age| *age > SLOW_PROBE_THRESHOLD);
+        let stuck_for =
+            state.started_at.map(|since| clock.now().since(since)).filter(|age| *age > SLOW_PROBE_THRESHOLD);
         let path = self.config.path.display();
         let fault = match stuck_for {
             Some(age) => {

@@ -43,7 +43,9 @@ impl Guest {
         let write_result = fs::create_dir_all(guest.file("root/bin"))
             .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
             .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))
-            .and_then(|()| fs::write(guest.file("domain.xml"), guest.domain_xml(WORKLOAD, id, "vda", MAC, &network_args)))
+            .and_then(|()| {
+                fs::write(guest.file("domain.xml"), guest.domain_xml(WORKLOAD, id, "vda", MAC, &network_args))
+            })
             .and_then(|()| fs::write(guest.file("dns.xml"), dns))
             .and_then(|()| fs::write(guest.file("vda.raw"), disk));
         write_result.map_err(|error| io_error(&guest.0, &error))?;

@@ -107,7 +107,9 @@ impl Lab {
         let names_failover =
             |message: &str| message.contains("`landfall failover status`") || message.contains("failover-only");
         let is_blocked = start_result.as_ref().is_err_and(|refusal| names_failover(&refusal.message));
-        check(is_blocked, || format!("libvirt should have refused to start the replica, but returned {start_result:?}"))?;
+        check(is_blocked, || {
+            format!("libvirt should have refused to start the replica, but returned {start_result:?}")
+        })?;
         scenario.output.result("refused: libvirt lists the replica, but only a failover starts it");
         Ok(())
     }
@@ -129,15 +131,15 @@ impl Lab {
             scenario.run::<Value>(host, &["network", "set", WORKLOAD, "--adapter", MAC, "--ipv4", &address]).await?;
         }
         scenario.output.explain("QEMU, libvirtd, the agents and the VM services of p1 and p2 are killed.");
-        self.cut_home(scenario)?;
+        self.kill_primary_site(scenario)?;
         site::bring_up(scenario).await?;
         self.ping(scenario, "r1", RECOVERY_ADDRESS).await
     }
 
     async fn fail_back(&self, scenario: &Scenario) -> Result<(), Refusal> {
         scenario.output.explain("p1 and p2 start again.");
-        self.power_home(scenario).await?;
-        site::bring_home(scenario).await?;
+        self.restart_primary_site(scenario).await?;
+        site::fail_back_site(scenario).await?;
         let previous_count = self.last_count.get();
         let boot_count = self.verify_new_points(scenario, "p2", "r1").await?;
         check(boot_count > previous_count, || {
@@ -150,7 +152,7 @@ impl Lab {
     }
 
     /// Kills everything on the hosts of Cluster-P.
-    pub fn cut_home(&self, scenario: &Scenario) -> Result<(), Refusal> {
+    pub fn kill_primary_site(&self, scenario: &Scenario) -> Result<(), Refusal> {
         ["p1", "p2"].into_iter().try_for_each(|host| {
             scenario.nodes.node_named(host)?.kill()?;
             self.hosts.cut_power(host, &[DNS, WORKLOAD])
@@ -158,7 +160,7 @@ impl Lab {
     }
 
     /// Starts the hosts of Cluster-P again.
-    pub async fn power_home(&self, scenario: &Scenario) -> Result<(), Refusal> {
+    pub async fn restart_primary_site(&self, scenario: &Scenario) -> Result<(), Refusal> {
         tokio::try_join!(self.power_on(scenario, "p1"), self.power_on(scenario, "p2")).map(drop)
     }
 
@@ -192,7 +194,9 @@ impl Lab {
         }
         let tracked_disk = detail.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
         let read_bytes = tracked_disk.map_or(DISK_BYTES, |disk| disk.read_bytes);
-        check(read_bytes < DISK_BYTES / 8, || format!("a replication cycle read {}, more than expected", bytes(read_bytes)))?;
+        check(read_bytes < DISK_BYTES / 8, || {
+            format!("a replication cycle read {}, more than expected", bytes(read_bytes))
+        })?;
         let folder = scenario.nodes.folder().join(format!("after-{}", self.last_count.get()));
         scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
         let (count, boot_count) = guest::read_counters(&folder.join("vda.raw"))?;

@@ -8,7 +8,7 @@ use landfall_proto::message::control::PointState;
 
 use super::authorization::list_authorizations;
 use super::clusters;
-use crate::demo::nodes::NOT_NOTIFYING;
+use crate::demo::nodes::NON_NOTIFYING_HOST;
 use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, until};
@@ -59,7 +59,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario
         .output
         .explain(&format!("{failed_host}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
-    if survivor == NOT_NOTIFYING {
+    if survivor == NON_NOTIFYING_HOST {
         scenario.output.explain(&format!(
             "({survivor} is configured not to notify the primary, which learns of the move later from the CAP.)"
         ));
@@ -67,7 +67,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let sent_bytes = scenario.show("p4").await?.status.sent_bytes;
     let killed_at = Instant::now();
     scenario.nodes.node_named(&failed_host)?.kill()?;
-    let new_points = wait_for_new_holder(scenario, &failed_host, survivor, newest, killed_at).await?;
+    let new_points = wait_for_new_replica_host(scenario, &failed_host, survivor, newest, killed_at).await?;
     let sent_bytes = scenario.show("p4").await?.status.sent_bytes.saturating_sub(sent_bytes);
     scenario.output.result(&format!(
         "p4 sent {}: {survivor} still had an older copy, so only the differences were sent",
@@ -96,7 +96,7 @@ async fn wait_for_fresh_points(scenario: &Scenario, node: &str) -> Result<Vec<Po
 }
 
 /// Waits until `survivor` is the replica host and has received a point newer than `newest`. Returns all points.
-async fn wait_for_new_holder(
+async fn wait_for_new_replica_host(
     scenario: &Scenario,
     failed_host: &str,
     survivor: &str,
@@ -113,11 +113,7 @@ async fn wait_for_new_holder(
         // The points of the host's old copy appear immediately, so look for a newer point.
         let points = scenario.points(survivor).await?;
         let is_new = |point: &PointStatus| point.point > newest && point.state == PointState::Listed;
-        if points.iter().any(is_new) {
-            Ok(points)
-        } else {
-            Err(describe_activity(&scenario.show("p4").await?).into())
-        }
+        if points.iter().any(is_new) { Ok(points) } else { Err(describe_activity(&scenario.show("p4").await?).into()) }
     })
     .await?;
     let file = scenario.registration(survivor)?;

@@ -33,9 +33,12 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let _: BrokerStatus = scenario.run(survivor, &["broker", "status"]).await?;
     scenario.output.result(&format!("{elapsed_ms} ms later, {leader} is the leader"));
     check(leader == survivor, || format!("{leader} is the leader instead of {survivor}"))?;
-    let second_vm: VmDetail = scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", R_CAP, "--timeout", "30s"]).await?;
+    let second_vm: VmDetail =
+        scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", R_CAP, "--timeout", "30s"]).await?;
     let replica_host = holder(&second_vm)?;
-    check(replica_host == survivor, || format!("{SECOND_VM} was placed on {replica_host}, although only {survivor} is up"))?;
+    check(replica_host == survivor, || {
+        format!("{SECOND_VM} was placed on {replica_host}, although only {survivor} is up")
+    })?;
     scenario.output.result(&format!(
         "{SECOND_VM} was placed on {replica_host} ({}); its first point is acknowledged",
         reasons(&second_vm.passed_over)

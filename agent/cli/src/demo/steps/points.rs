@@ -49,7 +49,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         vm.frozen_micros.unwrap_or_default()
     ));
     let verified_points = check_every_point(scenario, "r1").await?;
-    let contents: Vec<String> = verified_points.iter().map(|(point, records)| format!("point {point}: 1..{records}")).collect();
+    let contents: Vec<String> =
+        verified_points.iter().map(|(point, records)| format!("point {point}: 1..{records}")).collect();
     scenario.output.result(&format!("each point has exactly these records on both disks: {}", contents.join(", ")));
     Ok(())
 }

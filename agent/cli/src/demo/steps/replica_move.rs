@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_proto::Refusal;
 
 use super::placement::holder;
-use crate::demo::nodes::NOT_NOTIFYING;
+use crate::demo::nodes::NON_NOTIFYING_HOST;
 use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, step_failed, until};
@@ -24,7 +24,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         let before = scenario.show("p1").await?;
         let from = holder(&before)?;
         let to = if from == "r1" { "r2" } else { "r1" };
-        if from == NOT_NOTIFYING {
+        if from == NON_NOTIFYING_HOST {
             scenario.output.explain(&format!(
                 "{from} hands the replica over, but is configured not to notify the primary. The primary fails to send \
                  and asks the CAP."
@@ -115,14 +115,16 @@ async fn check_move_events(scenario: &Scenario, from: &str, to: &str, last_seen:
     let new_events = || events.iter().filter(|event| event.id > last_seen && event.vm == Some(scenario.workload.id));
     let find = |kind: &str| new_events().rfind(|event| event.kind == kind).map(|event| event.message.clone());
     let kinds: Vec<&str> = new_events().map(|event| event.kind.as_str()).collect();
-    if from == NOT_NOTIFYING {
+    if from == NON_NOTIFYING_HOST {
         check(!kinds.contains(&"replica_moved"), || {
             "p1 was notified of the move although notifications are disabled".to_owned()
         })?;
         let failure_message = find("sending_failed");
         let location_message = find("replica_located");
         return match (failure_message, location_message) {
-            (Some(failure_message), Some(location_message)) => Ok(format!("p1 reported: \"{failure_message}\", then: \"{location_message}\"")),
+            (Some(failure_message), Some(location_message)) => {
+                Ok(format!("p1 reported: \"{failure_message}\", then: \"{location_message}\""))
+            }
             _ => Err(step_failed(format!("p1 did not fail and then ask the CAP for {to}; its events: {kinds:?}"))),
         };
     }

@@ -42,7 +42,9 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let before = full_table_point.at.to_string();
     let run: RunStatus = scenario.run("p1", &["vm", "restore", SHOP, "--before", &before, "--yes"]).await?;
     let order_count = count_orders(&folder)?;
-    check(order_count == ORDERS && run.vms.iter().all(|vm| vm.started_at.is_some()), || format!("{order_count} orders: {run:?}"))?;
+    check(order_count == ORDERS && run.vms.iter().all(|vm| vm.started_at.is_some()), || {
+        format!("{order_count} orders: {run:?}")
+    })?;
     scenario.output.result(&format!("shop runs again at its own site, with all {order_count} orders"));
     run.vms.iter().flat_map(|vm| &vm.notes).for_each(|note| scenario.output.result(note));
     Ok(())

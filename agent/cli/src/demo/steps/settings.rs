@@ -73,9 +73,9 @@ async fn change_setting(scenario: &Scenario, before: Revision) -> Result<Setting
     let (refusal, (view, elapsed_ms)) = (refusal?, applied?);
     let revision = view.revision;
     check(revision > before, || format!("the revision was {before}, and is {revision}"))?;
-    scenario
-        .output
-        .result(&format!("{elapsed_ms} ms after the command, {RUNNING_HOST}'s VM service has written revision {revision}"));
+    scenario.output.result(&format!(
+        "{elapsed_ms} ms after the command, {RUNNING_HOST}'s VM service has written revision {revision}"
+    ));
     scenario.output.result(&format!("the command, which waits for every host, reports: {refusal}"));
     check(refusal.code == "timed_out" && refusal.message.contains(&format!("{SUSPENDED_HOST} (")), || {
         format!("--wait does not name {SUSPENDED_HOST}: {} ({})", refusal.message, refusal.code)
@@ -85,7 +85,9 @@ async fn change_setting(scenario: &Scenario, before: Revision) -> Result<Setting
     })?;
     let stale_revision = applied_settings(&scenario.nodes.node_named(SUSPENDED_HOST)?.vms())?
         .map_or(Revision::default(), |view| view.revision);
-    check(stale_revision == before, || format!("{SUSPENDED_HOST}'s VM service has revision {stale_revision} although it is stopped"))?;
+    check(stale_revision == before, || {
+        format!("{SUSPENDED_HOST}'s VM service has revision {stale_revision} although it is stopped")
+    })?;
     scenario.output.result(&format!("{SUSPENDED_HOST}'s file still has revision {stale_revision}"));
     Ok(view)
 }

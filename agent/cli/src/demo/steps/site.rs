@@ -50,10 +50,14 @@ pub async fn lose_host(scenario: &Scenario) -> Result<(), Refusal> {
         Ok(scenario.run_quietly(survivor, &["point", "create", "db"]).await?)
     })
     .await?;
-    scenario.output.explain(&format!("The VMs get recovery points here too. Now {failed_host}, which runs db, loses power."));
+    scenario
+        .output
+        .explain(&format!("The VMs get recovery points here too. Now {failed_host}, which runs db, loses power."));
     scenario.nodes.node_named(failed_host)?.cut_power()?;
     until(&format!("{failed_host} to be reported unreachable"), STEP_TIMEOUT, async || {
-        Ok(scenario.run_quietly::<RunStatus>(survivor, &["site", "failover", "--lost-host", failed_host, "--dry-run"]).await?)
+        Ok(scenario
+            .run_quietly::<RunStatus>(survivor, &["site", "failover", "--lost-host", failed_host, "--dry-run"])
+            .await?)
     })
     .await?;
     let run: RunStatus = scenario.run(survivor, &["site", "failover", "--lost-host", failed_host, "--yes"]).await?;
@@ -71,7 +75,7 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
     for name in PRIMARY_HOSTS {
         scenario.nodes.node_named(name)?.start()?;
     }
-    bring_home(scenario).await?;
+    fail_back_site(scenario).await?;
     let stale_images = scenario.show_vm("p2", "db").await?.stale_images;
     check(stale_images.is_empty(), || format!("db does not use {stale_images:?}"))?;
     scenario.output.result("db runs from its own image again");
@@ -84,7 +88,11 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     until("the new VMs to be listed", STEP_TIMEOUT, async || {
         let site: SiteStatus = scenario.run_quietly("p1", &["site", "status"]).await?;
         let ready_count = site.unprotected.iter().filter(|vm| vm.fault.is_none()).count();
-        if (ready_count, site.unprotected.len()) == (count, count) { Ok(()) } else { Err(format!("{ready_count}").into()) }
+        if (ready_count, site.unprotected.len()) == (count, count) {
+            Ok(())
+        } else {
+            Err(format!("{ready_count}").into())
+        }
     })
     .await?;
     let words = ["site", "protect", "--frequency", "30", "--recovery-points", "4"];
@@ -112,7 +120,7 @@ pub async fn bring_up(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Fails the VMs back as soon as Cluster-P is ready.
-pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
+pub async fn fail_back_site(scenario: &Scenario) -> Result<(), Refusal> {
     until("nothing to be in the way", STEP_TIMEOUT, async || {
         let plan: RunStatus = scenario.run_quietly("p1", &["site", "failback", "--dry-run"]).await?;
         plan.blockers.first().map_or(Ok(()), |blocker| Err(blocker.message.clone().into()))
@@ -124,7 +132,8 @@ pub async fn bring_home(scenario: &Scenario) -> Result<(), Refusal> {
 /// Checks that a run succeeded and started its VMs in boot order, and prints each VM's result.
 pub fn print_run(scenario: &Scenario, run: &RunStatus) -> Result<(), Refusal> {
     let start_times = || run.vms.iter().filter_map(|vm| Some((vm.order, vm.started_at?)));
-    let is_ordered = start_times().all(|(order, at)| start_times().all(|(other, other_at)| order >= other || at <= other_at));
+    let is_ordered =
+        start_times().all(|(order, at)| start_times().all(|(other, other_at)| order >= other || at <= other_at));
     check(run.state == RunState::Succeeded && start_times().count() > 1 && is_ordered, || format!("{run:?}"))?;
     run.vms.iter().for_each(|vm| scenario.output.result(&format!("order {}, {}: {}", vm.order, vm.name, vm.words)));
     Ok(())

@@ -117,11 +117,12 @@ impl Switch {
     /// Plugs in the adapters of `vm`, which runs on this node. Returns the index and MAC address of each.
     pub fn plug(&mut self, vm: VmId) -> Vec<(usize, String)> {
         let vm_ports = self.ports.iter_mut().enumerate().filter(|(_, port)| port.adapter.vm == Some(vm));
-        vm_ports.map(|(number, port)| {
-            port.is_plugged = true;
-            (number, port.adapter.mac.clone())
-        })
-        .collect()
+        vm_ports
+            .map(|(number, port)| {
+                port.is_plugged = true;
+                (number, port.adapter.mac.clone())
+            })
+            .collect()
     }
 
     /// Processes a frame from adapter `number` and returns the output to deliver.
@@ -242,7 +243,8 @@ impl Switch {
     /// Routes a frame that was sent to the switch as a gateway. Drops the packet if no test VM has its destination.
     fn route(&self, number: usize, segment: &str, frame: &[u8]) -> Option<Vec<SwitchOutput>> {
         let to = packets::routed_destination(frame)?;
-        let claimed = self.arp_table.get(&to).and_then(|claims| claims.get_key_value(segment).or(claims.first_key_value()));
+        let claimed =
+            self.arp_table.get(&to).and_then(|claims| claims.get_key_value(segment).or(claims.first_key_value()));
         if claimed.is_none() && self.is_gateway(number, to) {
             return Some(vec![to_port(number, packets::echo_reply(frame)?)]);
         }

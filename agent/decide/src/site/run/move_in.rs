@@ -44,7 +44,8 @@ impl RunContext<'_> {
 
     /// Returns true if the VM may shut down. VMs stop in reverse boot order, once all their images are written.
     fn may_stop_for_move_in(&self, row: &RunVm) -> bool {
-        let required_step = |other: &RunVm| if other.boot.order > row.boot.order { RunStep::Released } else { RunStep::Prepared };
+        let required_step =
+            |other: &RunVm| if other.boot.order > row.boot.order { RunStep::Released } else { RunStep::Prepared };
         self.run.options.start_at.is_none_or(|start| self.now >= start)
             && self.run.taking_part().all(|other| other.progress.step >= required_step(other))
     }

@@ -86,9 +86,11 @@ impl RunContext<'_> {
             PeerRun::Half(half) if all_reached(half, RunStep::Stopped) && all_reached(self.run, RunStep::Stopped) => {
                 return Some(RunAction::Release);
             }
-            _ => {
-                Some(self.peer_silent_error(ERROR_TIMEOUT_MINUTES).filter(|_| self.has_shutdown_begun())?.remedy(retry_remedy))
-            }
+            _ => Some(
+                self.peer_silent_error(ERROR_TIMEOUT_MINUTES)
+                    .filter(|_| self.has_shutdown_begun())?
+                    .remedy(retry_remedy),
+            ),
         };
         Some(RunAction::Cancel(why))
     }

@@ -41,9 +41,12 @@ fn has_fault(row: &RunVm, code: &str) -> bool {
 fn describe_difference(state: &State, run: &SiteRun, request: &RunSelection<'_>, now: UnixMillis) -> Option<String> {
     let (active, wanted) = (run.options, request.options);
     let time = |option, active: Option<UnixMillis>, wanted| {
-        (active != wanted).then(|| active.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
+        (active != wanted)
+            .then(|| active.map_or(format!("has no --{option}"), |at| format!("has --{option} {}", Utc(at))))
     };
-    let flag = |option, active, wanted| (active != wanted).then(|| format!("has {}--{option}", if active { "" } else { "no " }));
+    let flag = |option, active, wanted| {
+        (active != wanted).then(|| format!("has {}--{option}", if active { "" } else { "no " }))
+    };
     let lacks_memory = run.vms.iter().any(|row| has_fault(row, codes::NO_MEMORY));
     let options = time("before", active.before, wanted.before)
         .or(time("start", active.start_at.filter(|start| *start > now), wanted.start_at))

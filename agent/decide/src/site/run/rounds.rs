@@ -54,7 +54,9 @@ impl RunContext<'_> {
                 self.fail(row, remote.fault.clone().unwrap_or_else(|| failover_ended_error(row)))
             }
             RunStep::Waiting | RunStep::Protecting => self.yield_old_copy(row, remote),
-            RunStep::Prepared if remote.step >= RunStep::Stopping => advance(row, mirrored_progress(RunStep::Stopping), None),
+            RunStep::Prepared if remote.step >= RunStep::Stopping => {
+                advance(row, mirrored_progress(RunStep::Stopping), None)
+            }
             RunStep::Writing | RunStep::Prepared => self.handle_fetching(row),
             RunStep::Stopping if redefined_error.is_some() => self.fail(row, redefined_error?),
             // Only the other site knows whether it has handed the VM back, so that site cancels the run.

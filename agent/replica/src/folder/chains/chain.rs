@@ -154,7 +154,13 @@ impl Overlay {
         let image = block_on(Box::pin(opened)).map_err(|error| fault("create", &temporary, &error))?;
         let cluster_bytes = overlay_cluster_bytes(bytes);
         let backing_chain = (cluster_bytes > BLOCK_BYTES).then(|| Layers::open(&layout.path(backing))).transpose()?;
-        Ok(Self { image: FormatAccess::new(image), path, cluster_bytes, backing: backing_chain, allocated: Mutex::default() })
+        Ok(Self {
+            image: FormatAccess::new(image),
+            path,
+            cluster_bytes,
+            backing: backing_chain,
+            allocated: Mutex::default(),
+        })
     }
 
     /// Copies the clusters that `range` covers only partly from the backing chain.

@@ -27,7 +27,7 @@ const LOOKUP_COST: u64 = 256;
 
 impl ReplicaStore {
     /// Fails if no overlay can be added to the newest point because a chain is broken or too deep.
-    pub(in crate::folder) fn check_depth(&self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn check_chain_depth(&self) -> Result<(), Refusal> {
         for disk in self.top_entry().iter().flat_map(|point| &point.disks) {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
             if depth >= POINTS_MAX {

@@ -35,10 +35,10 @@ impl ReplicaStore {
             return Ok(());
         }
         if self.shared.has_trail() {
-            self.reconcile_trail();
+            self.reconcile_journal();
         }
         let before = self.manifest.points.clone();
-        self.unlist_heads();
+        self.unlist_transient_points();
         if self.manifest.points != before
             && let Err(refusal) = self.save_manifest()
         {
@@ -141,14 +141,15 @@ impl ReplicaStore {
     fn next_expired_point(&self, keep_count: usize) -> Option<usize> {
         let counted: Vec<_> =
             self.main_chain_points().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
-        let keep_count = if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep_count.min(2) } else { keep_count };
+        let keep_count =
+            if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep_count.min(2) } else { keep_count };
         let expired = &counted[..counted.len().saturating_sub(keep_count)];
         expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
 
     /// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
     /// next listed point. The caller must save the manifest.
-    pub(in crate::folder) fn unlist_heads(&mut self) {
+    pub(in crate::folder) fn unlist_transient_points(&mut self) {
         let mut points = std::mem::take(&mut self.manifest.points);
         let newest = points.last().map(|point| point.sequence);
         let mut unlisted_bytes = 0;
@@ -186,12 +187,17 @@ impl ReplicaStore {
             needed_files.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
         }
         let newest_disks = self.top_entry().into_iter().flat_map(|point| &point.disks);
-        needed_files.extend(newest_disks.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_leaves_name(&disk.target)));
+        needed_files.extend(
+            newest_disks.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_leaves_name(&disk.target)),
+        );
         let layout = self.layout();
         let is_needed =
             |name: &String| needed_files.contains(name) || (name.contains(REPLAY_INFIX) && self.shared.is_replaying());
         for name in list_folder(layout)?.iter().filter(|name| is_ours(name) && !is_needed(name)) {
-            match parse_leaves_name(name).map(|disk| spare_leaves_name(&disk)).filter(|spare| needed_files.contains(spare)) {
+            match parse_leaves_name(name)
+                .map(|disk| spare_leaves_name(&disk))
+                .filter(|spare| needed_files.contains(spare))
+            {
                 Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
                 None => durable::remove(&layout.path(name))?,
             }

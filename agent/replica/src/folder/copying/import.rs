@@ -180,7 +180,8 @@ impl Import {
 
     /// Writes the response to the oldest pending request. A short `piece` is implicitly padded with zeroes.
     pub fn feed(&mut self, piece: &[u8]) -> Result<(), Refusal> {
-        let Some((file_index, step)) = self.pending.pop_front().filter(|(_, step)| piece.len() <= step.length as usize) else {
+        let Some((file_index, step)) = self.pending.pop_front().filter(|(_, step)| piece.len() <= step.length as usize)
+        else {
             return Err(bad_copy_error("data that was not requested"));
         };
         let path = self.layout.path(&step.file);

@@ -338,7 +338,10 @@ impl ReplicaStore {
         }
         self.record_stamps()?;
         self.proofs.save(&layout)?;
-        if did_repair && self.manifest.doubted && !is_newest_damaged(self) && (had_damage || self.verify_newest().is_ok())
+        if did_repair
+            && self.manifest.doubted
+            && !is_newest_damaged(self)
+            && (had_damage || self.verify_newest().is_ok())
         {
             (self.manifest.doubted, self.doubt) = (false, None);
             self.save_manifest()?;

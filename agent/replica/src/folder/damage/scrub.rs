@@ -87,7 +87,7 @@ impl ReplicaStore {
         if let Some(from) = logs {
             let mut budget_left = budget;
             let logs = self.trail().verify_logs(from, began, &mut budget_left)?;
-            self.save_sweep(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
+            self.save_scrub_progress(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
             return Ok(Slice { bytes: budget - budget_left, mismatch: None });
         }
         let entries: Vec<_> =
@@ -95,7 +95,7 @@ impl ReplicaStore {
         let leaf_count = entries.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
         let (mut slice, mut range) = (Slice::default(), leaf..leaf_count.min(leaf.saturating_add(SLICE_LEAVES_MAX)));
         for (at, (point, entry)) in
-            entries.iter().enumerate().filter(|(_, (point, _))| !self.can_skip_sweep(point, began))
+            entries.iter().enumerate().filter(|(_, (point, _))| !self.can_skip_scrub(point, began))
         {
             let below = entries[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
             // A read error counts as a mismatch. Reading the point in full then finds the cause.
@@ -112,11 +112,11 @@ impl ReplicaStore {
             Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
             None => self.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
         };
-        self.save_sweep(began, cursor).map(|()| slice)
+        self.save_scrub_progress(began, cursor).map(|()| slice)
     }
 
     /// Saves the progress of the scrub that started at `began`. No `cursor` means that the scrub is complete.
-    fn save_sweep(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
+    fn save_scrub_progress(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
         self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
         // No sync: after a power failure, some data is merely read again.
         let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
@@ -124,7 +124,7 @@ impl ReplicaStore {
     }
 
     /// Returns true if `point` is already known to be damaged, or was fully verified since `began`.
-    fn can_skip_sweep(&self, point: &PointEntry, began: UnixMillis) -> bool {
+    fn can_skip_scrub(&self, point: &PointEntry, began: UnixMillis) -> bool {
         self.is_damaged(point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
     }
 }

@@ -135,7 +135,8 @@ fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(),
 pub(super) fn origin_branch(layout: &Layout, id: PromotionId) -> Result<Option<Branch>, Refusal> {
     let path = origin_file(layout, id);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
-    let branch_id: PromotionId = std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
+    let branch_id: PromotionId =
+        std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
     let branch = described_in(layout.folder()).into_iter().find(|branch| branch.id == branch_id);
     branch.map(Some).ok_or_else(|| {
         unusable_branch_error(branch_id, "no longer exists").remedy(

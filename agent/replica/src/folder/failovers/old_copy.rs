@@ -89,14 +89,8 @@ impl ReplicaStore {
         }
         let folder = branch_folder(self.folder(), id);
         let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES_FOLDER).exists() };
-        let upload = Upload {
-            branch,
-            base: self.pin(read_base_point(&folder)?)?,
-            folder,
-            disks,
-            expires_at,
-            open_image: None,
-        };
+        let upload =
+            Upload { branch, base: self.pin(read_base_point(&folder)?)?, folder, disks, expires_at, open_image: None };
         if !branch.is_whole {
             upload.create_images()?;
             set_expiry(&upload.folder, Some(expires_at))?;

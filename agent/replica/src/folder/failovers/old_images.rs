@@ -284,7 +284,7 @@ impl OldImages {
         if let Some(point) = self.unverified.filter(|_| self.is_held) {
             match writing.earlier.iter().find(|pinned| pinned.entry().root == point.root) {
                 Some(pinned) => pinned.verify(&mut |_| progress(0))?,
-                None => self.verify_kept_branch(progress)?,
+                None => self.verify_former_branch(progress)?,
             }
             self.unverified = None;
         }
@@ -325,9 +325,10 @@ impl OldImages {
             (_, Some(stamps)) if writing.volumes.is_unchanged(&image.path, stamps)? => true,
             (Some((_, root)), _) => {
                 uncache(&image.path)?;
-                let actual = read_back::compute_root(&WritableImage::open(image, writing.volumes)?, &mut |piece, _| {
-                    progress(piece.offset)
-                })?;
+                let actual =
+                    read_back::compute_root(&WritableImage::open(image, writing.volumes)?, &mut |piece, _| {
+                        progress(piece.offset)
+                    })?;
                 *stamps = (actual == Some(root.0)).then(|| writing.volumes.record(&image.path)).transpose()?;
                 stamps.is_some()
             }
@@ -393,7 +394,7 @@ impl OldImages {
 
     /// Verifies the branch in the former replica folder where it remained when a copy replaced the replica. Succeeds if
     /// there is no such branch: it was then discarded or has expired.
-    fn verify_kept_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
+    fn verify_former_branch(&self, progress: Progress<'_>) -> Result<(), Refusal> {
         branch::ensure_listable(durable::folder_of(&self.file))?;
         let former_folders = branch::former_folders(durable::folder_of(&self.file));
         let mut branches = former_folders.iter().flat_map(|folder| branch::described_in(folder));
@@ -440,7 +441,10 @@ fn mismatched_ranges(
 fn align_to_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
     let mut merged = Vec::new();
     for (offset, length) in ranges {
-        push_range(&mut merged, offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes));
+        push_range(
+            &mut merged,
+            offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes),
+        );
     }
     merged
 }

@@ -69,7 +69,8 @@ impl Offer {
             return leaves.read(first, HASHES);
         }
         let mut summaries = SummaryHashes::open(&leaves);
-        let read_summary = if node_bytes == PAGE_LEAVES * LEAF_BYTES { SummaryHashes::page } else { SummaryHashes::section };
+        let read_summary =
+            if node_bytes == PAGE_LEAVES * LEAF_BYTES { SummaryHashes::page } else { SummaryHashes::section };
         let mut hashes = Vec::new();
         for node in nodes {
             match summaries.as_mut().and_then(|summaries| read_summary(summaries, node)) {

@@ -111,7 +111,7 @@ impl ReplicaStore {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
         if !set.tip.is_part() {
-            self.record_tick(&set, predecessor, digest.data_bytes);
+            self.record_rewind_point(&set, predecessor, digest.data_bytes);
         }
         self.remove_finished_parts()?;
         let layout = self.layout().clone();
@@ -146,7 +146,7 @@ impl ReplicaStore {
         }
         let before = self.manifest.clone();
         self.manifest.points.push(PointEntry { sequence: set.tip.point_number(), ..entry });
-        self.unlist_heads();
+        self.unlist_transient_points();
         if self.rewriting {
             self.manifest.points.retain(|point| point.sequence == set.tip.sequence);
         }

@@ -90,8 +90,8 @@ impl ReplicaStore {
         for (number, ((spec, content), root)) in (0u16..).zip(disks) {
             let disk_scan = DiskScan { number, spec, content: *content, clock };
             let imported = self.fill_from(&disk_scan, &mut |bytes| progress(done_bytes + bytes));
-            let verified =
-                imported.and_then(|actual| if actual == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
+            let verified = imported
+                .and_then(|actual| if actual == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
             if let Err(refusal) = verified {
                 for spec in &specs {
                     self.drop_filling(&spec.target)?;

@@ -124,7 +124,8 @@ impl<I: Iterator<Item = Result<ExtentDigest, Refusal>>> ChangeCursor<I> {
             return writer.write(&mut [UNKNOWN; PAGE_LEAVES as usize][..leaves.count()]);
         }
         let mut old_leaves = old.leaf_hashes(&leaves, old_hash)?.into_iter();
-        writer.write(&mut leaves.map(|leaf| self.leaf_hash(leaf, old_leaves.next(), old)).collect::<Result<Vec<_>, _>>()?)
+        writer
+            .write(&mut leaves.map(|leaf| self.leaf_hash(leaf, old_leaves.next(), old)).collect::<Result<Vec<_>, _>>()?)
     }
 
     /// Returns true if an unconsumed change starts before block `end`.

@@ -75,7 +75,14 @@ impl Staging {
             return Ok(None);
         };
         let (writer, inspection) = ChangeSetWriter::resume_with_heartbeat(&path, u64::MAX, &|| layout.pulse.beat())?;
-        Ok(Some(Self { set, writer, digest: None, order: inspection.order, is_complete: inspection.complete, padding: 0 }))
+        Ok(Some(Self {
+            set,
+            writer,
+            digest: None,
+            order: inspection.order,
+            is_complete: inspection.complete,
+            padding: 0,
+        }))
     }
 }
 
@@ -197,8 +204,10 @@ impl ReplicaStore {
         }
         let newest_listed = self.manifest.newest().map_or(0, |point| point.sequence);
         if set.tip.point_number() <= newest_listed || self.is_applied(set) {
-            let message =
-                format!("received {}, but the replica is already at point {newest_listed} or later", describe_tip(set.tip));
+            let message = format!(
+                "received {}, but the replica is already at point {newest_listed} or later",
+                describe_tip(set.tip)
+            );
             return Err(refused_error(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
         for disk in &disks {

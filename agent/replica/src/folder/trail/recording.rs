@@ -71,7 +71,7 @@ impl ReplicaStore {
 
     /// Adds a rewind point for the newly listed `set`, which changed `bytes` of the point `before`. Idempotent. A
     /// failure only leaves a gap in the journal, and the change set is still applied.
-    pub(in crate::folder) fn record_tick(&mut self, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
+    pub(in crate::folder) fn record_rewind_point(&mut self, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
         if self.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !self.shared.has_trail() {
             return;
         }
@@ -83,14 +83,14 @@ impl ReplicaStore {
         let Some(at) = self.date_of(set.tip).or_else(log_mtime) else { return };
         let ChangeSet { tip, taken_at, consistency, stays, .. } = *set;
         let tick = Tick { tip, at, taken_at, consistency, bytes, log_bytes: 0, cumulative_bytes: 0 };
-        if let Err(refusal) = self.extend_trail(tick, before, stays) {
+        if let Err(refusal) = self.append_to_journal(tick, before, stays) {
             tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
             record_truncation(self.folder(), at);
         }
-        self.reconcile_trail();
+        self.reconcile_journal();
     }
 
-    fn extend_trail(&self, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
+    fn append_to_journal(&self, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
         let rewind_ms = self.shared.rewind().map_or(u64::MAX, |rewind| rewind.as_millis() as u64);
         if rewind_ms == 0 {
             return self.trail().remove();
@@ -123,7 +123,7 @@ impl ReplicaStore {
     }
 
     /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
-    pub(in crate::folder) fn reconcile_trail(&self) {
+    pub(in crate::folder) fn reconcile_journal(&self) {
         let Trail { legs, leftovers, .. } = self.trail();
         let (bases, lost): (Vec<u64>, _) =
             legs.iter().map(|leg| leg.base).partition(|base| self.manifest.point(*base).is_some());

@@ -250,8 +250,10 @@ impl Replay {
                 continue;
             }
             let end = count.min(first + PAGE_LEAVES);
-            let old_hashes =
-                old_leaves.as_ref().filter(|_| first < reusable).map(|index| index.read_stored(first, end.min(reusable) - first));
+            let old_hashes = old_leaves
+                .as_ref()
+                .filter(|_| first < reusable)
+                .map(|index| index.read_stored(first, end.min(reusable) - first));
             let mut old_hashes = old_hashes.transpose()?.unwrap_or_default().into_iter();
             let hash = |leaf: u64| {
                 let range = leaf_byte_range(disk, leaf);

@@ -73,9 +73,13 @@ impl ChangeSetReader {
 
     pub(in crate::image) fn damaged_error(&self) -> Refusal {
         let quoted_path = quoted(&self.path.to_string_lossy());
-        Refusal::new(Class::Failed, Code::Damaged.word(), format!("{quoted_path} is damaged at extent {}", self.next_number))
-            .field("path")
-            .remedy("restore the replica from another copy")
+        Refusal::new(
+            Class::Failed,
+            Code::Damaged.word(),
+            format!("{quoted_path} is damaged at extent {}", self.next_number),
+        )
+        .field("path")
+        .remedy("restore the replica from another copy")
     }
 
     /// Returns the change set's metadata, if the header contains it.

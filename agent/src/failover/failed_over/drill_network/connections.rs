@@ -126,7 +126,12 @@ async fn find_route(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Gue
     ))
 }
 
-fn open_connection(shared: &Arc<Mutex<Network>>, route: GuestRoute, port: u16, mut number: u64) -> Result<u64, Refusal> {
+fn open_connection(
+    shared: &Arc<Mutex<Network>>,
+    route: GuestRoute,
+    port: u16,
+    mut number: u64,
+) -> Result<u64, Refusal> {
     let mut network = shared.lock();
     let idle_timeout = if network.connections.len() < CONNECTIONS_MAX { IDLE_TIMEOUTS.1 } else { IDLE_TIMEOUTS.0 };
     let idle = network.connections.iter().filter(|(_, entry)| entry.last_used.lock().elapsed() > idle_timeout);

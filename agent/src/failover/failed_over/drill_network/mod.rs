@@ -105,7 +105,8 @@ fn drill_adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
                 .for_each(|more| addressing.extend(more.clone()));
             let Addresses { addresses: hosts, gateways, dns } = addressing.of(landfall_proto::model::Family::Ipv4);
             let mut addresses = filter_ipv4(hosts.iter().map(HostAddress::ip));
-            let others = observed.iter().flat_map(|observed| &observed.addresses).filter(|address| !addresses.contains(address));
+            let others =
+                observed.iter().flat_map(|observed| &observed.addresses).filter(|address| !addresses.contains(address));
             addresses.extend(others.collect::<Vec<_>>());
             adapters.push(Adapter {
                 vm: Some(replica.vm.id),

@@ -111,7 +111,8 @@ impl DiskMapping<'_> {
     pub(super) fn has_same_disks(&self) -> bool {
         let sent = self.images.iter().filter(|image| !self.primary.excluded.contains(&image.target));
         let is_same = |image: &Image| {
-            self.source_of(&image.target).is_some_and(|(point_target, disk)| point_target == image.target && disk.bytes == image.bytes)
+            self.source_of(&image.target)
+                .is_some_and(|(point_target, disk)| point_target == image.target && disk.bytes == image.bytes)
         };
         sent.clone().all(is_same)
             && sent.count() == self.wanted.iter().filter(|(disk, _)| is_disk_of_guest(disk.target.as_str())).count()
@@ -198,7 +199,11 @@ impl Restores {
         Ok(DiskMapping { damaged, ..mapping })
     }
 
-    pub(super) async fn plan_matched(&self, mapping: &DiskMapping<'_>, choices: &RunChoices) -> Result<Plan, Refusal> {
+    pub(super) async fn plan_mapped_disks(
+        &self,
+        mapping: &DiskMapping<'_>,
+        choices: &RunChoices,
+    ) -> Result<Plan, Refusal> {
         let request = PlanRequest {
             objections: mapping.damaged.clone(),
             choices: choices.clone(),
@@ -209,7 +214,8 @@ impl Restores {
 
     pub(super) async fn restore_warnings(&self, report: &VmReport, plan: &Plan) -> Result<Vec<String>, Refusal> {
         let location = self.disks.find_log_location(plan.overwritten_images().cloned().collect()).await?;
-        let shortage = log_space::space_warning(&self.node.name, plan.differing_bytes(), &location.folder, location.bytes);
+        let shortage =
+            log_space::space_warning(&self.node.name, plan.differing_bytes(), &location.folder, location.bytes);
         let mut notes =
             Vec::from_iter(shortage.map(|shortage| format!("{shortage}; if the space is not enough, use --in-place")));
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {

@@ -151,7 +151,7 @@ impl Restores {
                 self.match_without_point(primary, &report, wanted, damaged, unsent).await?
             }
         };
-        let plan = self.plan_matched(&mapping, choices).await?;
+        let plan = self.plan_mapped_disks(&mapping, choices).await?;
         if !has_undo && plan.overwritten_images().next().is_some() {
             notes.push(
                 "the VM's disks are scanned after the shutdown, so there may be more data to transfer".to_owned(),
@@ -172,12 +172,14 @@ impl Restores {
     ) -> Result<RestoreRecord, Refusal> {
         let mapping = async {
             match new_point {
-                Some(new_point) => self.match_disks(&restore.primary, report, new_point.content.clone(), &target.1).await,
+                Some(new_point) => {
+                    self.match_disks(&restore.primary, report, new_point.content.clone(), &target.1).await
+                }
                 None => self.match_without_point(&restore.primary, report, &target.1, damaged, 0).await,
             }
         };
         let mapping = self.until_cancelled(restore, mapping).await?;
-        Ok(RestoreRecord::new(restore, target, &mapping, &self.plan_matched(&mapping, &restore.choices).await?))
+        Ok(RestoreRecord::new(restore, target, &mapping, &self.plan_mapped_disks(&mapping, &restore.choices).await?))
     }
 
     pub(super) async fn prepare_restore(&self, restore: &Restore) -> Result<(), Refusal> {

@@ -28,7 +28,7 @@ use crate::decide::failover::own_disks::{
 use crate::decide::replica_host::copies::single_copy_error;
 use crate::failover::own_disks::damage::ensure_discardable;
 use crate::failover::own_disks::disk_plan::PlanRequest;
-use crate::failover::own_disks::fetch_session::HolderSession;
+use crate::failover::own_disks::fetch_session::ReplicaHostSession;
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::definition::is_in_definition;
@@ -38,7 +38,7 @@ use crate::node::rewind;
 
 /// A session in which the replica host has opened the restore's target point.
 struct OpenTarget {
-    session: HolderSession,
+    session: ReplicaHostSession,
     point: OfferedPoint,
 }
 
@@ -70,7 +70,11 @@ impl Restores {
         };
         let mut session = self.run_while(|state| is_restore_needed(state, vm, token), opening).await?;
         job.with_disks(move |_, RestoreJob { record, .. }| {
-            let names = record.disks.iter().map(|(point_target, disk)| (point_target.clone(), disk.image.target.clone())).collect();
+            let names = record
+                .disks
+                .iter()
+                .map(|(point_target, disk)| (point_target.clone(), disk.image.target.clone()))
+                .collect();
             match session.ask_one(RoundRequest::OpenTarget(Form, record.target, names))? {
                 RoundAnswer::Target(_, has_all_copies) => {
                     Ok(OpenTarget { session, point: record.target_point(&primary.vm, has_all_copies) })
@@ -102,7 +106,8 @@ impl Restores {
                 .record
                 .written_disks()
                 .all(|disk| disks.disk(&disk.image.target).is_some_and(|disk| disk.new_because.is_some()));
-            let growth = if all_images_new { Some(reserve_growth(job, disks.certain_growth(point, session)?)?) } else { None };
+            let growth =
+                if all_images_new { Some(reserve_growth(job, disks.certain_growth(point, session)?)?) } else { None };
             let location = self.disks.round_log_location(disks, point, session, &mut bytes)?;
             drop(growth);
             if bytes > location.bytes {
@@ -140,7 +145,11 @@ impl Restores {
         if disks.open_round().is_none() {
             let location =
                 self.disks.best_log_location(&Vec::from_iter(disks.disks().iter().map(|disk| disk.image.clone())))?;
-            disks.begin_round(point.clone(), Scope::Part(location.part_bytes()), self.disks.reset_log(job.vm, &location)?)?;
+            disks.begin_round(
+                point.clone(),
+                Scope::Part(location.part_bytes()),
+                self.disks.reset_log(job.vm, &location)?,
+            )?;
         }
         self.disks.fill_round_log(job.vm, disks, session, &mut |_| Ok(())).map(drop)
     }

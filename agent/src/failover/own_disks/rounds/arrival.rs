@@ -159,12 +159,13 @@ impl Failbacks {
         let close_disks = failback.with_disks(move |disks| {
             disks.drop_round()?;
             disks.remove_unused(&uses)?;
-            let content = point.as_ref().filter(|point| point.round.point.sequence != UNSTORED && disks.has(point)).map(
-                |point| PointContent {
+            let content = point
+                .as_ref()
+                .filter(|point| point.round.point.sequence != UNSTORED && disks.has(point))
+                .map(|point| PointContent {
                     tip: Tip { sequence: point.round.point.sequence, root: point.round.point.root },
                     disks: point.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect(),
-                },
-            );
+                });
             disks.volumes.release();
             let root = content.as_ref().map(|content| content.tip.root);
             if point.is_some() { sender_folder.reset_to(relationship, content).map(|()| root) } else { Ok(None) }
@@ -209,7 +210,11 @@ impl Failbacks {
             .collect();
         let run = Startup { test: false, command: replica.vm.launch.command.clone(), images, seed: network.seed };
         let registration = Registration {
-            vm: VmSpec { disks: super::images::disk_specs(&last_round.point), adapters: network.adapters, ..replica.vm },
+            vm: VmSpec {
+                disks: super::images::disk_specs(&last_round.point),
+                adapters: network.adapters,
+                ..replica.vm
+            },
             primary: replica.primary,
             epoch: replica.epoch,
             folder,

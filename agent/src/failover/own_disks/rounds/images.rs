@@ -276,7 +276,10 @@ impl Failbacks {
     }
 
     /// Creates images for the metadata disks, which carry the VM's definition and boot files instead of guest data.
-    async fn add_metadata_images(&self, ActiveRound { rounds: failback, point, .. }: &ActiveRound) -> Result<(), Refusal> {
+    async fn add_metadata_images(
+        &self,
+        ActiveRound { rounds: failback, point, .. }: &ActiveRound,
+    ) -> Result<(), Refusal> {
         let folder = self.metadata_folder(failback, &self.node.state().as_replica(point.vm.clone(), self.node.me)?)?;
         let mut wanted = disk_specs(point);
         wanted.retain(|disk| !is_disk_of_guest(disk.target.as_str()));
@@ -336,10 +339,12 @@ impl Failbacks {
         candidate.fetched = Some(FetchedDefinition { machine: machine.path, root, targets });
         let mut is_unchanged = false;
         self.disks.update_state(vm, |write_state| {
-            is_unchanged = write_state.candidate.replace(candidate.clone()) == Some(candidate) && write_state.status.fault.is_none()
+            is_unchanged = write_state.candidate.replace(candidate.clone()) == Some(candidate)
+                && write_state.status.fault.is_none()
         });
         // Once the VM is stopping, attempting the real start is quicker than another check.
-        if (is_unchanged && self.was_admitted_recently(vm)) || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
+        if (is_unchanged && self.was_admitted_recently(vm))
+            || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
         {
             self.disks.update_state(vm, |write_state| write_state.status.fault = None);
             return Ok(());
@@ -352,7 +357,8 @@ impl Failbacks {
     /// Adds notes to the failback's status on which images are new and where the old copy is saved.
     pub(super) fn publish_notes(&self, failback: &FailbackDisks) {
         let disks = failback.disks.lock();
-        let written_disks = disks.holds().into_iter().flat_map(|round| &round.disks).filter(|disk| is_guest_image(&disk.image));
+        let written_disks =
+            disks.holds().into_iter().flat_map(|round| &round.disks).filter(|disk| is_guest_image(&disk.image));
         let new = written_disks
             .filter_map(|disk| Some(new_image_note(&disk.image.target, &disk.image.path, disk.new_because.as_ref()?)));
         let branch = disks.branch().filter(|branch| !branch.was_sent).map(|branch| branch.id);

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::definition::ImageSelection;
-use super::fetch_session::HolderSession;
+use super::fetch_session::ReplicaHostSession;
 use super::growth::ReservedGrowth;
 use super::replica_writer::run_ended_error;
 use crate::codes;
@@ -93,7 +93,7 @@ struct ActiveRound {
     /// The failback's disks, which are shared by all its rounds.
     rounds: FailbackDisks,
     point: OfferedPoint,
-    session: HolderSession,
+    session: ReplicaHostSession,
     begun: Instant,
 }
 
@@ -143,11 +143,14 @@ impl Failbacks {
             _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
             // The round's recovery point is gone, so the next round uses a newer one.
             Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
-            done => done.inspect_err(|_| self.disks.update_state(vm, |write_state| write_state.status.written_percent = None))?,
+            done => done.inspect_err(|_| {
+                self.disks.update_state(vm, |write_state| write_state.status.written_percent = None)
+            })?,
         }
         self.tasks.set_error(vm, Task::FetchRound, None);
         let is_short = started_at.elapsed() < SHORT_ROUND_LIMIT;
-        self.disks.update_state(vm, |write_state| write_state.status.written_percent = Some(if is_short { 100 } else { 99 }));
+        self.disks
+            .update_state(vm, |write_state| write_state.status.written_percent = Some(if is_short { 100 } else { 99 }));
         let vm_runs = |state: &State| matches!(state.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared));
         if !vm_runs(&self.node.state()) {
             sleep(FINAL_ROUND_DELAY).await;
@@ -190,10 +193,16 @@ impl Failbacks {
 
     /// Stages and writes the round, or its next part (batch). Returns true if the round is complete. `remaining_bytes`
     /// carries the estimate of the data still to be fetched from one part to the next.
-    async fn stage_and_write(&self, active_round: &mut ActiveRound, remaining_bytes: &mut Option<u64>) -> Result<bool, Refusal> {
+    async fn stage_and_write(
+        &self,
+        active_round: &mut ActiveRound,
+        remaining_bytes: &mut Option<u64>,
+    ) -> Result<bool, Refusal> {
         let vm = active_round.rounds.vm;
         // Reopen the point: the other site may have lost or gained a replica copy since the last part.
-        let offered = open_point(&active_round.rounds, active_round.session.clone(), Some(active_round.point.round.point)).await?;
+        let offered =
+            open_point(&active_round.rounds, active_round.session.clone(), Some(active_round.point.round.point))
+                .await?;
         if offered.round != active_round.point.round {
             return Err(Refusal::new(
                 Class::Failed,
@@ -205,15 +214,18 @@ impl Failbacks {
         let this = self.clone();
         let mut active = active_round.clone();
         let known_bytes = *remaining_bytes;
-        let staged = active_round.rounds.with_disks(move |disks| this.stage_round(disks, &mut active, known_bytes)).await?;
+        let staged =
+            active_round.rounds.with_disks(move |disks| this.stage_round(disks, &mut active, known_bytes)).await?;
         *remaining_bytes = Some(staged.left_bytes);
         // Check again: another VM may have started to use an image while the log was fetched.
         let uses = self.hold_round_images(&active_round.rounds).await?;
         // An image that was selected after the first round also needs its old content saved as a branch.
-        let is_first = self.inbound(vm)?.content == HomeContent::Old || !active_round.rounds.choice.lock().is_unchanged();
+        let is_first =
+            self.inbound(vm)?.content == HomeContent::Old || !active_round.rounds.choice.lock().is_unchanged();
         let mut session = active_round.session.clone();
-        let checking =
-            active_round.rounds.with_disks(|disks| Ok((ReservedGrowth::for_images(disks.check()?)?, disks.is_round_whole())));
+        let checking = active_round
+            .rounds
+            .with_disks(|disks| Ok((ReservedGrowth::for_images(disks.check()?)?, disks.is_round_whole())));
         let (growth, is_consistent) = checking.await?;
         if !is_consistent {
             self.ensure_in_place_allowed(active_round, staged.left_bytes, None)?;
@@ -235,21 +247,26 @@ impl Failbacks {
         known_bytes: Option<u64>,
     ) -> Result<StagedChanges, Refusal> {
         let vm = active_round.rounds.vm;
-        let mut bytes = known_bytes.map_or_else(|| disks.estimate(&active_round.point, &mut active_round.session), Ok)?;
+        let mut bytes =
+            known_bytes.map_or_else(|| disks.estimate(&active_round.point, &mut active_round.session), Ok)?;
         if disks.open_round().is_none_or(|open| open.round != active_round.point.round) {
             disks.drop_round()?;
             let location = match known_bytes {
                 Some(_) => self.disks.best_log_location(&active_round.rounds.images())?,
-                None => self.disks.round_log_location(disks, &active_round.point, &mut active_round.session, &mut bytes)?,
+                None => {
+                    self.disks.round_log_location(disks, &active_round.point, &mut active_round.session, &mut bytes)?
+                }
             };
             // A VM with torn disks has priority, so it does not wait for other VMs' logs.
-            if bytes > location.bytes && self.has_other_log(vm) && self.inbound(vm)?.content != HomeContent::Torn {
+            if bytes > location.bytes && self.has_log_of_other_vm(vm) && self.inbound(vm)?.content != HomeContent::Torn
+            {
                 let message = "the failback is waiting for disk space, and continues once another VM's staged data has \
                      been written";
                 return Err(Refusal::new(Class::Unreachable, codes::NO_ROOM, message));
             }
             // Thin images on the same file system may grow by as much as the log's size.
-            let is_tight = bytes > location.bytes / 2 && self.ensure_in_place_allowed(active_round, bytes, None).is_ok();
+            let is_tight =
+                bytes > location.bytes / 2 && self.ensure_in_place_allowed(active_round, bytes, None).is_ok();
             let scope = if bytes <= location.bytes && !is_tight {
                 Scope::Whole
             } else {
@@ -271,7 +288,7 @@ impl Failbacks {
 
     /// Returns true if an interrupted transfer left a log for another VM, which will resume automatically. Performs
     /// blocking I/O.
-    fn has_other_log(&self, vm: VmId) -> bool {
+    fn has_log_of_other_vm(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_logging =
             |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.disks.log_path(*other).exists();
@@ -364,7 +381,8 @@ impl Failbacks {
         let written = failback.with_disks(move |disks| {
             durable::replace(&marker, b"")?;
             disks.write(&uses, &|_| growth.lock().release_written())?;
-            let complete = disks.holds().map(|complete| complete.point.round).filter(|round| Some(*round) == logged_round);
+            let complete =
+                disks.holds().map(|complete| complete.point.round).filter(|round| Some(*round) == logged_round);
             if complete.is_some() {
                 durable::remove(&marker)?;
                 durable::sync_folder(durable::folder_of(&marker))?;
@@ -374,7 +392,9 @@ impl Failbacks {
         match written.await? {
             Some(round) => self.commit_home_step(failback.vm, HomeStep::Holds(HomeContent::Written(round))).await,
             // This host has lost the record of its log, so only the other site can complete the disks.
-            None if logged_round.is_some() => self.commit_home_step(failback.vm, HomeStep::Holds(HomeContent::Torn)).await,
+            None if logged_round.is_some() => {
+                self.commit_home_step(failback.vm, HomeStep::Holds(HomeContent::Torn)).await
+            }
             None => Ok(()),
         }
     }
@@ -391,7 +411,7 @@ struct StagedChanges {
 /// Opens the `wanted` recovery point, or else that of the open round. Falls back to the newest point if it is gone.
 async fn open_point(
     failback: &FailbackDisks,
-    mut session: HolderSession,
+    mut session: ReplicaHostSession,
     wanted: Option<PointName>,
 ) -> Result<OfferedPoint, Refusal> {
     let vm = failback.vm;

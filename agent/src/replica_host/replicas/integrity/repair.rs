@@ -240,9 +240,9 @@ impl Replicas {
 
     async fn retry_repairs(&self, last_attempts: &mut BTreeMap<VmId, Instant>) {
         let state = self.node().state();
-        last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && self.has_points_in(*vm, PointState::Damaged));
+        last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && self.has_points_in_state(*vm, PointState::Damaged));
         let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-        let damaged = local.filter(|replica| self.has_points_in(replica.vm.id, PointState::Damaged));
+        let damaged = local.filter(|replica| self.has_points_in_state(replica.vm.id, PointState::Damaged));
         let damaged: Vec<Replica> = damaged.cloned().collect();
         for replica in &damaged {
             if last_attempts.contains_key(&replica.vm.id) {

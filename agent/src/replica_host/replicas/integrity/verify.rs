@@ -76,7 +76,8 @@ impl Replicas {
         let mut store = store.lock_owned().await;
         let (pinned, known_damage, was_modified) = blocking(move || {
             let pinned = store.pin(point)?;
-            let (known_damage, was_modified) = (store.damage_of(pinned.entry()), store.is_touched(pinned.entry().sequence));
+            let (known_damage, was_modified) =
+                (store.damage_of(pinned.entry()), store.is_touched(pinned.entry().sequence));
             Ok((pinned, known_damage, was_modified))
         })
         .await?;

@@ -109,7 +109,8 @@ async fn delete_if_unused(
     }
     let state = node.state();
     let replica = state.replicas.get(&vm);
-    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(node, replicas, vm, (&manifest, has_branches)));
+    let keep_reason =
+        leftover::keep_reason(replica, node.me, file_usage(node, replicas, vm, (&manifest, has_branches)));
     let Some(replica) = replica.filter(|_| keep_reason.is_none()) else { return Ok(false) };
     let (epoch, points) = (manifest.epoch, manifest.points.len());
     let folder = replicas.folder(&replica.storage, vm)?;

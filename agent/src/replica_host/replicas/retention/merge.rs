@@ -100,7 +100,7 @@ impl Replicas {
         let mut status = Ok(Merges::Done);
         if let Some(store) = open_store {
             let Ok(store) = timeout(LOCK_TIMEOUT, store.lock_owned()).await else { return Ok(Merges::Waiting) };
-            status = async { merge_turn(self.expire_released(vm, store).await?).await }.await;
+            status = async { merge_turn(self.expire_released_points(vm, store).await?).await }.await;
         }
         if status != Ok(Merges::Unfinished) && !self.merge_queue.vms.lock().contains(&vm) {
             self.merge_queue.active.lock().remove(&vm);
@@ -108,7 +108,7 @@ impl Replicas {
         status
     }
 
-    async fn expire_released(
+    async fn expire_released_points(
         &self,
         vm: VmId,
         mut store: OwnedMutexGuard<ReplicaStore>,

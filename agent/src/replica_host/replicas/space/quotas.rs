@@ -253,7 +253,8 @@ impl Replicas {
         // After a failover, neither batches nor a partly staged change set can become a recovery point.
         store.drop_parts()?;
         store.partly_staged_bytes().map_or(Ok(()), |_| store.drop_staged())?;
-        let is_near_reserve = |room: SpaceAllowance| matches!(room.limit, Limit::Reserve(keep_free) if room.bytes < keep_free);
+        let is_near_reserve =
+            |room: SpaceAllowance| matches!(room.limit, Limit::Reserve(keep_free) if room.bytes < keep_free);
         if self.space_above_reserve(&self.node.state(), replica).is_some_and(is_near_reserve)
             && let Err(refusal) = store.fold_superseded()
         {

@@ -39,7 +39,8 @@ pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 
 /// Returns true if the VM is off, or if no restart or image change since `earlier` could explain a lost dirty bitmap.
 fn is_same_run(earlier: &Frozen, now: &Frozen) -> bool {
-    let has_image = |image: &Image| earlier.images.iter().any(|old| old.target == image.target && old.path == image.path);
+    let has_image =
+        |image: &Image| earlier.images.iter().any(|old| old.target == image.target && old.path == image.path);
     let mut guest_images = now.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
     now.method == FreezeMethod::Off || (earlier.run == now.run && guest_images.all(has_image))
 }
@@ -96,7 +97,8 @@ impl SourceReader {
         // A full scan may find few enough changes for one spool, so do not switch to parts yet.
         let needs_scan = self.primary.vm.disks.iter().any(|disk| self.needs_full_scan(&instant, disk));
         backlog.in_round = !needs_scan;
-        let mut job = self.new_scan_job(instant.clone(), backlog, if needs_scan { SpoolLimit::Never } else { spool_limit });
+        let mut job =
+            self.new_scan_job(instant.clone(), backlog, if needs_scan { SpoolLimit::Never } else { spool_limit });
         job.skips_unchanged = request.skips_unchanged;
         if !needs_scan && !job.backlog.is_saved && !request.skips_unchanged {
             job.check_slice = self.slice_to_check(&instant).await?;

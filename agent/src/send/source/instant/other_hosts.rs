@@ -23,7 +23,7 @@ use crate::send::spool::Spool;
 const OBSERVATION_FILE: &str = "observation.json";
 
 /// Returns true if the VM is off and has a raw volume, on which writes by other hosts leave no trace.
-fn has_unwatched_volume(instant: &Instant) -> bool {
+fn has_untracked_raw_volume(instant: &Instant) -> bool {
     let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
     instant.frozen.method == FreezeMethod::Off
         && instant.originals.iter().any(|image| image.format == ImageFormat::Raw && is_volume(&image.path))
@@ -38,7 +38,7 @@ impl SourceReader {
         standstill: Standstill,
         instant: &Instant,
     ) -> Result<Option<Standstill>, Refusal> {
-        if !self.destination.allows_other_hosts() || !(instant.has_local_front || has_unwatched_volume(instant)) {
+        if !self.destination.allows_other_hosts() || !(instant.has_local_front || has_untracked_raw_volume(instant)) {
             return self.ensure_not_stale(spool, instant).await.map(|()| Some(standstill));
         }
         let current = self.observe_hosts(instant).await;
@@ -115,7 +115,7 @@ impl SourceReader {
                 && spool.record.told.iter().all(|point| point.taken_at < self.primary.created_at));
         if is_requested
             || !self.destination.allows_other_hosts()
-            || !(instant.may_be_outdated || has_unwatched_volume(instant))
+            || !(instant.may_be_outdated || has_untracked_raw_volume(instant))
         {
             return Ok(());
         }

@@ -150,7 +150,8 @@ impl ScanJob {
             stopped,
             began_nanos: unix_nanos(self.clock.as_ref()),
         });
-        let forgets_writes = planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
+        let forgets_writes =
+            planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
         let is_untouched =
             forgets_writes || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
         let reported = dirty_blocks(&source, views, spec)?;
@@ -234,7 +235,8 @@ impl ScanJob {
             } else {
                 let _reservation = folder.reserve_full_index(target, source)?;
                 let index_writer = indexes.begin(target, spec.bytes)?;
-                root = scan(source, number, Baseline::Index(&index), index_writer, self.clock.as_ref(), &mut sink)?.root;
+                root =
+                    scan(source, number, Baseline::Index(&index), index_writer, self.clock.as_ref(), &mut sink)?.root;
                 indexes.keep(target, &root)?;
                 is_replaced |=
                     self.detects_replaced && self.backlog.base.is_some() && !index.keeps_data_outside(&differing)?;

@@ -75,7 +75,8 @@ impl CheckCursor {
             let first = Self { started_at: now, position: None };
             return first.save(folder).map(|()| first);
         };
-        let position = words.next().and_then(|disk| disk.parse().ok()).zip(words.next().and_then(|offset| offset.parse().ok()));
+        let position =
+            words.next().and_then(|disk| disk.parse().ok()).zip(words.next().and_then(|offset| offset.parse().ok()));
         Ok(Self { started_at: UnixMillis(began), position })
     }
 

@@ -84,6 +84,7 @@ pub(super) async fn check_primary_site(
 /// Estimates the data loss on the assumption that `site` failed when it became unreachable.
 pub(super) fn estimate_loss_if_dead(context: &AgentContext, site: &Fqdn, prepared: &mut PreparedAction) {
     let point_and_outage = prepared.chosen_point.as_ref().zip(context.monitor.unreachable_since(site));
-    prepared.choice.if_died = point_and_outage.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since));
+    prepared.choice.if_died =
+        point_and_outage.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since));
     prepared.plan.loss_if_died = prepared.choice.if_died.map(Into::into);
 }

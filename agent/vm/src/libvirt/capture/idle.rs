@@ -31,14 +31,16 @@ impl IdleInstant {
         disks: &[&DiskImage],
         memory: &MemoryBitmaps,
     ) -> Option<Self> {
-        let (stored_disks, other_disks): (Vec<&DiskImage>, Vec<&DiskImage>) = disks.iter().partition(|disk| disk.tracked);
+        let (stored_disks, other_disks): (Vec<&DiskImage>, Vec<&DiskImage>) =
+            disks.iter().partition(|disk| disk.tracked);
         let is_clean = other_disks.iter().all(|disk| memory.dirty_bytes(disk.image.target.as_str(), since) == Some(0));
         if !is_clean || since.stamp.is_none() || since.stamp != modification_stamp(disks.iter().copied()) {
             return None;
         }
         let vm = vm_state.domain.id;
         let command = ["checkpoint-dumpxml", &vm.to_string(), &since.checkpoint, "--size", "--no-domain"];
-        let sizes = if stored_disks.is_empty() { String::new() } else { host.virsh.run(CHANGE, &command).await.ok()? };
+        let sizes =
+            if stored_disks.is_empty() { String::new() } else { host.virsh.run(CHANGE, &command).await.ok()? };
         let is_idle = stored_disks.iter().all(|disk| is_unwritten(&sizes, disk.image.target.as_str()));
         is_idle.then(|| Self {
             vm,
@@ -58,7 +60,8 @@ impl IdleInstant {
     pub(in crate::libvirt) async fn end(self, host: &Host, marks: Option<(Mark, Option<Mark>)>) {
         let Some((mark, keep)) = marks.filter(|(mark, _)| *mark != self.since.mark) else { return };
         let earlier_marks = self.marks.into_iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
-        let kept_marks: Vec<MarkRecord> = [MarkRecord { mark, ..self.since }].into_iter().chain(earlier_marks).collect();
+        let kept_marks: Vec<MarkRecord> =
+            [MarkRecord { mark, ..self.since }].into_iter().chain(earlier_marks).collect();
         if let Err(failure) = host.write_marks(self.vm, self.persistent, true, &kept_marks).await {
             tracing::warn!(vm = %self.vm, %failure, "cannot save the dirty bitmap state; the VM's disks will be resynced automatically");
         }

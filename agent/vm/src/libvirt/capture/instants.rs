@@ -341,8 +341,7 @@ impl Instants {
     pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
         self.untouched.forget(vm);
         let entry = self.catalog.get(vm)?;
-        if entry.domain.marks.is_empty() && entry.images.iter().flatten().all(|disk| disk.stored_bitmaps().is_empty())
-        {
+        if entry.domain.marks.is_empty() && entry.images.iter().flatten().all(|disk| disk.stored_bitmaps().is_empty()) {
             return Ok(());
         }
         let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());

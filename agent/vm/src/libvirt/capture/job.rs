@@ -24,7 +24,7 @@ use crate::libvirt::host::{DomainState, Host, XmlFile};
 use crate::libvirt::shutdown::kill_hung_qemu;
 use crate::libvirt::tracking::checkpoints::{Script, stale_bitmaps, write_checkpoint_xml};
 use crate::libvirt::tracking::marks::{BITMAP_PREFIX, MarkRecord, layers};
-use crate::libvirt::tracking::memory::{MemoryBitmaps, remove_unmarked};
+use crate::libvirt::tracking::memory::{MemoryBitmaps, remove_unmarked_bitmaps};
 use crate::libvirt::tracking::offline_marks;
 use crate::service::Image;
 use crate::xml::escaped;
@@ -103,7 +103,8 @@ impl Job {
             let covered_disks = disk_images.iter().filter(|disk| disk.tracked && since.layers(disk, watched).is_some());
             MarkRecord { disks: covered_disks.map(layers).collect(), ..since.clone() }
         });
-        let files = served_disks(&disk_images).map(|disk| host.scratch.file(number, disk.image.target.as_str())).collect();
+        let files =
+            served_disks(&disk_images).map(|disk| host.scratch.file(number, disk.image.target.as_str())).collect();
         let mut job = Self { vm, socket, new_bitmap, memory, vm_state, disks: disk_images, scratch_files: files };
         host.guard.arm(&job.job_cleanup())?;
         let opened = job.open(host, number, &path, since, request).await;
@@ -218,7 +219,8 @@ impl Job {
     /// Enables direct file reads for `views` whose changes are unknown, if QEMU tracks their writes from now on.
     async fn enable_direct_reads(&self, views: &mut [View]) {
         let (vm, tracked_targets) = (self.vm, self.memory.tracked_disks());
-        let may_read_directly = |(view, _): &(&mut View, _)| !view.is_tracked() && tracked_targets.contains(view.target.as_str());
+        let may_read_directly =
+            |(view, _): &(&mut View, _)| !view.is_tracked() && tracked_targets.contains(view.target.as_str());
         let views_with_images = views.iter_mut().zip(served_disks(&self.disks).map(|disk| disk.image.clone()));
         let (direct_views, images): (Vec<&mut View>, Vec<Image>) = views_with_images.filter(may_read_directly).unzip();
         if !direct_views.is_empty() {
@@ -316,7 +318,7 @@ impl Job {
     async fn force_end(&self, host: &Host) -> Result<(), Failure> {
         abort_job(&host.virsh, self.vm, &self.socket).await?;
         match self.bitmap_cleanup() {
-            Some(Cleanup::Bitmap(vm, name)) => remove_unmarked(&host.virsh, vm, &name).await,
+            Some(Cleanup::Bitmap(vm, name)) => remove_unmarked_bitmaps(&host.virsh, vm, &name).await,
             _ => Ok(()),
         }
     }

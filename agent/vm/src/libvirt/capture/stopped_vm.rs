@@ -76,8 +76,7 @@ struct Server {
 
 /// Fails if a QEMU holds write locks on all image files. The VM then runs on another host, whose agent may be down.
 async fn check_no_writer(disks: &[DiskImage]) -> Result<(), Refusal> {
-    let mut files: Vec<_> =
-        disks.iter().filter(|disk| !disk.read_only).map(|disk| disk.image.path.clone()).collect();
+    let mut files: Vec<_> = disks.iter().filter(|disk| !disk.read_only).map(|disk| disk.image.path.clone()).collect();
     crate::aside::blocking(move || {
         files.retain(|file| file.is_file());
         if files.is_empty() || !files.iter().all(|file| crate::qemu_locks::has_qemu_writer(file)) {
@@ -113,7 +112,8 @@ impl OfflineInstant {
         let stamps = Stamps::collect(host, vm, run, disk_images).await;
         let unchanged = since.is_some_and(|mark| offline_mark_cache.is_unchanged_since(vm, mark, &stamps));
         let skips_reading = unchanged && request.is_some_and(|request| request.skips_unchanged);
-        let overlays = since.map(|mark| host.last_writes.overlays_since(vm, mark, &stamps, disk_images)).unwrap_or_default();
+        let overlays =
+            since.map(|mark| host.last_writes.overlays_since(vm, mark, &stamps, disk_images)).unwrap_or_default();
         let mut instant = Self {
             vm,
             disks: disk_images.to_vec(),
@@ -168,7 +168,8 @@ impl OfflineInstant {
                 return Ok(view);
             }
             let server = json!({ "type": "unix", "path": view.socket });
-            disk_options = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
+            disk_options =
+                json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": view.export } });
         }
         // `qemu-nbd` cannot merge a bitmap that spans several layers.
         let is_in_top_layer = |since: &&MarkRecord| {
@@ -177,7 +178,10 @@ impl OfflineInstant {
         };
         let (file, bitmap) = match overlay {
             Some(overlay) => (overlay_options(overlay, &disk_options), Some(WITNESS_BITMAP.to_owned())),
-            None => (disk_options.clone(), self.since.as_ref().filter(is_in_top_layer).map(|since| since.checkpoint.clone())),
+            None => (
+                disk_options.clone(),
+                self.since.as_ref().filter(is_in_top_layer).map(|since| since.checkpoint.clone()),
+            ),
         };
         match self.start_nbd_server(host, &disk.image, &file, bitmap.as_deref()).await {
             Err(refusal) if bitmap.is_some() => {

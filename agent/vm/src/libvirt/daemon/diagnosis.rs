@@ -21,7 +21,9 @@ pub(in crate::libvirt) async fn diagnose(virsh: &Virsh, commands: &[&[&str]], fa
     let words = commands.concat();
     let vms: BTreeSet<VmId> = words.iter().filter_map(|word| word.parse().ok()).collect();
     let (Some(vm), 1, Trouble::Other) = (vms.first(), vms.len(), failure.trouble) else { return failure };
-    let trouble = classify(virsh, &vm.to_string(), &words, &failure.said).await.unwrap_or_else(|query_failure| query_failure.trouble);
+    let trouble = classify(virsh, &vm.to_string(), &words, &failure.said)
+        .await
+        .unwrap_or_else(|query_failure| query_failure.trouble);
     Failure { trouble, ..failure }
 }
 

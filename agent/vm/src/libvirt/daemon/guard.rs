@@ -30,7 +30,7 @@ use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::codes;
 use crate::libvirt::replicas::hook::is_helper;
 use crate::libvirt::tracking::checkpoints::remove_checkpoints;
-use crate::libvirt::tracking::memory::{cancel_witness_jobs, remove_unmarked};
+use crate::libvirt::tracking::memory::{cancel_witness_jobs, remove_unmarked_bitmaps};
 
 /// The name prefix of this service's sockets.
 pub(in crate::libvirt) const SOCKET_PREFIX: &str = "lf-";
@@ -282,12 +282,12 @@ pub(in crate::libvirt) async fn run_cleanup(virsh: &Virsh, cleanup: &Cleanup) {
         let is_done = match cleanup {
             Cleanup::Job(vm, socket) => abort_job(virsh, *vm, socket).await.is_ok(),
             Cleanup::Server(pid, socket) => terminate_server(*pid, socket),
-            Cleanup::Bitmap(vm, name) => remove_unmarked(virsh, *vm, name).await.is_ok(),
+            Cleanup::Bitmap(vm, name) => remove_unmarked_bitmaps(virsh, *vm, name).await.is_ok(),
             Cleanup::Witnesses(vm) => cancel_witness_jobs(virsh, *vm).await.is_ok(),
             Cleanup::Helper(id) => destroy_helper(virsh, *id).await.is_ok(),
             Cleanup::Paused(vm) => try_resume(virsh, *vm).await,
             Cleanup::Frozen(vm) => {
-                run_agent_command(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_unfrozen(&failure))
+                run_agent_command(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_thaw_unneeded(&failure))
             }
         };
         if is_done || cleanup.vm().is_some_and(|vm| !has_qemu(vm)) {
@@ -331,7 +331,7 @@ pub(in crate::libvirt) async fn run_agent_command(virsh: &Virsh, vm: VmId, comma
 }
 
 /// Returns true if `failure` shows that Landfall has no freeze to undo.
-pub(in crate::libvirt) fn is_unfrozen(failure: &Failure) -> bool {
+pub(in crate::libvirt) fn is_thaw_unneeded(failure: &Failure) -> bool {
     matches!(
         failure.trouble,
         Trouble::GuestAgentAbsent | Trouble::GuestAgentRefuses | Trouble::NoDomain | Trouble::NotRunning

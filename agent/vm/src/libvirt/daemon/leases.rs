@@ -14,7 +14,10 @@ use crate::codes;
 
 /// Reads the service's `lines`, and calls `run_cleanup` for each cleanup that stays armed past its time limit, or
 /// *lease*. Returns the cleanups still armed at EOF.
-pub(super) async fn track_leases(mut lines: mpsc::Receiver<String>, run_cleanup: impl AsyncFn(Cleanup)) -> BTreeSet<Cleanup> {
+pub(super) async fn track_leases(
+    mut lines: mpsc::Receiver<String>,
+    run_cleanup: impl AsyncFn(Cleanup),
+) -> BTreeSet<Cleanup> {
     let expire = async |cleanup: Cleanup| {
         let Some(lease) = cleanup.lease() else { return };
         sleep(lease).await;

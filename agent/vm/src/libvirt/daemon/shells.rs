@@ -82,7 +82,8 @@ impl ShellPool {
         let is_for_other_daemon = |command: &&[&str]| {
             command.first().is_some_and(|verb| FORWARDED_PREFIXES.iter().any(|kind| verb.starts_with(kind)))
         };
-        if !is_printable || commands.iter().any(is_for_other_daemon) || build_script(0, commands).len() > MAX_LINE_BYTES {
+        if !is_printable || commands.iter().any(is_for_other_daemon) || build_script(0, commands).len() > MAX_LINE_BYTES
+        {
             return None;
         }
         let held_inode = held_fd.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);

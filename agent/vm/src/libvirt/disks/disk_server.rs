@@ -65,7 +65,8 @@ struct HelperName {
 impl HelperNames {
     fn reserve(&self) -> HelperName {
         let mut used_numbers = self.0.lock();
-        let number = (1..=used_numbers.len()).find(|number| !used_numbers.contains(number)).unwrap_or(used_numbers.len() + 1);
+        let number =
+            (1..=used_numbers.len()).find(|number| !used_numbers.contains(number)).unwrap_or(used_numbers.len() + 1);
         used_numbers.insert(number);
         HelperName { all: self.clone(), number }
     }
@@ -306,8 +307,9 @@ impl OpenImages {
     pub(in crate::libvirt) async fn close(&self, vm: Option<VmId>) {
         let closing: Vec<Helper> = {
             let mut all = self.0.lock();
-            let (closing, remaining): (BTreeMap<_, _>, _) =
-                std::mem::take(&mut *all).into_iter().partition(|((helper_vm, ..), _)| vm.is_none_or(|vm| vm == *helper_vm));
+            let (closing, remaining): (BTreeMap<_, _>, _) = std::mem::take(&mut *all)
+                .into_iter()
+                .partition(|((helper_vm, ..), _)| vm.is_none_or(|vm| vm == *helper_vm));
             *all = remaining;
             closing.into_values().collect()
         };

@@ -125,7 +125,7 @@ fn check_disk_kind(disk: &Disk) -> Result<(), Refusal> {
 }
 
 /// Fails if a network or encrypted disk cannot be read. Called before a helper domain is started for it.
-pub(super) fn check_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
+pub(super) fn check_qemu_only_disk(disk: &Disk, uses_monitor: bool) -> Result<(), Refusal> {
     check_disk_kind(disk)?;
     let (why, remedy) = match (disk.read_only, uses_monitor) {
         (true, _) => ("cannot be replicated, because it is read-only and only QEMU can open it", exclude_hint(disk)),
@@ -142,7 +142,7 @@ pub(super) fn check_indirect(disk: &Disk, uses_monitor: bool) -> Result<(), Refu
 }
 
 /// Describes a disk of size `bytes` that only QEMU can open. It is served as raw data, whatever its format.
-pub(in crate::libvirt) fn describe_indirect(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
+pub(in crate::libvirt) fn describe_qemu_only_disk(disk: &Disk, bytes: u64) -> Result<DiskImage, Refusal> {
     let image = Image { target: disk.target.parse()?, path: path(disk)?, format: ImageFormat::Raw, bytes };
     Ok(DiskImage {
         read_only: false,
@@ -272,14 +272,9 @@ pub(in crate::libvirt) fn replication_error(
         errors.push(Refusal::new(Class::Refused, codes::NVDIMM, why).field("memory").remedy(remedy));
     }
     errors.extend(
-        inspected
-            .iter()
-            .flatten()
-            .filter(|disk| is_encrypted(&disk.image.path))
-            .map(unencrypted_replica_error),
+        inspected.iter().flatten().filter(|disk| is_encrypted(&disk.image.path)).map(unencrypted_replica_error),
     );
-    let mut untracked_disks: Vec<&DiskImage> =
-        inspected.iter().flatten().filter(|disk| disk.is_untracked()).collect();
+    let mut untracked_disks: Vec<&DiskImage> = inspected.iter().flatten().filter(|disk| disk.is_untracked()).collect();
     // Reject the largest disks, until the remaining ones fit within the limit.
     untracked_disks.sort_by_key(|disk| disk.image.bytes);
     let mut bytes = 0;
@@ -442,8 +437,10 @@ mod tests {
     #[test]
     fn a_chain_at_the_limit_of_its_daemon_gets_no_job() {
         let is_refused = |files, version| {
-            let found =
-                DiskImage { layers: vec![Layer::default(); files], ..describe_indirect(&disk(|_| {}), 1).unwrap() };
+            let found = DiskImage {
+                layers: vec![Layer::default(); files],
+                ..describe_qemu_only_disk(&disk(|_| {}), 1).unwrap()
+            };
             check_chain_length(&found, version).is_err()
         };
         assert!(is_refused(25, Some((11, 3))) && is_refused(25, None));
@@ -470,7 +467,7 @@ mod tests {
     #[test]
     fn an_encrypted_disk_needs_consent_unless_it_is_excluded_or_replicated_already() {
         let found = ["vda", "vdb"].map(|target| {
-            describe_indirect(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40)
+            describe_qemu_only_disk(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40)
         });
         let (domain, vdb) = (parse(EXAMPLE), ["vdb".parse().unwrap()]);
         let refusal = replication_error(&domain, &found);

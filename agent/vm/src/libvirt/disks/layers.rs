@@ -101,8 +101,11 @@ fn find_extension(header: &[u8], mut at: usize, wanted_kind: u64) -> Option<&[u8
 }
 
 fn read_bitmaps(file: &File, extension: &[u8]) -> Option<Vec<(String, bool)>> {
-    let directory =
-        read_bytes_at(file, read_be_uint(extension, 16, 8)?, read_be_uint(extension, 8, 8)?.min(MAX_DIRECTORY_BYTES) as usize)?;
+    let directory = read_bytes_at(
+        file,
+        read_be_uint(extension, 16, 8)?,
+        read_be_uint(extension, 8, 8)?.min(MAX_DIRECTORY_BYTES) as usize,
+    )?;
     let mut at = 0;
     let entries = std::iter::from_fn(|| {
         let entry = directory.get(at..)?;

@@ -40,7 +40,9 @@ pub(in crate::libvirt) fn may_write(vm: VmId, image: &Path) -> bool {
     let device = identity(image);
     // Do not stat QEMU's other files, which may be on a hung mount.
     let is_node = |descriptor: &PathBuf| fs::read_link(descriptor).is_ok_and(|name| name.starts_with("/dev"));
-    let nodes: Vec<PathBuf> =
-        open_descriptors(vm).into_iter().filter(|descriptor| is_node(descriptor) && identity(descriptor) == device).collect();
+    let nodes: Vec<PathBuf> = open_descriptors(vm)
+        .into_iter()
+        .filter(|descriptor| is_node(descriptor) && identity(descriptor) == device)
+        .collect();
     nodes.is_empty() || !nodes.iter().all(|node| is_unlocked(node))
 }

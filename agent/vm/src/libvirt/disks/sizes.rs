@@ -53,14 +53,14 @@ impl SizeCache {
 impl Host {
     /// Returns the size of a network or encrypted `disk`, or `None` for any other disk. With `refresh`, a running QEMU
     /// is queried even if the size is cached.
-    pub(in crate::libvirt) async fn indirect_size(
+    pub(in crate::libvirt) async fn qemu_only_disk_size(
         self: &Arc<Self>,
         domain: &Domain,
         disk: &Disk,
         refresh: bool,
     ) -> Option<Result<u64, Refusal>> {
         let path = image::path(disk).ok().filter(|path| is_indirect(path))?;
-        if let Err(refusal) = image::check_indirect(disk, self.uses_monitor) {
+        if let Err(refusal) = image::check_qemu_only_disk(disk, self.uses_monitor) {
             return Some(Err(refusal));
         }
         let (vm, cached) = (domain.id.to_string(), self.sizes.measured.lock().get(&path).cloned());

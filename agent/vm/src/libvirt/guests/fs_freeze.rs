@@ -13,7 +13,7 @@ use landfall_proto::seam::Time;
 
 use crate::codes;
 use crate::instant::Note;
-use crate::libvirt::daemon::guard::{self, Cleanup, MAX_FREEZE_TIME, is_unfrozen, run_agent_command};
+use crate::libvirt::daemon::guard::{self, Cleanup, MAX_FREEZE_TIME, is_thaw_unneeded, run_agent_command};
 use crate::libvirt::daemon::virsh::Trouble;
 use crate::libvirt::host::Host;
 
@@ -52,7 +52,7 @@ impl FrozenGuest {
         let Err(failure) = run_agent_command(&host.guard.guarded_virsh(&host.virsh), vm, "domfsfreeze").await else {
             return Ok(guest);
         };
-        if is_unfrozen(&failure) {
+        if is_thaw_unneeded(&failure) {
             guest.release()
         } else {
             guest.thaw_in_background()

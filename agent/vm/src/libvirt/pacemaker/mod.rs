@@ -279,7 +279,8 @@ impl Pacemaker {
     ) -> Result<(), Refusal> {
         let (vm, state) = (entry.domain.id, (entry.run, entry.domain.disks.clone()));
         let is_handed_over = fs::metadata(self.state_file(vm, "xml")).is_ok_and(|file| file.len() == 0);
-        let needs_saved_copy = is_handed_over || !entry.domain.marks.is_empty() || self.confirmed_locks.lock().contains(&vm);
+        let needs_saved_copy =
+            is_handed_over || !entry.domain.marks.is_empty() || self.confirmed_locks.lock().contains(&vm);
         if !needs_saved_copy || (saved_states.get(&vm) == Some(&state) && !is_handed_over) {
             return Ok(());
         }

@@ -32,7 +32,7 @@ fn host_features(root: &Path) -> Option<Vec<&'static str>> {
     for line in lines {
         if line.starts_with("flags") {
             let words = format!("{vendor} {line}");
-            return Some(filter_relevant(&words).filter(|name| !is_withheld(root, name)).collect());
+            return Some(filter_relevant(&words).filter(|name| !is_nesting_disabled_for(root, name)).collect());
         }
         if line.starts_with("vendor_id") {
             vendor = line;
@@ -42,7 +42,7 @@ fn host_features(root: &Path) -> Option<Vec<&'static str>> {
 }
 
 /// Returns true if `feature` needs nested virtualization, and this host has turned that off.
-fn is_withheld(root: &Path, feature: &str) -> bool {
+fn is_nesting_disabled_for(root: &Path, feature: &str) -> bool {
     NESTING_MODULES.iter().filter(|(name, _)| *name == feature).any(|(_, module)| {
         let nested = fs::read_to_string(root.join(format!("sys/module/{module}/parameters/nested")));
         nested.is_ok_and(|nested| matches!(nested.trim(), "N" | "0"))

@@ -125,7 +125,7 @@ impl Host {
             health::parse_version(output_field(&host.software, "Running against daemon:").unwrap_or_default());
         let answer = virsh.run(ASK, &host.domcapabilities_command(domain)).await?;
         host.parse_domain_capabilities(answer.trim())?;
-        host.offers.read_files(root);
+        host.offers.read_cpu_features_and_huge_pages(root);
         host.find_firmware(root);
         host.renamed.clone_from(renamed);
         host.time_zone = time_zone(root);
@@ -137,13 +137,13 @@ impl Host {
             let kind = if entry.path().join("bridge").is_dir() { &mut host.bridges } else { &mut host.interfaces };
             kind.insert(name);
         }
-        host.read_lists(virsh, domain).await?;
+        host.read_networks_secrets_and_filters(virsh, domain).await?;
         host.described = Network::read_all(virsh, &host, domain).await?;
         Ok(host)
     }
 
     /// Lists the networks, secrets and filters. A failed query is an error only if `domain` may need that list.
-    async fn read_lists(&mut self, virsh: &Virsh, domain: &Element) -> Result<(), Refusal> {
+    async fn read_networks_secrets_and_filters(&mut self, virsh: &Virsh, domain: &Element) -> Result<(), Refusal> {
         let has_bridge = |adapter: &&Element| {
             self.renamed.is_empty()
                 && adapter.of_child("source", "bridge").is_some_and(|name| self.bridges.contains(name))

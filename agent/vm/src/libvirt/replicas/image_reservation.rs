@@ -29,7 +29,12 @@ impl Replicas {
     }
 
     /// Implements [`VmService::reserve_images`](crate::VmService::reserve_images). `host_vms` lists this host's VMs.
-    pub async fn reserve_images(&self, vm: VmId, reservation: Reservation, host_vms: Vec<VmReport>) -> Result<(), Refusal> {
+    pub async fn reserve_images(
+        &self,
+        vm: VmId,
+        reservation: Reservation,
+        host_vms: Vec<VmReport>,
+    ) -> Result<(), Refusal> {
         let (Reservation { images, terms }, hook) = (reservation, self.hook.clone());
         let are_retired_images = !terms.for_other_node && !terms.in_place;
         if !images.is_empty() {

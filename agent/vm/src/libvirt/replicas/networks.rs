@@ -34,7 +34,8 @@ impl Network {
     ) -> Result<BTreeMap<String, Self>, Failure> {
         let sources = domain.all("devices/interface/source");
         let source_names = sources.iter().flat_map(|source| &source.attributes).map(|(_, name)| name);
-        let names = BTreeSet::from_iter(source_names.chain(host.renamed.values()).filter_map(|name| host.networks.get(name)));
+        let names =
+            BTreeSet::from_iter(source_names.chain(host.renamed.values()).filter_map(|name| host.networks.get(name)));
         let mut networks = BTreeMap::new();
         for name in names.into_iter().take(NETWORKS_MAX) {
             let xml = virsh.run(ASK, &["net-dumpxml", "--network", name]).await?;

@@ -32,7 +32,7 @@ pub struct Offers {
 
 impl Offers {
     /// Reads the CPU features and free huge pages, which libvirt's capabilities omit. Performs brief blocking I/O.
-    pub(super) fn read_files(&mut self, root: &Path) {
+    pub(super) fn read_cpu_features_and_huge_pages(&mut self, root: &Path) {
         let text = fs::read_to_string(root.join(CPU_FEATURES_FILE)).unwrap_or_default();
         if let Ok(features) = Document::parse(&text) {
             let feature_nodes =

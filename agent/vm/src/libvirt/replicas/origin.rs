@@ -55,7 +55,9 @@ impl Origin {
     /// Returns the fallback XML, if any, merged with the user's changes in the `current` definition.
     pub(super) fn adapted_xml(&self, current: &str) -> Result<Option<String>, Refusal> {
         let Some(Record { print: Some(baseline), adapted: Some(adapted), .. }) = self.read()? else { return Ok(None) };
-        Ok(Some(merge(&Element::domain(&baseline)?, &Element::domain(current)?, &Element::domain(&adapted)?).to_string()))
+        Ok(Some(
+            merge(&Element::domain(&baseline)?, &Element::domain(current)?, &Element::domain(&adapted)?).to_string(),
+        ))
     }
 
     pub(super) fn remove(&self) -> Result<(), Refusal> {
@@ -78,7 +80,8 @@ impl Origin {
             return Ok(());
         };
         let baseline = parse_stripped(baseline.as_deref().unwrap_or(&machine.xml))?;
-        (machine.xml, machine.is_original) = (merge(&baseline, &current, &parse_stripped(&original)?).to_string(), true);
+        (machine.xml, machine.is_original) =
+            (merge(&baseline, &current, &parse_stripped(&original)?).to_string(), true);
         Ok(())
     }
 

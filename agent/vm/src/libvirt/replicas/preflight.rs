@@ -109,7 +109,7 @@ impl Replicas {
             return Ok(cached.verdict.clone());
         }
         let verdict = self.run_preflight(vm, candidate, &newest).await?;
-        let is_clean = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(awaits_remedy);
+        let is_clean = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(depends_on_host_state);
         let expires_at = Instant::now() + if is_clean { CLEAN_RESULT_TTL } else { PROBLEM_RESULT_TTL };
         self.preflights().remove(&vm);
         if verdict.pending.is_none() && candidate.freshness == Freshness::Recent {
@@ -209,7 +209,7 @@ impl Replicas {
 }
 
 /// Returns true if `note` depends on host state that can change at any time, such as a network, firmware or a mount.
-fn awaits_remedy(note: &Note) -> bool {
+fn depends_on_host_state(note: &Note) -> bool {
     let is_curable_loss = admission::is_loss(note) && note.code != codes::CPU_FEATURES;
     is_curable_loss || [codes::DISK_STAYED, codes::NOT_TRIED].contains(&&*note.code)
 }
@@ -270,7 +270,8 @@ fn load_newest_point(folder: &Path) -> Result<Option<NewestPoint>, Refusal> {
 fn placeholder_wanted(vm: VmId, machine: &Machine, targets: &[String]) -> Wanted {
     let path = |name: &str| Path::new("/").join(name);
     let disks = targets.iter().filter(|target| is_disk_of_guest(target));
-    let large_files = boot_disk::FILE_NAMES.into_iter().filter(|_| targets.iter().any(|target| target == boot_disk::TARGET));
+    let large_files =
+        boot_disk::FILE_NAMES.into_iter().filter(|_| targets.iter().any(|target| target == boot_disk::TARGET));
     Wanted {
         name: vm.to_string(),
         id: vm,
@@ -299,7 +300,7 @@ mod tests {
     fn lost_cpu_features_do_not_hasten_the_next_check() {
         let note =
             |code: &str| Note { vm: Note::HOST, code: code.to_owned(), message: String::new(), remedy: String::new() };
-        assert!(awaits_remedy(&note(codes::ADAPTER_UNCONNECTED)));
-        assert!(!awaits_remedy(&note(codes::CPU_FEATURES)));
+        assert!(depends_on_host_state(&note(codes::ADAPTER_UNCONNECTED)));
+        assert!(!depends_on_host_state(&note(codes::CPU_FEATURES)));
     }
 }

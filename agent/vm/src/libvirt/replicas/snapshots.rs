@@ -72,7 +72,8 @@ fn has_same_images(retired: &str, current: &str) -> bool {
         return false;
     };
     let present = |old: &domain::Disk| current.disks.iter().find(|disk| disk.target == old.target);
-    let source_matches: Vec<bool> = retired.disks.iter().filter_map(|old| Some(present(old)?.source == old.source)).collect();
+    let source_matches: Vec<bool> =
+        retired.disks.iter().filter_map(|old| Some(present(old)?.source == old.source)).collect();
     !source_matches.is_empty() && !source_matches.contains(&false)
 }
 

@@ -95,7 +95,8 @@ impl Trial {
         let variables_bytes = self.variables.as_ref().map(Vec::len);
         // The TPM state itself is not in the key, or each of the guest's writes to its TPM would cause a trial.
         let tpm_owner = (!self.tpm.is_empty()).then_some(self.vm);
-        let key = format!("{} {} {:?} {variables_bytes:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
+        let key =
+            format!("{} {} {:?} {variables_bytes:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
         blake3::hash(key.as_bytes()).into()
     }
 

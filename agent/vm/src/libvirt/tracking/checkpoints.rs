@@ -132,7 +132,9 @@ pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ende
     // List the checkpoints first. The job that created one is then either still open, or has written its mark.
     let names = list_checkpoints(virsh, &id).await?;
     if names.is_empty()
-        || job_socket(virsh, vm).await?.is_some_and(|socket| socket.starts_with(SOCKET_PREFIX) && socket != ended_socket)
+        || job_socket(virsh, vm)
+            .await?
+            .is_some_and(|socket| socket.starts_with(SOCKET_PREFIX) && socket != ended_socket)
     {
         return Ok(());
     }
@@ -146,7 +148,9 @@ pub(in crate::libvirt) async fn remove_checkpoints(virsh: &Virsh, vm: VmId, ende
         script.add("checkpoint-delete", vm, &[name, "--metadata"]);
     }
     match script.run(virsh).await {
-        Err(failure) if list_checkpoints(virsh, &id).await?.iter().any(|remaining| names.contains(remaining)) => Err(failure),
+        Err(failure) if list_checkpoints(virsh, &id).await?.iter().any(|remaining| names.contains(remaining)) => {
+            Err(failure)
+        }
         _ => Ok(()),
     }
 }

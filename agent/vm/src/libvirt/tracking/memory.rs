@@ -166,7 +166,8 @@ impl MemoryBitmaps {
     /// Returns the node and name of each in-memory Landfall bitmap that no mark in `kept` refers to.
     pub(in crate::libvirt) fn stale_bitmaps(&self, kept: &[MarkRecord]) -> Vec<(&str, &str)> {
         let existing = self.nodes.iter().flat_map(|node| {
-            let ours = node.bitmaps.iter().filter(|bitmap| !bitmap.persistent && bitmap.name.starts_with(BITMAP_PREFIX));
+            let ours =
+                node.bitmaps.iter().filter(|bitmap| !bitmap.persistent && bitmap.name.starts_with(BITMAP_PREFIX));
             ours.map(|bitmap| (node.name.as_str(), bitmap.name.as_str()))
         });
         let created = self
@@ -186,7 +187,7 @@ impl MemoryBitmaps {
 }
 
 /// Removes the in-memory bitmaps `name` of `vm`, unless a mark refers to them. Returns only retryable errors.
-pub(in crate::libvirt) async fn remove_unmarked(virsh: &Virsh, vm: VmId, name: &str) -> Result<(), Failure> {
+pub(in crate::libvirt) async fn remove_unmarked_bitmaps(virsh: &Virsh, vm: VmId, name: &str) -> Result<(), Failure> {
     let removed = async {
         let xml = virsh.run(ASK, &["dumpxml", &vm.to_string()]).await?;
         if Domain::parse(&xml).is_ok_and(|domain| domain.marks.iter().any(|mark| mark.checkpoint == name)) {

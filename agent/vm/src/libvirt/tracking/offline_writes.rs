@@ -125,7 +125,10 @@ impl OfflineMarks {
 
     /// Returns true if `current_stamps` equal those recorded for `mark`.
     pub(in crate::libvirt) fn is_unchanged_since(&self, vm: VmId, mark: Mark, current_stamps: &Stamps) -> bool {
-        self.0.lock().get(&vm).is_some_and(|(saved_mark, saved_stamps)| *saved_mark == mark && saved_stamps == current_stamps)
+        self.0
+            .lock()
+            .get(&vm)
+            .is_some_and(|(saved_mark, saved_stamps)| *saved_mark == mark && saved_stamps == current_stamps)
     }
 
     pub(in crate::libvirt) fn forget(&self, vm: VmId) {

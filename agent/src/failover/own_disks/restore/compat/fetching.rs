@@ -176,7 +176,7 @@ impl Restores {
     ) -> Result<(), Refusal> {
         // The replica may have moved to another host, which lacks a recovery point that was built from a rewind point.
         self.request_point(primary, Some(target)).await?;
-        let mut session = self.disks.connect_to_holder(primary).await?;
+        let mut session = self.disks.connect_to_replica_host(primary).await?;
         let max_frame = Alpn::Data.frame_max();
         let lost_error = |error| fetch_session::connection_lost_error(&primary.to, &error);
         frame::send(&mut session.send, &hello, max_frame).await.map_err(lost_error)?;

@@ -76,7 +76,7 @@ impl Restores {
         let report = self.local.primary_report(vm).await?;
         let mapping = self.match_disks(&restore.primary, &report, new_point.content.clone(), wanted);
         let mapping = self.until_cancelled(restore, mapping).await?;
-        let plan = self.plan_matched(&mapping, &restore.choices).await?;
+        let plan = self.plan_mapped_disks(&mapping, &restore.choices).await?;
         let disks = mapping.disks_to_write(&plan);
         let mut legacy_plan = LegacyPlan {
             token: restore.token,
@@ -143,7 +143,7 @@ impl Restores {
         let (report, new_point) = self.take_final_point(restore).await?;
         let mapping = self.match_disks(&restore.primary, &report, new_point.content.clone(), &wanted);
         let mapping = self.until_cancelled(restore, mapping).await?;
-        let plan = self.plan_matched(&mapping, &restore.choices).await?;
+        let plan = self.plan_mapped_disks(&mapping, &restore.choices).await?;
         self.label_undo_point(restore, &new_point).await?;
         let legacy_plan = LegacyPlan {
             token: restore.token,

@@ -112,7 +112,9 @@ impl Restores {
         mut legacy_plan: LegacyPlan,
         volumes: &Volumes,
     ) -> Result<LegacyPlan, Refusal> {
-        let Some(parts) = legacy_plan.parts.clone().filter(|parts| parts.checked.is_none()) else { return Ok(legacy_plan) };
+        let Some(parts) = legacy_plan.parts.clone().filter(|parts| parts.checked.is_none()) else {
+            return Ok(legacy_plan);
+        };
         let next = self.fetch_log(vm, &legacy_plan).await?;
         let log = self.disks.log_path(vm);
         let sender = self.senders.sender_folder(vm);

@@ -57,7 +57,7 @@ impl Restores {
                 self.match_disks(primary, &report, new_point.content.clone(), wanted).await?
             }
         };
-        let plan = self.plan_matched(&mapping, &RunChoices::default()).await?;
+        let plan = self.plan_mapped_disks(&mapping, &RunChoices::default()).await?;
         Ok([plan.notes(), self.restore_warnings(&report, &plan).await?].concat())
     }
 }
@@ -69,5 +69,7 @@ pub(in crate::failover::own_disks::restore) fn match_by_name(
 ) -> Vec<SameDisk> {
     let targets = wanted.iter().map(|(disk, _)| &disk.target).filter(|target| is_disk_of_guest(target.as_str()));
     let common_targets = targets.filter(|target| present.disks.iter().any(|(disk, _)| disk == *target));
-    common_targets.map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None }).collect()
+    common_targets
+        .map(|target| SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None })
+        .collect()
 }

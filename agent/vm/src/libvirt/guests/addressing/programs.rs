@@ -85,7 +85,8 @@ fn powershell(command: &str) -> GuestCommand {
 pub(super) fn windows_commands(adapters: &[Adapter], interfaces: &[Interface]) -> Vec<GuestCommand> {
     let servers = adapters.iter().flat_map(|adapter| &adapter.network.dns).map(ToString::to_string);
     let servers = servers.collect::<Vec<_>>().join(";");
-    let dns_command = (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{WINDOWS_DNS_SCRIPT}")));
+    let dns_command =
+        (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{WINDOWS_DNS_SCRIPT}")));
     let addresses = netsh_arguments(adapters, interfaces).into_iter();
     dns_command
         .into_iter()
@@ -149,7 +150,9 @@ pub(super) fn parse_report(output: &str) -> Vec<GuestAdapter> {
             (["nameserver", server, ..], _) => servers.extend(server.parse::<IpAddr>()),
             (["default", ..], Some(adapter)) => {
                 let gateway = after(&["via"]).parse::<IpAddr>().ok();
-                [&mut adapter.fixed, &mut adapter.leased].into_iter().for_each(|settings| settings.gateways.extend(gateway));
+                [&mut adapter.fixed, &mut adapter.leased]
+                    .into_iter()
+                    .for_each(|settings| settings.gateways.extend(gateway));
             }
             (_, Some(adapter)) => match after(&["inet", "inet6"]).parse::<HostAddress>().ok().filter(is_global) {
                 Some(address) if !words.contains(&"dynamic") => adapter.fixed.addresses.push(address),

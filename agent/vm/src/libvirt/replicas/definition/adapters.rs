@@ -172,7 +172,8 @@ impl Derivation<'_> {
         let takes_tags = match kind {
             "bridge" => host.interfaces.contains(name) || filters_vlans(name),
             "direct" => adapter.of_child("source", "mode") == Some("passthrough"),
-            _ => network.is_some_and(|net| net.is_switch || net.is_card || net.bridge.as_deref().is_some_and(filters_vlans)),
+            _ => network
+                .is_some_and(|net| net.is_switch || net.is_card || net.bridge.as_deref().is_some_and(filters_vlans)),
         };
         (adapter.child("vlan").is_some() && !takes_tags).then(|| {
             format!(

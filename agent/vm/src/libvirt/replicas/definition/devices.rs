@@ -48,7 +48,8 @@ impl Derivation<'_> {
         }
         if let Some(seed) = &self.wanted.seed {
             // Search from `vdz` backwards, so that the guest's existing disks keep their names.
-            let free_target = ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
+            let free_target =
+                ('a'..='z').rev().map(|letter| format!("vd{letter}")).find(|name| !targets.contains(name));
             let mut disk = default_disk(free_target.as_deref().unwrap_or("vdzz"));
             disk.children.extend([
                 Element::new("driver").with("name", "qemu").with("type", "raw"),
@@ -217,7 +218,8 @@ pub(super) fn remove_duplicate_addresses(devices: &mut Element) {
         let bus = device.of_child("target", "bus").map(str::to_owned);
         device.children.retain(|part| {
             let is_drive = part.is("type", &["drive"]);
-            let is_address_or_order = part.name == "boot" || part.name == "address" && (is_drive || part.is("type", &["pci"]));
+            let is_address_or_order =
+                part.name == "boot" || part.name == "address" && (is_drive || part.is("type", &["pci"]));
             !is_address_or_order
                 || used_addresses.insert((
                     bus.clone().filter(|_| is_drive),

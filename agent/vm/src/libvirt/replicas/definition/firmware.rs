@@ -13,7 +13,8 @@ const AUTO_NVRAM_SINCE: (u32, u32) = (9, 0);
 impl Derivation<'_> {
     pub(super) fn adapt_firmware(&mut self, domain: &mut Element) {
         let os = domain.ensure("os");
-        let defined_path = os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
+        let defined_path =
+            os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
         let has_defined_path = defined_path.is_some();
         let loader_path = defined_path.or_else(|| self.loader.clone());
         let size = |path: &String| match has_defined_path || self.trusted {
@@ -50,7 +51,8 @@ impl Derivation<'_> {
             .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|image| image.variables == bytes));
         // Code and variables together fill the flash, whose size is a power of two.
         let fills_flash = |code: u64| raw_variables_bytes.is_some_and(|bytes| (code + bytes).is_power_of_two());
-        let usable_loader = loader_file.filter(|(_, code)| has_defined_path || fills_flash(*code) && !(is_auto && fits_installed_firmware));
+        let usable_loader = loader_file
+            .filter(|(_, code)| has_defined_path || fills_flash(*code) && !(is_auto && fits_installed_firmware));
         let local_nvram =
             os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
         let local_nvram = local_nvram.filter(|file| self.is_local && !file.is_empty());
@@ -60,13 +62,17 @@ impl Derivation<'_> {
             // The other site may have given the VM firmware of another size.
             Some((_, code)) if has_defined_path => {
                 let expected = local_nvram_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.file_size));
-                raw_variables_bytes.is_none() || expected.map_or(fills_flash(*code), |bytes| raw_variables_bytes == Some(bytes))
+                raw_variables_bytes.is_none()
+                    || expected.map_or(fills_flash(*code), |bytes| raw_variables_bytes == Some(bytes))
             }
             Some(_) => true,
             None => fits_installed_firmware,
         };
-        let local_nvram_fits = has_own_firmware || self.result.keeps_variables && (raw_variables_bytes.is_none() || raw_variables_bytes == local_nvram_bytes);
-        self.result.own_variables = local_nvram.filter(|_| local_nvram_bytes.is_some() && local_nvram_fits).map(Into::into);
+        let local_nvram_fits = has_own_firmware
+            || self.result.keeps_variables
+                && (raw_variables_bytes.is_none() || raw_variables_bytes == local_nvram_bytes);
+        self.result.own_variables =
+            local_nvram.filter(|_| local_nvram_bytes.is_some() && local_nvram_fits).map(Into::into);
         if usable_loader.is_none() && !host.uefi {
             let remedy = "run `apt install ovmf` on Debian and Ubuntu, or `dnf install edk2-ovmf` on RHEL";
             self.add_obstacle(
@@ -122,7 +128,8 @@ impl Derivation<'_> {
             os.remove(&["loader"]);
             os.all_mut("nvram").into_iter().for_each(|variables| variables.unset(&["template", "templateFormat"]));
         }
-        let candidates = self.host.firmware.iter().filter(|image| variables_bytes.is_none_or(|bytes| image.variables == bytes));
+        let candidates =
+            self.host.firmware.iter().filter(|image| variables_bytes.is_none_or(|bytes| image.variables == bytes));
         let mut candidates = candidates.filter(|_| self.host.version < AUTO_NVRAM_SINCE);
         if let Some(firmware) = candidates.find(|image| image.secure == secure) {
             set_loader(os, &firmware.code);

@@ -119,7 +119,9 @@ impl Derivation<'_> {
 
     fn has_device(&self, device: &Element) -> bool {
         match HostDevice::from_element(device) {
-            Some(HostDevice::Usb(product)) => self.terms.usb_products.as_ref().is_none_or(|products| products.contains(&product)),
+            Some(HostDevice::Usb(product)) => {
+                self.terms.usb_products.as_ref().is_none_or(|products| products.contains(&product))
+            }
             Some(HostDevice::At(path)) => (self.file_size)(&path).is_some(),
             None => true,
         }
