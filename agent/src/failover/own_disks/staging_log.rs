@@ -31,8 +31,6 @@ pub(super) struct LogLocation {
     pub(super) folder: PathBuf,
     /// The disk space available for the log.
     pub(super) bytes: u64,
-    /// The disk space that must remain free for other uses.
-    pub(super) headroom_bytes: u64,
 }
 
 impl LogLocation {
@@ -60,7 +58,7 @@ fn location_with_most_space(candidates: &[Candidate]) -> Option<LogLocation> {
         let first = on_device.first()?;
         let headroom_bytes = on_device.iter().map(|candidate| candidate.headroom_bytes).max()?;
         // With XFS project quotas, the directories of one device report different free space.
-        Some(LogLocation { folder: first.folder.clone(), bytes: first.balance.leaving(headroom_bytes), headroom_bytes })
+        Some(LogLocation { folder: first.folder.clone(), bytes: first.balance.leaving(headroom_bytes) })
     });
     locations.max_by_key(|location| (location.bytes, location.folder.clone()))
 }
