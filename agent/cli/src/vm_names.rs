@@ -1,4 +1,4 @@
-//! Shows VM names instead of UUIDs in the commands that messages suggest.
+//! Shows VM names instead of UUIDs in messages, and in the commands that they suggest.
 //!
 //! The agent writes UUIDs, which are never ambiguous. On a terminal they are replaced where the name works just as well.
 
@@ -10,6 +10,7 @@ use hyper::Method;
 use landfall_api::client::{Client, Patience};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::VmId;
+use uuid::fmt::Hyphenated;
 
 /// The timeout for fetching VM names, after which UUIDs are shown instead.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,10 +25,16 @@ fn find_vm_id(command: &str) -> Option<VmId> {
     words.split(' ').find_map(|word| word.parse().ok())
 }
 
+/// Returns the UUIDs that follow the word "VM" in `text`. A message that is about the UUID itself says "UUID" instead.
+fn mentioned_vms(text: &str) -> impl Iterator<Item = VmId> {
+    text.split("VM ").skip(1).filter_map(|rest| rest.get(..Hyphenated::LENGTH)?.parse().ok())
+}
+
 impl VmNames {
-    /// Fetches the names if `text` suggests a command with a UUID.
+    /// Fetches the names if `text` refers to a VM by its UUID.
     pub(super) async fn fetch_for(&self, text: &str, client: &Client) {
-        if self.0.get().is_some() || text.split('`').find_map(find_vm_id).is_none() {
+        if self.0.get().is_some() || text.split('`').filter_map(find_vm_id).chain(mentioned_vms(text)).next().is_none()
+        {
             return;
         }
         let list = async { client.send(Method::GET, "/v1/vms", None::<&()>, Patience::Quick).await?.shape() };
@@ -43,8 +50,11 @@ impl VmNames {
         _ = self.0.set(unique.filter(|(_, name)| is_plain_word(name)).collect());
     }
 
-    /// Replaces the UUIDs in the commands that `text` quotes.
+    /// Replaces the UUIDs in the sentences of `text`, and in the commands that it quotes.
     pub(super) fn substitute(&self, text: &str) -> String {
+        let known_vms = mentioned_vms(text).filter_map(|vm| self.0.get()?.get_key_value(&vm));
+        let text = known_vms
+            .fold(text.to_owned(), |text, (vm, name)| text.replace(&format!("VM {vm}"), &format!("VM {name}")));
         let with_vm_name = |command: &str| {
             let (vm, name) = self.0.get()?.get_key_value(&find_vm_id(command)?)?;
             Some(command.replace(&format!(" {vm}"), &format!(" {name}")))
@@ -69,6 +79,8 @@ mod tests {
         names.store_names((1..).map(id).zip(["web", "db", "DB", "a; reboot", "--all"].map(String::from)));
         let advice = |number| format!("run `landfall vm start {}`", id(number));
         assert_eq!(names.substitute(&advice(1)), "run `landfall vm start web`");
+        let sentence = format!("VM {0}'s disk is /images/{0}, and VM {1} is off", id(1), id(2));
+        assert_eq!(names.substitute(&sentence), format!("VM web's disk is /images/{}, and VM {} is off", id(1), id(2)));
         for unchanged in (2..7).map(advice).chain([format!("`landfall storage remove {0}` or `ls {0}`", id(1))]) {
             assert_eq!(names.substitute(&unchanged), unchanged);
         }
