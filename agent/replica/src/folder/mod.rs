@@ -53,6 +53,7 @@ mod open_check;
 pub mod pins;
 mod reading;
 mod receiving;
+mod remote_points;
 pub mod store;
 pub mod trail;
 

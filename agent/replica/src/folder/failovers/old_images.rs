@@ -4,7 +4,8 @@
 //! names the new point only after all written data has been read back from disk. After a crash, the image is compared
 //! with the point leaf by leaf. All functions perform blocking I/O.
 
-use std::ops::Range;
+mod leaf_ranges;
+
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
@@ -13,6 +14,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use self::leaf_ranges::{align_to_leaves, mismatched_ranges};
 use super::branch;
 use crate::codes;
 use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
@@ -26,7 +28,7 @@ use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
 use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
-use crate::image::{FileStamp, HashIndex, Image, ImageFormat, LEAF_BYTES, Readable, Source, links, mounts};
+use crate::image::{FileStamp, Image, ImageFormat, Source, links, mounts};
 
 const RECORD_FILE: &str = "old-images";
 
@@ -419,40 +421,6 @@ impl OldImages {
     fn save(&self) -> Result<(), Refusal> {
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| fault("write", &self.file, &error.into()))?;
         durable::replace(&self.file, &bytes)
-    }
-}
-
-/// Returns the coalesced ranges of leaves within `range` of `content` that do not match their hashes.
-fn mismatched_ranges(
-    content: &dyn Readable,
-    range: Range<u64>,
-    leaves: &HashIndex,
-    progress: Progress<'_>,
-) -> Result<Vec<Range<u64>>, Refusal> {
-    let mut ranges = Vec::new();
-    read_back::verify_range(content, range, leaves, &mut |piece, mismatches| {
-        mismatches.into_iter().for_each(|(range, _)| push_range(&mut ranges, range));
-        progress(piece.offset)
-    })?;
-    Ok(ranges)
-}
-
-/// Widens `ranges`, given as offset and length, to leaf boundaries.
-fn align_to_leaves(ranges: &[(u64, u64)], bytes: u64) -> Vec<Range<u64>> {
-    let mut merged = Vec::new();
-    for (offset, length) in ranges {
-        push_range(
-            &mut merged,
-            offset - offset % LEAF_BYTES..(offset + length).next_multiple_of(LEAF_BYTES).min(bytes),
-        );
-    }
-    merged
-}
-
-fn push_range(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
-    match ranges.last_mut() {
-        Some(last) if next.start <= last.end => last.end = next.end,
-        _ => ranges.push(next),
     }
 }
 

@@ -6,7 +6,7 @@ use super::*;
 use crate::folder::Manifest;
 use crate::folder::copying::import::Import;
 use crate::folder::test_primary::{Primary, VM};
-use crate::image::ImageFormat;
+use crate::image::{ImageFormat, LEAF_BYTES};
 
 const LEFT_BY: PromotionId = PromotionId(7);
 const UNTIL: UnixMillis = UnixMillis(1000);
