@@ -1,5 +1,7 @@
 //! The [`Agent`] handle, which owns a node's network endpoints and its cluster membership.
 
+mod reset;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::Authority;
 use landfall_proto::calls::Calls;
 use landfall_proto::certificate::NodeKey;
-use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Endpoint, Role};
 use landfall_proto::id::{ClusterName, Fqdn, InterfaceName, UnixMillis};
 use landfall_proto::invitation::{self, Purpose};
@@ -18,13 +19,11 @@ use landfall_proto::message::control::CaKey;
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{CaLine, CapAddress, External, Found, HostAddress, Member, MemberList};
 use landfall_proto::tls::Identity;
-use landfall_proto::trust::{Trust, TrustView};
+use landfall_proto::trust::Trust;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::room::StateRoom;
 use landfall_store::files::Files;
 use landfall_store::kv::Kv;
-use landfall_store::state::Survivor;
-use landfall_store::{State, consensus};
 use landfall_vm::config::{NodeConfig, NodeFile};
 use landfall_vm::service::VmService;
 use tokio::sync::{Mutex, watch};
@@ -380,62 +379,6 @@ impl Agent {
             Ok(Err(refusal)) => tracing::info!(%refusal, "the agent is stopping without handing over the leader role"),
             Err(_) => tracing::warn!("handing over the leader role timed out; the other hosts will elect a new leader"),
         }
-    }
-
-    /// Implements `cluster recover`: starts a new incarnation of the cluster whose only member is this node.
-    ///
-    /// Stops the membership, rewrites the stored state and restarts the membership. Returns the new incarnation's
-    /// initial state. On failure, the node continues in the old incarnation.
-    pub async fn begin_next_life(&self, survivor: Survivor) -> Result<Arc<State>, Refusal> {
-        let inner = &self.inner;
-        let _guard = inner.enrolment_lock.lock().await;
-        let membership = inner.membership.send_replace(None).ok_or_else(|| {
-            Refusal::new(Class::Refused, codes::NO_CLUSTER, format!("host {} is not part of a site", inner.config.node))
-        })?;
-        membership.stop().await;
-        let (kv, enrolment) = (membership.store(), membership.enrolment.clone());
-        drop(membership);
-        for alpn in [Alpn::Control, Alpn::Data] {
-            let links = inner.calls.endpoint(alpn).links();
-            links.iter().for_each(|link| link.close(Close::Done, "this host's site is being recovered"));
-        }
-        let new_state = consensus::recover(Arc::clone(&kv), &survivor).await;
-        // Reload the identity files, which may hold a renewed certificate. I/O errors must not abort the recovery: a
-        // node left between two incarnations would create a second cluster.
-        let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
-        if let Ok(state) = &new_state {
-            enrolment.line = state.ca.line.clone();
-            let saved = state.member_list().map_or(Ok(()), |list| inner.identity_files.save_members(&list));
-            if let Err(refusal) = saved.and_then(|()| inner.identity_files.save_enrolment(&enrolment, &[])) {
-                tracing::error!(%refusal, "failed to record the site's recovery in this host's data directory");
-            }
-        }
-        self.start_membership_with_store(kv, enrolment, false).await?;
-        new_state.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))
-    }
-
-    /// Leaves the cluster locally: archives the node's membership data and generates a new key. The agent then waits
-    /// for [`Agent::found`] or [`Agent::join`]. Returns the archive directory.
-    pub async fn forget(&self) -> Result<PathBuf, Refusal> {
-        let inner = &self.inner;
-        let _guard = inner.enrolment_lock.lock().await;
-        let membership = inner.membership.send_replace(None);
-        let cluster = membership.as_ref().map_or(String::new(), |member| member.enrolment.found.cluster.to_string());
-        if let Some(membership) = membership {
-            membership.stop().await;
-        }
-        inner.trust.set(TrustView::default());
-        let archive_name = format!("left-{cluster}-{}", inner.seams.outside.clock.wall().0);
-        let archive_dir =
-            IdentityFiles::archive_membership(&*inner.seams.storage, &inner.config.data_dir, &archive_name)?;
-        let key = Arc::new(inner.identity_files.load_or_create_key(inner.seams.outside.random.as_ref())?);
-        inner.key.store(Arc::clone(&key));
-        for alpn in [Alpn::Control, Alpn::Data] {
-            let endpoint = inner.calls.endpoint(alpn);
-            endpoint.set_identity(Identity::stranger(Arc::clone(&key)))?;
-            endpoint.links().iter().for_each(|link| link.close(Close::Done, "this host has left its site"));
-        }
-        Ok(archive_dir)
     }
 
     /// Shuts the agent down gracefully, notifying its peers and releasing its addresses. The VM service and the VMs

@@ -19,8 +19,8 @@ use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 use tokio::time::timeout;
 
+use self::intact_point::plan_verification;
 use self::loss::select_point;
-use super::verification::START_FIRST_SECONDS;
 use super::{branches, network, planned};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
@@ -371,36 +371,6 @@ pub(crate) async fn step_for_site_run(
     }
     state.vm(vm).peer().into_iter().for_each(|site| primary::estimate_loss_if_dead(context, site, &mut prepared));
     history::build_step(&context.node.state(), vm, request.action, &prepared)
-}
-
-/// Plans the verification of the chosen point, which has no known damage.
-fn plan_verification(
-    state: &State,
-    replica: &Replica,
-    point: &Point,
-    request: &FailoverRequest,
-    prepared: &mut PreparedAction,
-) {
-    prepared.plan.verified_at = point.verified_at.map(Into::into);
-    let images = &replica.vm.launch.images;
-    let copies_all_disks =
-        replica.vm.disks.iter().all(|disk| images.iter().any(|image| image.raw && image.target == disk.target));
-    if point.verified_at.is_some() || copies_all_disks {
-        return;
-    }
-    if request.skip_verify {
-        let message = "the recovery point is unverified: it has not been read back since it was created";
-        prepared.plan.warnings.push(message.to_owned());
-    } else {
-        let step = match intact_point::may_start_early(state, request.action) {
-            true => format!(
-                "verify the recovery point for up to {START_FIRST_SECONDS} s, and finish verifying while the VM runs"
-            ),
-            false => "verify the recovery point against its checksums".to_owned(),
-        };
-        prepared.plan.steps.insert(0, step);
-        prepared.verify_on = Some(replica.holder);
-    }
 }
 
 pub(super) fn point_not_found_error(points: &[Point], requested: Option<u64>) -> Refusal {

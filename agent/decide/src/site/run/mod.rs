@@ -245,25 +245,6 @@ impl RunContext<'_> {
         advance(row, Progress { fault: Some(fault), ..self.progress_at(row, RunStep::Failed) }, None)
     }
 
-    /// Records an obstacle that blocks a VM, and fails the VM once the obstacle has lasted for `minutes`.
-    fn block_on(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<RunAction> {
-        match &row.progress.obstacle {
-            Some((recorded, since)) if obstacles::is_same(recorded, obstacle) => self
-                .fail(row, obstacle.clone())
-                .filter(|_| self.has_passed(*since, minutes))
-                .or_else(|| self.flag_stall(row, minutes)),
-            _ => advance(row, Progress { obstacle: Some((obstacle.clone(), self.now)), ..row.progress.clone() }, None),
-        }
-    }
-
-    /// Calls [`RunContext::block_on`] if there is an error. Otherwise clears the VM's obstacle.
-    fn update_obstacle(&self, row: &RunVm, fault: Option<&Refusal>, minutes: u64) -> Option<RunAction> {
-        match fault {
-            Some(fault) => self.block_on(row, fault, minutes),
-            None => advance(row, Progress { obstacle: None, ..row.progress.clone() }, None),
-        }
-    }
-
     /// Returns true if all VMs in earlier boot groups are ready or have timed out.
     fn is_boot_turn(&self, row: &RunVm) -> bool {
         let is_settled = |Progress { step, since, obstacle, .. }: &Progress| match step {

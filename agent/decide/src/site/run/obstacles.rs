@@ -1,4 +1,4 @@
-//! Shares the reason why a VM in a run is blocked between both sites, and flags long stalls.
+//! Records the reason why a VM in a run is blocked, shares it between both sites, and flags long stalls.
 //!
 //! Both markers are suffixes on the stored obstacle's error code, because every release stores and forwards that code.
 //! [`plain_obstacle`] removes them.
@@ -63,6 +63,25 @@ pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Ref
 }
 
 impl RunContext<'_> {
+    /// Records an obstacle that blocks a VM, and fails the VM once the obstacle has lasted for `minutes`.
+    pub(super) fn block_on(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<RunAction> {
+        match &row.progress.obstacle {
+            Some((recorded, since)) if is_same(recorded, obstacle) => self
+                .fail(row, obstacle.clone())
+                .filter(|_| self.has_passed(*since, minutes))
+                .or_else(|| self.flag_stall(row, minutes)),
+            _ => advance(row, Progress { obstacle: Some((obstacle.clone(), self.now)), ..row.progress.clone() }, None),
+        }
+    }
+
+    /// Calls [`RunContext::block_on`] if there is an error. Otherwise clears the VM's obstacle.
+    pub(super) fn update_obstacle(&self, row: &RunVm, fault: Option<&Refusal>, minutes: u64) -> Option<RunAction> {
+        match fault {
+            Some(fault) => self.block_on(row, fault, minutes),
+            None => advance(row, Progress { obstacle: None, ..row.progress.clone() }, None),
+        }
+    }
+
     /// Flags a long-lasting obstacle of `row` as stalled if its timeout, `minutes`, is unlimited.
     pub(super) fn flag_stall(&self, row: &RunVm, minutes: u64) -> Option<RunAction> {
         let (obstacle, since) = row.progress.obstacle.clone()?;

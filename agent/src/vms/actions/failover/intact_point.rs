@@ -13,9 +13,39 @@ use landfall_store::State;
 use super::{FailoverAction, FailoverRequest, PreparedAction};
 use crate::codes;
 use crate::decide::replica_host::points::nodes_with_intact;
-use crate::vms::actions::verification;
+use crate::vms::actions::verification::{self, START_FIRST_SECONDS};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{copy_reports, member_name};
+
+/// Plans the verification of the chosen point, which has no known damage.
+pub(super) fn plan_verification(
+    state: &State,
+    replica: &Replica,
+    point: &Point,
+    request: &FailoverRequest,
+    prepared: &mut PreparedAction,
+) {
+    prepared.plan.verified_at = point.verified_at.map(Into::into);
+    let images = &replica.vm.launch.images;
+    let copies_all_disks =
+        replica.vm.disks.iter().all(|disk| images.iter().any(|image| image.raw && image.target == disk.target));
+    if point.verified_at.is_some() || copies_all_disks {
+        return;
+    }
+    if request.skip_verify {
+        let message = "the recovery point is unverified: it has not been read back since it was created";
+        prepared.plan.warnings.push(message.to_owned());
+    } else {
+        let step = match may_start_early(state, request.action) {
+            true => format!(
+                "verify the recovery point for up to {START_FIRST_SECONDS} s, and finish verifying while the VM runs"
+            ),
+            false => "verify the recovery point against its checksums".to_owned(),
+        };
+        prepared.plan.steps.insert(0, step);
+        prepared.verify_on = Some(replica.holder);
+    }
+}
 
 /// Plans the repair of a damaged point from another node's intact copy. If there is no such copy, adds a blocker, or
 /// only a warning if `request` is forced and no disk is copied to a raw image.

@@ -1,0 +1,59 @@
+//! Instructions for a failed-over VM that has lost its host or its images, or is about to move to another host.
+
+use landfall_proto::feature;
+use landfall_proto::id::VmId;
+use landfall_store::State;
+
+use super::vm_argument;
+
+/// Returns instructions for starting the failed-over `vm` when its host is unreachable.
+pub fn lost_host_remedy(state: &State, vm: VmId) -> String {
+    format!(
+        "start {} again; if that host is off and stays off, {}",
+        host_name(state, vm),
+        newest_data_remedy(state, vm)
+    )
+}
+
+/// Returns instructions for starting the failed-over `vm` when its host has lost its images.
+pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
+    let host = host_name(state, vm);
+    let power_off = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
+    format!(
+        "if the storage of {host} is not mounted, mount it; if the storage is lost, {power_off}{}",
+        newest_data_remedy(state, vm)
+    )
+}
+
+/// Returns instructions for continuing from the newest surviving data of the failed-over `vm`.
+fn newest_data_remedy(state: &State, vm: VmId) -> String {
+    let host = host_name(state, vm);
+    if !state.knows_own_points() || state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
+        return force_cancel_remedy(vm);
+    }
+    let second =
+        state.replicas.get(&vm).and_then(|replica| replica.in_sync.iter().find(|copy| **copy != replica.holder));
+    let source = match second.and_then(|second| state.members.get(second)) {
+        Some(second) => format!("its newest recovery point on {}", second.node),
+        None => "the newest recovery point on any remaining host".to_owned(),
+    };
+    format!("run `landfall site failover --lost-host {host}` to start the VM from {source}")
+}
+
+/// Returns the last-resort instructions for a failed-over `vm` whose data is lost.
+pub fn force_cancel_remedy(vm: VmId) -> String {
+    format!("run `landfall failover cancel {vm} --force`, which abandons the VM's writes since the failover")
+}
+
+/// Describes a pending move of the failed-over `vm` to another host, and how to cancel it.
+pub fn describe_restart(state: &State, vm: VmId) -> Option<String> {
+    let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
+    let cancel_command =
+        format!("landfall vm move {} --to {} --restart", vm_argument(state, &state.vm(vm)), host_name(state, vm));
+    Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{cancel_command}`"))
+}
+
+fn host_name(state: &State, vm: VmId) -> &str {
+    let member = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
+    member.map_or("the VM's host", |member| member.node.as_str())
+}
