@@ -143,7 +143,7 @@ impl State {
         }
         let primary = self.require_primary(vm)?;
         // A failback would attach the stale image that the home site still has for such a disk.
-        if !self.has_no_other_home(vm) && disks.iter().any(|disk| !primary.excluded.contains(disk)) {
+        if self.home_of(vm).is_some() && disks.iter().any(|disk| !primary.excluded.contains(disk)) {
             let message = "a disk cannot be excluded while the VM runs away from its home site";
             return Err(Refusal::new(Class::Refused, codes::DISKS_IN_USE, message)
                 .remedy("run `landfall site failback`, then exclude the disk at the home site"));
