@@ -220,10 +220,7 @@ impl Membership {
         start_leader_workers(&node, down);
         duplicate_keys::start(&node, duplicate_keys_tx);
         node.start_loop("gossip", &node, move |node| gossip_worker::run(node, gossip.clone(), view.clone()));
-        freshness.start(&node);
-        node.start_loop("zeroes", &node, crate::node::zeroes::keep);
-        crate::node::largest_files::start_worker(&node);
-        node.tasks.spawn(start_workers_when_caught_up(membership.control.clone(), receiver));
+        membership.start_replication_workers(freshness, receiver);
         start_listeners(&node, &services);
         Ok(membership)
     }
@@ -258,6 +255,15 @@ impl Membership {
         }
         node.start_loop("rollback-check", node, move |node| rollback::check_at_startup(node, saved_members.clone()));
         address_change::start(node);
+    }
+
+    /// Starts the workers that replication depends on. Some of them first wait for the log to catch up.
+    fn start_replication_workers(&self, freshness: StateFreshness, receiver: Receiver) {
+        let node = &self.control.node;
+        freshness.start(node);
+        node.start_loop("zeroes", node, crate::node::zeroes::keep);
+        crate::node::largest_files::start_worker(node);
+        node.tasks.spawn(start_workers_when_caught_up(self.control.clone(), receiver));
     }
 
     /// Waits until the store, consensus or lease fails, and returns the error.

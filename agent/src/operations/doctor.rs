@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
+use landfall_api::shapes::doctor::{DoctorReport, Finding, Level, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::vm::Health;
 use landfall_api::shapes::wait::WaitSeconds;
@@ -14,7 +14,7 @@ use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
 use tokio::time::{Instant, timeout_at};
 
-use super::connectivity::probe_all_hosts;
+use super::connectivity::{HostProbe, probe_all_hosts};
 use super::{authorization, cap_address, clusters, storage};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
@@ -76,25 +76,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     if let Some(fact) = &mut facts.cap_address {
         fact.connect_results = cap_probes;
     }
-    let mut routes = Vec::new();
-    for (label, cap, probe) in probes {
-        match probe {
-            Some(mut probe) => {
-                let one_way = one_way_finding(context, &state, &cap, &mut probe.links);
-                facts
-                    .vm_service_findings
-                    .extend(one_way.filter(|finding| !facts.vm_service_findings.contains(finding)));
-                facts.links.extend(probe.links);
-                routes.extend(probe.routes);
-                facts
-                    .vm_service_findings
-                    .extend(probe.round_trip.and_then(|(link, time)| unreachable_peer::slow_link_finding(link, time)));
-                facts.clocks.extend(probe.clock);
-                facts.certificates.extend(probe.certificate);
-            }
-            None => facts.timed_out.push(label),
-        }
-    }
+    let mut routes = add_probe_results(context, &state, probes, &mut facts);
     match vms {
         Ok(vms) => {
             let is_unhealthy = |severity| matches!(severity, Health::Warning | Health::Critical);
@@ -119,6 +101,35 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         routes,
         advice,
     })
+}
+
+/// Adds the results of the host probes to `facts`. Returns the routes that the probes found in use.
+fn add_probe_results(
+    context: &AgentContext,
+    state: &State,
+    probes: Vec<(String, Fqdn, Option<HostProbe>)>,
+    facts: &mut Facts,
+) -> Vec<RouteInUse> {
+    let mut routes = Vec::new();
+    for (label, cap, probe) in probes {
+        match probe {
+            Some(mut probe) => {
+                let one_way = one_way_finding(context, state, &cap, &mut probe.links);
+                facts
+                    .vm_service_findings
+                    .extend(one_way.filter(|finding| !facts.vm_service_findings.contains(finding)));
+                facts.links.extend(probe.links);
+                routes.extend(probe.routes);
+                facts
+                    .vm_service_findings
+                    .extend(probe.round_trip.and_then(|(link, time)| unreachable_peer::slow_link_finding(link, time)));
+                facts.clocks.extend(probe.clock);
+                facts.certificates.extend(probe.certificate);
+            }
+            None => facts.timed_out.push(label),
+        }
+    }
+    routes
 }
 
 /// Adds site-wide findings to `facts` and returns advice. Being unable to fail back is a finding if `site protect` is

@@ -317,12 +317,16 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
             }
         }
     }
-    Err(Refusal::new(
+    Err(not_registered_error())
+}
+
+fn not_registered_error() -> Refusal {
+    Refusal::new(
         Class::Failed,
         codes::NOT_REGISTERED,
         "the replica was not created because none of the selected hosts registered it in time",
     )
-    .remedy("run `landfall node list` at the replica site to check each host's VM service"))
+    .remedy("run `landfall node list` at the replica site to check each host's VM service")
 }
 
 /// Chooses the replica host, preferring nodes with enough free memory to start another VM.

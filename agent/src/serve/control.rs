@@ -1,9 +1,10 @@
 //! Serves `landfall-control/1`: requests from this cluster's agents, and a few from paired clusters.
 
-use landfall_proto::id::{MemberId, RequestId, VmId};
+use landfall_proto::id::{Fqdn, MemberId, RequestId, VmId};
 use landfall_proto::level::Form;
+use landfall_proto::message::broker::{BrokerAnswer, Location};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
-use landfall_proto::model::{Command, Member};
+use landfall_proto::model::{Command, Member, PromotionId};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Verb, vm_between};
 use landfall_proto::{Class, Refusal};
@@ -56,13 +57,7 @@ impl AgentContext {
                 request => self.answer_member(request).await,
             },
             Caller::PeerNode { cap, .. } => match request {
-                ControlRequest::Moved { vm, to } => match peers::expired_list_error(&self.node, cap) {
-                    Some(refusal) => ControlAnswer::Refused(refusal),
-                    None => {
-                        self.senders.handle_replica_moved(cap, vm, to);
-                        ControlAnswer::Done
-                    }
-                },
+                ControlRequest::Moved { vm, to } => self.answer_moved(cap, vm, to),
                 ControlRequest::Members(news) => peers::handle_exchange(&self.node, cap, *news).await,
                 ControlRequest::Resumed(vm) => {
                     self.senders.handle_replica_resumed(cap, vm);
@@ -75,12 +70,8 @@ impl AgentContext {
                 ControlRequest::Runs(vm) => release::answer_is_running(self, cap, vm).await,
                 ControlRequest::Rehearsal(_, vm) => cached_checks::handle_legacy_request(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
-                    split_brain::handle_reversal(
-                        self,
-                        cap,
-                        split_brain::ReversalRequest { vm, back, parent, dry_run: check },
-                    )
-                    .await
+                    let details = split_brain::ReversalRequest { vm, back, parent, dry_run: check };
+                    split_brain::handle_reversal(self, cap, details).await
                 }
                 ControlRequest::Branch { vm, id, parent, point } => {
                     split_brain::handle_branch_notice(self, cap, vm, id, parent, point).await
@@ -106,9 +97,7 @@ impl AgentContext {
         match request {
             ControlRequest::Place { primary, place } => {
                 let answer = broker::place_forwarded(node, &primary, *place).await;
-                ControlAnswer::Broker(Box::new(
-                    answer.unwrap_or_else(landfall_proto::message::broker::BrokerAnswer::Refused),
-                ))
+                ControlAnswer::Broker(Box::new(answer.unwrap_or_else(BrokerAnswer::Refused)))
             }
             ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.staging_faults() },
             ControlRequest::ProbeFor(member) => ControlAnswer::Reached(connectivity::probe(node, member).await),
@@ -158,11 +147,7 @@ impl AgentContext {
                 proof.map_or_else(ControlAnswer::Refused, ControlAnswer::Proof)
             }
             ControlRequest::Export { vm, point, folder } => self.answer_export(vm, point, folder).await,
-            ControlRequest::DropBranch { vm, id, look } => match self.replicas.drop_branch(vm, id, look).await {
-                Ok(true) => ControlAnswer::Done,
-                Ok(false) => ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string())),
-                Err(refusal) => ControlAnswer::Refused(refusal),
-            },
+            ControlRequest::DropBranch { vm, id, look } => self.answer_drop_branch(vm, id, look).await,
             ControlRequest::Difference { vm, from, to, limit } => {
                 let differences = self.replicas.diff_points(vm, from, to, limit).await;
                 differences.map_or_else(ControlAnswer::Refused, ControlAnswer::Difference)
@@ -191,6 +176,24 @@ impl AgentContext {
         }
         match node.proposer.commit_as_leader(request, term, command).await {
             Ok((answer, position)) => ControlAnswer::Applied { answer, position },
+            Err(refusal) => ControlAnswer::Refused(refusal),
+        }
+    }
+
+    fn answer_moved(&self, cap: &Fqdn, vm: VmId, to: Location) -> ControlAnswer {
+        match peers::expired_list_error(&self.node, cap) {
+            Some(refusal) => ControlAnswer::Refused(refusal),
+            None => {
+                self.senders.handle_replica_moved(cap, vm, to);
+                ControlAnswer::Done
+            }
+        }
+    }
+
+    async fn answer_drop_branch(&self, vm: VmId, id: PromotionId, dry_run: bool) -> ControlAnswer {
+        match self.replicas.drop_branch(vm, id, dry_run).await {
+            Ok(true) => ControlAnswer::Done,
+            Ok(false) => ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string())),
             Err(refusal) => ControlAnswer::Refused(refusal),
         }
     }

@@ -57,10 +57,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
             MemberAnswer::Notes(Form, context.failover.failbacks.describe_failback(vm, disks).await?)
         }
         MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.newest_arrived_by(vm, time)?),
-        MemberRequest::Former(_, vm) => {
-            let (storage, points) = context.replicas.former_points(vm).await?;
-            MemberAnswer::Former(Form, storage, points)
-        }
+        MemberRequest::Former(_, vm) => list_former_points(context, vm).await?,
         MemberRequest::ExportBranch(_, vm, id, folder) => {
             MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
         }
@@ -74,10 +71,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::RemovePoints(_, vm, points) => {
             MemberAnswer::Freed(Form, removal::remove_local(context, vm, points).await?)
         }
-        MemberRequest::Room(_) => {
-            let replicas = context.replicas.clone();
-            MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_space())).await?)
-        }
+        MemberRequest::Room(_) => measure_storage(context).await?,
         MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.progress(vm)),
         MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.stop(vm)),
         MemberRequest::Steps(_) => MemberAnswer::Steps(Form, hook_scripts::list(&context.node).await),
@@ -87,10 +81,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Rewind(_, vm, request) => {
             MemberAnswer::Rewind(Form, Box::pin(rewind_points::handle_member_request(context, vm, request)).await?)
         }
-        MemberRequest::Departure(_, vm, to) => {
-            let (load, needs) = context.failover.disks.space_for_departure(vm, to).await?;
-            MemberAnswer::Departure(Form, load, needs)
-        }
+        MemberRequest::Departure(_, vm, to) => measure_departure(context, vm, to).await?,
         MemberRequest::Verdict(_, vm, freshness) => {
             MemberAnswer::Verdict(Form, Box::new(context.failover.admissions.check_local_start(vm, freshness).await))
         }
@@ -111,6 +102,21 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         }
         _ => return Err(unsupported_error()),
     }))
+}
+
+async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<MemberAnswer, Refusal> {
+    let (storage, points) = context.replicas.former_points(vm).await?;
+    Ok(MemberAnswer::Former(Form, storage, points))
+}
+
+async fn measure_storage(context: &AgentContext) -> Result<MemberAnswer, Refusal> {
+    let replicas = context.replicas.clone();
+    Ok(MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_space())).await?))
+}
+
+async fn measure_departure(context: &AgentContext, vm: VmId, to: Fqdn) -> Result<MemberAnswer, Refusal> {
+    let (load, needs) = context.failover.disks.space_for_departure(vm, to).await?;
+    Ok(MemberAnswer::Departure(Form, load, needs))
 }
 
 async fn read_guest_files(

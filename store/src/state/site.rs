@@ -196,9 +196,7 @@ impl State {
         match change {
             SiteChange::Protect(rule) => self.set_protection(rule.as_ref())?,
             SiteChange::Exempt(vm) => self.site.add_exemption(*vm),
-            SiteChange::Boot(vm, boot) => {
-                boot.check().and_then(|()| self.change_plan(*vm, |plan| plan.boot = *boot))?
-            }
+            SiteChange::Boot(vm, boot) => self.change_boot(*vm, *boot)?,
             SiteChange::Profile(vm, profile) => {
                 self.change_plan(*vm, |plan| plan.profile = profile.clone().bounded())?
             }
@@ -219,11 +217,7 @@ impl State {
             SiteChange::Arrived { vm, epoch, point, keep, drop } => {
                 self.record_arrival(entry, (*vm, *epoch), *point, *keep, drop)?;
             }
-            SiteChange::ExcludedAgain(_, vm, id, disks) => {
-                if let Some(options) = self.site.sent_as.edit(vm) {
-                    options.regained = Since(Some((*id, disks.clone())));
-                }
-            }
+            SiteChange::ExcludedAgain(_, vm, id, disks) => self.record_excluded_again(*vm, *id, disks),
             SiteChange::Dated(_, holder, datings) => {
                 datings.iter().for_each(|dating| self.record_point_dates(*holder, dating))
             }
@@ -266,6 +260,17 @@ impl State {
             _ => return Err(Refusal::invalid("change", "", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
+    }
+
+    fn change_boot(&mut self, vm: VmId, boot: Boot) -> Result<(), Refusal> {
+        boot.check()?;
+        self.change_plan(vm, |plan| plan.boot = boot)
+    }
+
+    fn record_excluded_again(&mut self, vm: VmId, id: PromotionId, disks: &[DiskTarget]) {
+        if let Some(options) = self.site.sent_as.edit(&vm) {
+            options.regained = Since(Some((id, disks.to_vec())));
+        }
     }
 
     fn record_findings(&mut self, run: u64, findings: &[(String, String)]) {

@@ -251,11 +251,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         }
         Verb::Discard { vm, branch, sure, dry_run } => {
             let (branch, Confirmation { yes, name }) = (Some(branch), sure);
-            (
-                vm,
-                FailoverRequest { branch, yes, name, dry_run, ..FailoverAction::Discard.into() },
-                "removing the branch",
-            )
+            let request = FailoverRequest { branch, yes, name, dry_run, ..FailoverAction::Discard.into() };
+            (vm, request, "removing the branch")
         }
         Verb::Allow(args) => return super::failover_allow::run(args, session).await,
         Verb::Status { vm } => return print_status(&vm, session).await,

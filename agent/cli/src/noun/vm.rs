@@ -268,12 +268,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             super::restart::move_vm(request, session).await
         }
         Verb::Move { vm, to, restart: false, waiting, .. } => {
-            move_replica(
-                &vm,
-                VmMove { to, wait_seconds: waiting.transfer_limit(session.console().can_prompt()) },
-                session,
-            )
-            .await
+            let wait_seconds = waiting.transfer_limit(session.console().can_prompt());
+            move_replica(&vm, VmMove { to, wait_seconds }, session).await
         }
         Verb::Pause(args) => vm_pause::run(args, session).await,
         Verb::Resume { vm } => {

@@ -342,6 +342,12 @@ mod tests {
         (found[0].level, found[0].code.clone(), found[0].message.clone())
     }
 
+    fn add_unknown_storage(facts: &mut Facts) {
+        let (name, there) = ("defualt".parse().unwrap(), ["default".parse().unwrap()].into());
+        facts.unknown_storage =
+            vec![storage_name::UnknownStorage { referenced_by: "p.contoso.com".into(), name, available: there }];
+    }
+
     type Spoil = Box<dyn FnOnce(&mut Facts)>;
 
     #[test]
@@ -403,18 +409,7 @@ mod tests {
                         vec![leftover::LeftoverSummary { location: "r1:default".into(), replicas: 2, bytes: 5 << 30 }]
                 }),
             ),
-            (
-                Warning,
-                "unknown_storage",
-                Box::new(|f| {
-                    let (name, there) = ("defualt".parse().unwrap(), ["default".parse().unwrap()].into());
-                    f.unknown_storage = vec![storage_name::UnknownStorage {
-                        referenced_by: "p.contoso.com".into(),
-                        name,
-                        available: there,
-                    }];
-                }),
-            ),
+            (Warning, "unknown_storage", Box::new(add_unknown_storage)),
             (Warning, "no_answer", Box::new(|f| f.timed_out = vec!["r9".into()])),
         ];
         for (level, code, spoil) in spoils {

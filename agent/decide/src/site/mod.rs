@@ -152,17 +152,7 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer) -> Option<SiteStep> {
             SiteAction::Status,
             format!("run `landfall site failback` at {cap} to protect the VMs that have returned to that site"),
         ),
-        None if (is_split || is_back) && is_unreachable => {
-            let meanwhile =
-                "until then, you can protect the VMs at a third site with `landfall site protect --to SITE`";
-            let for_good =
-                if is_split { "; if the original site is permanently lost, run `landfall site adopt`" } else { "" };
-            suggest_step(
-                Need::Waiting,
-                SiteAction::Failback,
-                format!("once {cap} is back, run {failback}; {meanwhile}{for_good}"),
-            )
-        }
+        None if (is_split || is_back) && is_unreachable => suggest_later_failback(cap, &failback, is_split),
         None if is_back => suggest_step(
             Need::Due,
             SiteAction::Failback,
@@ -188,6 +178,17 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer) -> Option<SiteStep> {
         ),
         None => None,
     }
+}
+
+/// Suggests running the command `failback` once the site `cap` is reachable again.
+fn suggest_later_failback(cap: &Fqdn, failback: &str, is_split: bool) -> Option<SiteStep> {
+    let meanwhile = "until then, you can protect the VMs at a third site with `landfall site protect --to SITE`";
+    let for_good = if is_split { "; if the original site is permanently lost, run `landfall site adopt`" } else { "" };
+    suggest_step(
+        Need::Waiting,
+        SiteAction::Failback,
+        format!("once {cap} is back, run {failback}; {meanwhile}{for_good}"),
+    )
 }
 
 /// Returns the most urgent suggested step for the whole site.

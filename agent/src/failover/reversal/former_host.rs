@@ -118,6 +118,12 @@ impl Failover {
             }
             None => _ = self.tasks.commit_step(vm, FailoverStep::Returned { id: back.id }).await?,
         }
+        self.announce_import(vm, &replica);
+        Ok(())
+    }
+
+    /// Reports the finished import in the event log and to the other site.
+    fn announce_import(&self, vm: VmId, replica: &Replica) {
         let message = format!(
             "the old disks of {} were imported into its replica at this site, so reverse replication only needs \
              to send the changes",
@@ -128,7 +134,6 @@ impl Failover {
         if self.node.state().rewound_under(vm).is_none() {
             peers::announce_resumed(&self.node, vm);
         }
-        Ok(())
     }
 
     /// Commits the allocated size of `images`. Until then thin disks count at full size, and the storage may seem full.

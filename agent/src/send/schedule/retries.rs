@@ -72,27 +72,33 @@ impl Sender {
             if !on_hold {
                 self.reporter.counters.record_failure(error.is_network_error());
             }
-            let mut jitter = [0];
-            self.node.outside.random.fill(&mut jitter);
-            let failure = error.failure_kind();
-            self.transport.record_failure(failure);
-            let retry = cycle::plan_retry(failures, failure, jitter[0]);
-            // Only the replica host reports a pause, so there is no need to locate the replica again.
-            if retry.ask_cap && !on_hold {
-                self.transport.forget_location();
-            }
+            let delay = self.prepare_retry(&error, failures, on_hold);
             let fault = if in_grace_period { error.to_refusal() } else { persistent_error(error.to_refusal()) };
             self.reporter.status.send_modify(|status| {
                 status.activity = Activity::Retrying.word().to_owned();
                 status.fault = Some(fault);
                 status.reading.0.failures += u64::from(!on_hold);
             });
-            self.back_off(retry.delay).await;
+            self.back_off(delay).await;
             if failures == 1 {
                 let message = format!("sending {} failed: {}", self.primary.vm.name, error.to_refusal());
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
         }
+    }
+
+    /// Updates the transport after a failed attempt, and returns the delay before the next attempt.
+    fn prepare_retry(&mut self, error: &SessionError, failures: u32, on_hold: bool) -> Duration {
+        let mut jitter = [0];
+        self.node.outside.random.fill(&mut jitter);
+        let failure = error.failure_kind();
+        self.transport.record_failure(failure);
+        let retry = cycle::plan_retry(failures, failure, jitter[0]);
+        // Only the replica host reports a pause, so there is no need to locate the replica again.
+        if retry.ask_cap && !on_hold {
+            self.transport.forget_location();
+        }
+        retry.delay
     }
 
     /// Sleeps before the next attempt. Wakes early on a notice that the replica has moved or was resumed.

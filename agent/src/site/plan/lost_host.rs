@@ -259,16 +259,7 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
         vms: rows,
         findings: None,
     };
-    let failed = run
-        .vms
-        .iter()
-        .filter(|row| row.progress.fault.is_some())
-        .max_by_key(|row| row.progress.step == RunStep::Failed);
-    let fatal_row = failed.filter(|_| run.vms.iter().all(|row| row.progress.step.is_over()));
-    let blockers = fatal_row.and_then(|row| {
-        let why = row.progress.fault.clone()?;
-        Some(Refusal { message: format!("no VM would start; {}: {}", row.name, why.message), ..why })
-    });
+    let blockers = nothing_starts_error(&run);
     let shortages = host_warnings(context, &state, &run).await;
     let plan = RunPlan {
         run,
@@ -282,6 +273,18 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
     let mut started = execute_plan(context, &state, plan).await?;
     started.warnings.extend(shortages);
     Ok(started)
+}
+
+/// Returns an error if `run` has no VM left to start and at least one VM has a fault.
+fn nothing_starts_error(run: &SiteRun) -> Option<Refusal> {
+    let failed = run
+        .vms
+        .iter()
+        .filter(|row| row.progress.fault.is_some())
+        .max_by_key(|row| row.progress.step == RunStep::Failed);
+    let row = failed.filter(|_| run.vms.iter().all(|row| row.progress.step.is_over()))?;
+    let why = row.progress.fault.clone()?;
+    Some(Refusal { message: format!("no VM would start; {}: {}", row.name, why.message), ..why })
 }
 
 /// Returns warnings about resources that the new hosts lack. The warnings do not prevent the VMs from starting.

@@ -56,11 +56,7 @@ pub(super) async fn wait_for_step(
         let is_done = match step {
             // In these phases the status describes the real VM, so look for the test VM directly.
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
-                collect_inventory(&context.node)
-                    .await
-                    .vms
-                    .get(&test_vm_id(*id))
-                    .is_some_and(|(_, test)| test.running == is_runnable)
+                is_test_vm_ready(context, *id, is_runnable).await
             }
             FailoverStep::Promote { .. } if state.rewinds_to(vm).is_some() => false,
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
@@ -96,10 +92,7 @@ pub(super) async fn wait_for_step(
         }
         let is_recall_too_late = matches!(step, FailoverStep::Recall { .. }) && current_step == Some(Step::Departed);
         if is_recall_too_late {
-            let message = "the other site has already taken the VM over";
-            return Err(Refusal::new(Class::Refused, codes::DEPARTED, message).field("vm").remedy(
-                "run `landfall failover cancel VM` at the other site, which saves the VM's changes for a week",
-            ));
+            return Err(already_taken_over_error());
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
         // An unreachable node may return soon, but a node that refuses to start the VM needs an operator.
@@ -121,6 +114,18 @@ pub(super) async fn wait_for_step(
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Returns whether the VM of the test `id` exists and is running, or is stopped if it is not runnable.
+async fn is_test_vm_ready(context: &AgentContext, id: PromotionId, is_runnable: bool) -> bool {
+    collect_inventory(&context.node).await.vms.get(&test_vm_id(id)).is_some_and(|(_, test)| test.running == is_runnable)
+}
+
+fn already_taken_over_error() -> Refusal {
+    let message = "the other site has already taken the VM over";
+    Refusal::new(Class::Refused, codes::DEPARTED, message)
+        .field("vm")
+        .remedy("run `landfall failover cancel VM` at the other site, which saves the VM's changes for a week")
 }
 
 fn test_not_started_error(vm: VmId, error: &ErrorBody) -> Refusal {
