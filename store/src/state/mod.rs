@@ -264,6 +264,7 @@ impl State {
         Err(Refusal::new(Class::Failed, Code::StaleTerm.word(), message).field("term").remedy("try again"))
     }
 
+    #[allow(clippy::too_many_lines, reason = "one exhaustive match, with an arm for each command")]
     fn apply_command(&mut self, entry: Entry, command: &Command) -> Answer {
         match command {
             Command::Found(found) => self.init_cluster(entry, found),
@@ -288,7 +289,14 @@ impl State {
             Command::Pair { peer, ticket } => self.pair(entry, peer, *ticket),
             Command::Relist(list) => self.update_peer_members(entry, list),
             Command::Unpair(cap) => self.unpair(cap),
-            Command::Place { .. } | Command::TakeOver { .. } => self.apply_placement(entry, command),
+            Command::Place { vm, primary, holder, frequency, recovery_points, instead_of, lineage, allocated } => {
+                let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
+                self.place_replica(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
+            }
+            Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage, retains } => {
+                let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
+                self.take_over_replica(entry, &request, retains.0)
+            }
             Command::Respecify { vm, primary } => self.update_replica_spec(vm, primary),
             Command::Copy { vm, epoch, to } => self.assign_copy(entry, *vm, *epoch, *to),
             Command::Admit { vm, epoch, member, begun } => self.add_in_sync(*vm, *epoch, *member, *begun),
@@ -331,21 +339,6 @@ impl State {
             Command::RetireCa { ca, give_up } => self.retire_ca(entry, ca, *give_up),
             Command::Follow { cap, line } => self.update_peer_ca(entry, cap, line),
             Command::HalfEnded { vm, cap, at } => self.complete_disable_notice(*vm, cap, *at),
-        }
-    }
-
-    /// Applies a `Place` or `TakeOver` command.
-    fn apply_placement(&mut self, entry: Entry, command: &Command) -> Answer {
-        match command {
-            Command::Place { vm, primary, holder, frequency, recovery_points, instead_of, lineage, allocated } => {
-                let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
-                self.place_replica(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
-            }
-            Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage, retains } => {
-                let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
-                self.take_over_replica(entry, &request, retains.0)
-            }
-            _ => unreachable!("`apply_command` passes only `Place` and `TakeOver`"),
         }
     }
 
