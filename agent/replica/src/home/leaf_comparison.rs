@@ -35,6 +35,7 @@ pub trait Holder {
 
 pub(super) fn protocol_error() -> Refusal {
     Refusal::new(Class::Failed, codes::PROTOCOL, "the other site's response does not match the request")
+        .remedy(Refusal::UPGRADE)
 }
 
 /// Callback that receives the differing leaves in order. Returning `false` stops the comparison.

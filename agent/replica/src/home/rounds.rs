@@ -91,6 +91,7 @@ fn missing_log_error() -> Refusal {
         codes::NOT_FOUND,
         "the log of changes fetched for the failback or restore is missing on this host",
     )
+    .remedy("run `landfall vm show VM` to see the VM's state and next step")
 }
 
 impl OpenLog {
@@ -314,7 +315,8 @@ impl HomeDisks {
                     Class::Failed,
                     ONLY_COPY,
                     format!("the VM's disk {} may have changed since Landfall read it", image.target),
-                ));
+                )
+                .remedy("make sure that no other program writes to the disk's image, then try again"));
             }
             let restored = RestoredDisk {
                 number,

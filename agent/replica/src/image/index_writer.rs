@@ -191,10 +191,11 @@ impl IndexWriter {
     /// Returns the error for a disk whose size, `actual_bytes`, is not the size that the writer was created for.
     pub(crate) fn size_mismatch_error(&self, actual_bytes: u64) -> Refusal {
         let message = format!(
-            "an index was started for a disk of {} bytes, but the disk has {actual_bytes} bytes",
+            "the disk was resized from {} to {actual_bytes} bytes just before Landfall read it",
             self.disk_bytes
         );
         Refusal::new(Class::Failed, codes::IMAGE_SIZE, message)
+            .remedy("replication retries automatically; if a command failed, repeat it")
     }
 }
 

@@ -102,7 +102,9 @@ pub fn change(options: &[&str], path: &Path, last: &str) -> Result<(), Refusal> 
         return Ok(());
     }
     let error_text = String::from_utf8_lossy(&output.stderr).trim().replace('\n', ": ");
-    Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, error_text))
+    Err(Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, error_text).remedy(
+        "check the free space and permissions of the image's storage, and that no other program uses the image",
+    ))
 }
 
 /// Creates an empty image that only its owner can read. Fails if the file already exists.

@@ -189,10 +189,12 @@ impl RestoredDisk {
                 extent::check_place(&extent, &sizes)?;
                 order.check(&extent)?;
                 if extent::length(&extent) > LEAF_BYTES {
-                    return Err(self.image_error(
-                        codes::ROOT_MISMATCH,
-                        "cannot be written because the other site sent an oversized extent",
-                    ));
+                    return Err(self
+                        .image_error(
+                            codes::ROOT_MISMATCH,
+                            "cannot be written because the other site sent an oversized extent",
+                        )
+                        .remedy(Refusal::UPGRADE));
                 }
                 Ok(extent)
             },
@@ -210,10 +212,12 @@ impl RestoredDisk {
     pub(crate) fn check_root(&self, root: Option<Root>) -> Result<(), Refusal> {
         match root == Some(self.to) {
             true => Ok(()),
-            false => Err(self.image_error(
-                codes::ROOT_MISMATCH,
-                "would not match the recovery point after the received changes are written",
-            )),
+            false => Err(self
+                .image_error(
+                    codes::ROOT_MISMATCH,
+                    "would not match the recovery point after the received changes are written",
+                )
+                .remedy("try again; if it fails again, run `landfall point verify VM` to check the replica")),
         }
     }
 
@@ -321,10 +325,9 @@ impl RestoredDisk {
             match &extent.content {
                 Content::Data(data, _) if *data == read_back => Ok(()),
                 Content::Zero(_) if tree::is_zero(&read_back) => Ok(()),
-                _ => {
-                    Err(self
-                        .image_error(codes::OLD_IMAGE_UNUSABLE, "returned different data when read back after writing"))
-                }
+                _ => Err(self
+                    .image_error(codes::OLD_IMAGE_UNUSABLE, "returned different data when read back after writing")
+                    .remedy("check `dmesg` on this host for storage errors before you try again")),
             }
         })
     }

@@ -92,6 +92,7 @@ pub(super) async fn serve_with_hooks(
             codes::CANNOT_LISTEN,
             format!("the VM service cannot listen on its socket: {error}"),
         )
+        .remedy("restart the VM service")
     })
 }
 

@@ -51,6 +51,7 @@ impl Inner {
                  {name}"
                 ),
             )
+            .remedy("if the directory was moved or its storage is not mounted, make it available under vm_service.path")
         })
     }
 

@@ -73,6 +73,7 @@ impl Inner {
                 codes::NOT_FAILED_OVER,
                 format!("VM {id} is not failed over to this host"),
             )
+            .remedy("run `landfall failover status` to see where it is failed over")
             .field("vm")),
         }
     }

@@ -214,6 +214,7 @@ impl VmService for Libvirt {
                     codes::LIBVIRT_SILENT,
                     "the VM service is still waiting for libvirt to list this host's VMs",
                 )
+                .remedy("try again in a moment; if it persists, check libvirt's log with `journalctl -u libvirtd`")
             };
             return Err(self.inner.host_error.lock().clone().unwrap_or_else(unknown));
         }
@@ -233,7 +234,10 @@ impl VmService for Libvirt {
         // Spawn a task, so that a cancelled caller cannot leave the VM paused.
         let inner = Arc::clone(&self.inner);
         let starting = tokio::spawn(async move { inner.start(vm).await });
-        starting.await.unwrap_or_else(|error| Err(Refusal::new(Class::Failed, codes::LIBVIRT, error.to_string())))
+        starting.await.unwrap_or_else(|error| {
+            Err(Refusal::new(Class::Failed, codes::LIBVIRT, error.to_string())
+                .remedy("run `virsh domstate VM` to see whether the VM has started"))
+        })
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {

@@ -49,7 +49,10 @@ pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refu
         }
         off
     });
-    task.await.map_err(|error| Refusal::new(Class::Failed, codes::INTERNAL, error.to_string()))?
+    task.await.map_err(|error| {
+        Refusal::new(Class::Failed, codes::INTERNAL, error.to_string())
+            .remedy("run `virsh domstate VM` to see whether the VM is off, and try again if it is not")
+    })?
 }
 
 async fn request_until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {

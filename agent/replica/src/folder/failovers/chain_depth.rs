@@ -78,6 +78,7 @@ impl ReplicaStore {
             "shortening the backing chain needs more than half of the {} MiB of free space",
             (2 * min_free) >> 20
         );
-        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
+        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
+            .remedy("if the VM does not start, free up space on the replica's storage"))
     }
 }

@@ -87,7 +87,8 @@ impl ReplicaStore {
                 Class::Failed,
                 codes::DISKS_CHANGED,
                 "the VM's disks were modified while Landfall was reading them",
-            ));
+            )
+            .remedy("make sure that the VM is off and no other program writes to its images, then try again"));
         }
         self.record_taken(next, false, &stamps_before)?;
         Ok(PointName { sequence: new_point.sequence, root: new_point.root })

@@ -207,11 +207,13 @@ pub struct RunFolder {
 
 /// The error for a point that retention pruned between its selection and the start of the run.
 fn point_pruned_error(sequence: u64, is_test: bool) -> Refusal {
-    let undo = if is_test { "test VM --stop" } else { "cancel VM" };
     let message = format!("recovery point {sequence} was pruned just after it was selected");
-    Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
-        .field("point")
-        .remedy(format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`"))
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, message).field("point").remedy(choose_again_remedy(is_test))
+}
+
+fn choose_again_remedy(is_test: bool) -> String {
+    let undo = if is_test { "test VM --stop" } else { "cancel VM" };
+    format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`")
 }
 
 impl ReplicaStore {
@@ -229,7 +231,8 @@ impl ReplicaStore {
         let pinned = self.pin(Some(sequence))?;
         if pinned.entry().root != point.root {
             let message = format!("the content of recovery point {} has changed since it was selected", point.sequence);
-            return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"));
+            let remedy = choose_again_remedy(is_test);
+            return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point").remedy(remedy));
         }
         let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));
         let folder = layout.path(&run_name(id, is_test));

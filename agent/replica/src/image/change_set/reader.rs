@@ -41,7 +41,9 @@ impl ChangeSetReader {
         let Some(change_set) = decode_header(&head) else {
             let message =
                 format!("{} is not a change set, or its header is incomplete", quoted(&path.to_string_lossy()));
-            return Err(Refusal::new(Class::Failed, codes::BAD_CHANGE_SET, message).field("path"));
+            return Err(Refusal::new(Class::Failed, codes::BAD_CHANGE_SET, message)
+                .remedy("if this happens again, check `dmesg` on this host for storage errors")
+                .field("path"));
         };
         file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(read_error)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
