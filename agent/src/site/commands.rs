@@ -434,7 +434,7 @@ async fn drill_on_schedule(context: &AgentContext) {
         {
             node.events.record(Happening::warning(
                 "drill_not_begun",
-                format!("could not start the drill scheduled for {peer}: {refusal}"),
+                format!("could not start the drill scheduled for {peer}: {refusal}; Landfall retries in 15 minutes"),
             ));
             was_refused = true;
         }

@@ -96,7 +96,11 @@ impl Failover {
             return Err(why);
         }
         self.tasks.commit_step(vm, FailoverStep::Recall { id: departure.id }).await?;
-        let message = format!("the planned failover of VM {vm} was cancelled because {}", why.message);
+        let message = format!(
+            "the planned failover of VM {vm} was cancelled because {}; \
+             the VM stays at this site, so fix the cause and repeat the failover",
+            why.message
+        );
         self.node.events.record(Happening::warning("failover_cancelled", message).vm(vm).node(&self.node.name));
         Ok(())
     }
@@ -174,7 +178,9 @@ impl Failover {
         }
         if self.local.wait_until_stopped(vm).await?.run != stopped_report.run {
             let message = format!("the disks of {} may have changed since it was stopped", primary.vm.name);
-            return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message).field("vm"));
+            return Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message)
+                .remedy("do not start the VM; Landfall retries automatically")
+                .field("vm"));
         }
         self.tasks.commit_step(vm, FailoverStep::Release { id: departure.id, point }).await?;
         let message =

@@ -172,7 +172,7 @@ impl FailedOverVms {
             self.replicas.refresh_stats(vm, replica.epoch, &store);
         }
         let note = overwritten_note(vm, &store.overwritten_points());
-        let message = format!("{}: {}", replica.vm.name, note.message);
+        let message = format!("{}: {}; {}", replica.vm.name, note.message, note.remedy);
         self.node.events.record(Happening::warning("points_overwritten", message).vm(vm).node(&self.node.name));
         self.guards.overwritten.lock().insert(vm, note);
         self.lock_backing_files(vm).await

@@ -41,7 +41,8 @@ impl FailedOverVms {
             let command = Command::Leave { vm, epoch: replica.epoch, member: self.node.me };
             self.node.proposer.commit(command).await?;
             let message = format!(
-                "this host's copy of the replica of {} is out of sync because it is missing recovery point {}",
+                "this host's copy of the replica of {} is out of sync because it is missing recovery point {}; \
+                 run `landfall vm show {vm}` to check the other copies",
                 replica.vm.name, point.sequence
             );
             self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&self.node.name));

@@ -66,8 +66,11 @@ impl FailedOverVms {
             Err(why) => why,
         };
         self.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
-        let message =
-            format!("{} was not moved and stays on {}, because {}", run.replica.vm.name, self.node.name, why.message);
+        let message = format!(
+            "{} was not moved and stays on {}, because {}; \
+             fix the cause, then repeat the move",
+            run.replica.vm.name, self.node.name, why.message
+        );
         self.node.events.record(Happening::warning("restart_given_up", message).vm(vm).node(&self.node.name));
         Ok(())
     }

@@ -90,7 +90,8 @@ impl FailedOverVms {
     fn ensure_run_active(&self, run: &DesiredRun) -> Result<(), Refusal> {
         match run.is_current(&self.node.state()) {
             true => Ok(()),
-            false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover is no longer in progress")),
+            false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover is no longer in progress")
+                .remedy("run `landfall vm list` to see the VM's current state")),
         }
     }
 

@@ -104,7 +104,8 @@ impl FailedOverVms {
                 codes::NODE_SILENT,
                 "the host that the VM was failed over to is unreachable, so Landfall cannot tell whether the VM \
                  is still on it",
-            ));
+            )
+            .remedy("start that host, or check its network connection"));
         }
         let location = locations.locate(vm);
         Ok(!location.runs_on.contains(&holder)
@@ -187,7 +188,7 @@ impl FailedOverVms {
                 "failover_given_up",
                 format!(
                     "{name} is shut off on this host because its failover was cancelled or moved to another \
-                     host{files}"
+                     host{files}; do not start it here, and run `landfall vm list` to see where it runs"
                 ),
             ),
         };

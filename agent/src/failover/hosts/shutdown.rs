@@ -52,7 +52,8 @@ impl LocalVms {
                 Class::Failed,
                 codes::STILL_RUNNING,
                 "the VM did not shut down, or another program is writing to its disks",
-            ))
+            )
+            .remedy("shut the VM down from inside the guest, and stop any program that uses its disks"))
         })?;
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
     }

@@ -105,7 +105,8 @@ impl FailedOverVms {
         self.tasks.call_service("archive a VM's definition", service.retire(vm, archive_id)).await?;
         self.archived_at.lock().insert(vm, Instant::now());
         let message = format!(
-            "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {archive_id}",
+            "VM {vm} now belongs at another site, so its old definition on {} was archived with the ID {archive_id}; \
+             its disk images were kept, and no action is needed unless the VM last ran there from local disks",
             self.node.name
         );
         self.node.events.record(Happening::warning("old_copy", message).vm(vm).node(&self.node.name));

@@ -102,7 +102,8 @@ impl OwnImages {
                 Class::Failed,
                 codes::DISK_FULL,
                 "there is not enough disk space for a new recovery point",
-            ));
+            )
+            .remedy("free up disk space on the VM's host; run `landfall doctor` at its site for details"));
         }
         let state = self.node.state();
         let Some((primary, report)) = state.primaries.get(&vm).zip(self.node.vms.vm(vm)) else { return Ok(()) };

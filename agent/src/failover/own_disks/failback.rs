@@ -256,7 +256,11 @@ impl Failbacks {
             let store = blocking(move || store.hold_point(branch, name).map(|()| store)).await?;
             self.replicas.refresh_stats(vm, run.replica.epoch, &store);
             let note = regained_disks_note(&own_disks.excluded, &format!("branch {branch}"));
-            let message = format!("{}: {note}", run.replica.vm.name);
+            let message = format!(
+                "{}: {note}; \
+                 run `landfall failover status {vm}` to list the branches",
+                run.replica.vm.name
+            );
             self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
             own_disks.why_not = Some(own_disks.why_not.map_or(note.clone(), |other| format!("{note}; {other}")));
             own_disks.disks.extend(own_disks.excluded.iter().cloned());

@@ -28,6 +28,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) fn connection_lost_error(site: &Fqdn, error: &FrameError) -> Refusal {
     Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, format!("the connection to {site} was lost: {error}"))
+        .remedy("if this persists, check the link and run `landfall node list` at that site")
 }
 
 /// A batch of requests to the replica host, with the channel for its answers.

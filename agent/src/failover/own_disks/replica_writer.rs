@@ -81,6 +81,7 @@ impl From<Refusal> for WriteError {
 
 pub(super) fn run_ended_error() -> Refusal {
     Refusal::new(Class::Refused, codes::ENDED, "the operation has already finished or was cancelled")
+        .remedy("run `landfall status` to see the current state")
 }
 
 /// The record of a VM's original images, and the recovery points needed to update them.

@@ -74,8 +74,9 @@ impl Replicas {
         })?;
         let was_removed = self.remove_branch(vm, id, evidence).await?;
         if was_removed {
-            let message =
-                format!("branch {id} (a saved version of the disks) of VM {vm} was removed with all its data");
+            let message = format!(
+                "branch {id} (a saved version of the disks) of VM {vm} was removed with all its data, as requested"
+            );
             self.node.events.record(Happening::warning("branch_removed", message).vm(vm).node(&self.node.name));
         }
         Ok(was_removed)

@@ -132,7 +132,8 @@ impl Failover {
             }
             self.tasks.commit_step(vm, FailoverStep::Yielded { id: rival.id }).await?;
             let message = format!(
-                "split brain of VM {vm} resolved: the copy at this site was stopped, and the copy at {} is kept",
+                "split brain of VM {vm} resolved: the copy at this site was stopped, and the copy at {} is kept; \
+                 run `landfall status` for the next step",
                 rival.from
             );
             self.node.events.record(Happening::warning("failover_yielded", message).vm(vm).node(&self.node.name));

@@ -96,11 +96,14 @@ pub async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, before: Position, 
     let step = FailoverStep::Account { before, from: from.clone(), contested };
     match node.proposer.commit(Command::Failover { vm, step: Box::new(step) }).await {
         Ok((Outcome::Right(right), _)) => ControlAnswer::Right(right),
-        Ok(_) => ControlAnswer::Refused(Refusal::new(
-            Class::Failed,
-            codes::PROTOCOL,
-            "internal error: unexpected result while checking which site may run the VM",
-        )),
+        Ok(_) => ControlAnswer::Refused(
+            Refusal::new(
+                Class::Failed,
+                codes::PROTOCOL,
+                "internal error: unexpected result while checking which site may run the VM",
+            )
+            .remedy(Refusal::UPGRADE),
+        ),
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
 }

@@ -155,6 +155,7 @@ async fn import_seed(
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("{} is not the replica host of VM {vm}", node.name))
+            .remedy(format!("run `landfall vm locate {vm}`, and import the seed on the host that it shows"))
             .field("vm")
     })?;
     let store = replicas.store(replica).await?;

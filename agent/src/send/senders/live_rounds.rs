@@ -37,6 +37,7 @@ fn transfer_restarted_error() -> Refusal {
         codes::RUN_MOVED_ON,
         "the failback transfer is restarting from a newer state of the VM's disks",
     )
+    .remedy("no action is needed; the failback continues automatically")
 }
 
 impl Senders {
@@ -175,6 +176,7 @@ impl LiveRounds for Senders {
                 codes::RETURNING,
                 "there is no disk space for a recovery point, so the failback is reading the VM's disks directly",
             )
+            .remedy("this can take a while for large disks; Landfall retries automatically")
         };
         let offered = timeout(OPEN_DEADLINE, opening).await.map_err(timeout_error)??;
         if outbound.is_last && outbound.point != Some(offered.round.point) {
@@ -182,7 +184,8 @@ impl LiveRounds for Senders {
                 Class::Refused,
                 codes::DISKS_CHANGED,
                 "the VM's disks have changed since it was stopped",
-            ));
+            )
+            .remedy("keep the VM off, and run `landfall status` at its home site for the next step"));
         }
         Ok(offered)
     }

@@ -34,6 +34,7 @@ const DATA_PER_RESERVED_BYTE: u64 = 64;
 
 fn session_ended_error() -> Refusal {
     Refusal::new(Class::Failed, codes::SESSION_ENDED, "the connection to the replica host was closed")
+        .remedy("Landfall retries automatically; if this persists, check the link to the replica host")
 }
 
 impl SourceReader {

@@ -83,6 +83,7 @@ impl SenderRecord {
                 codes::RECORD,
                 format!("cannot save the VM's replication state: {error}"),
             )
+            .remedy("see `journalctl -u landfall` on the VM's host for details")
         })?;
         durable::replace(&record_path(folder), &[MAGIC, blake3::hash(&body).as_bytes(), &body].concat())
     }

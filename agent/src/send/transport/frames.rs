@@ -74,6 +74,9 @@ impl ExtentEncoder {
         };
         let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max()).map_err(|error| {
             Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("cannot encode disk data for sending: {error}"))
+                .remedy(
+                    "Landfall retries automatically; if this persists, see `journalctl -u landfall` on the VM's host",
+                )
         })?;
         if let DataRequest::Extent(extent) = request {
             spool.reuse(extent);

@@ -86,9 +86,11 @@ impl SessionError {
         match self {
             Self::Moved(to) => {
                 Refusal::new(Class::Failed, codes::MOVED, format!("the replica has moved to {}", to.node))
+                    .remedy("no action is needed; Landfall connects to that host automatically")
             }
             Self::NotHere => {
                 Refusal::new(Class::Failed, codes::NOT_HERE, "the host that was contacted is not the VM's replica host")
+                    .remedy("Landfall looks up the replica host again automatically")
             }
             Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
             Self::NoNode(why) | Self::Lost(why) => {

@@ -49,7 +49,8 @@ pub(super) async fn spawn_and_wait<T: Send + 'static, F: Future<Output = Result<
             Err(error.remedy(format!("that host may still be copying the disks; {remedy}")))
         }
         Ok(outcome) => outcome,
-        Err(_) => Err(Refusal::new(Class::Unreachable, codes::ENDING, "the agent is stopping")),
+        Err(_) => Err(Refusal::new(Class::Unreachable, codes::ENDING, "the agent is stopping")
+            .remedy("repeat the command once the agent is running again")),
     }
 }
 

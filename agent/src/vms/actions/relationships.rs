@@ -191,6 +191,7 @@ pub(crate) async fn inspected_vm(
                 codes::NOT_FOUND,
                 format!("VM {vm} was not found on any reachable host of this site"),
             )
+            .remedy("check the name with `landfall vm list`, and that the VM's host is up with `landfall node list`")
             .field("vm")
         })?;
         let error =

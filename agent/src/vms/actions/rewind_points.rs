@@ -129,7 +129,8 @@ pub(crate) async fn handle_primary_request(
             | RestoreRequest::Postpone(_),
         )
         | RewindRequest::Holds(_) => send_to_member(context, holder, vm, request).await,
-        _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")),
+        _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")
+            .remedy(Refusal::UPGRADE)),
     }
 }
 

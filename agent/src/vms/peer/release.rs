@@ -55,6 +55,7 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
     let state = node.state();
     let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm} for {from}"))
+            .remedy("run `landfall vm list` at both sites to check that the VM is replicated")
             .field("vm")
     })?;
     // After `cluster recover`, do not even report the handoff's outcome, because this site may have lost that decision.
@@ -91,7 +92,8 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
             Class::Failed,
             codes::PROTOCOL,
             "the site's leader sent an unexpected response during the planned failover",
-        )),
+        )
+        .remedy(Refusal::UPGRADE)),
     }
 }
 
@@ -112,7 +114,9 @@ fn match_released_point(holder: &HolderFigures, point: PointName) -> Result<Poin
          primary site",
         point.sequence
     );
-    Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point"))
+    Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message)
+        .field("point")
+        .remedy("run `landfall vm show VM` at both sites to check the VM's replication"))
 }
 
 /// Returns the replica host's report on `replica`, including its recovery points.
@@ -145,8 +149,10 @@ pub async fn failover_progress(
         return Ok(context.failover.admissions.fresh_run_status(vm).await);
     }
     let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
-    let unreachable_error =
-        || Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()));
+    let unreachable_error = || {
+        Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()))
+            .remedy("start that host, or check its network connection")
+    };
     rpc::run(vm).try_ask_member(&context.node, member, ASK_DEADLINE).await.ok_or_else(unreachable_error)
 }
 

@@ -87,6 +87,7 @@ impl Restore {
 
 fn restore_ended_error() -> Refusal {
     Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the restore has already finished or was cancelled")
+        .remedy("run `landfall site report` to see its result")
 }
 
 /// Restores VMs of this host to an earlier recovery point.
@@ -258,6 +259,7 @@ impl Restores {
                 return Ok((report, undo_point));
             }
         }
-        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks may have changed since it was stopped"))
+        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, "the VM's disks may have changed since it was stopped")
+            .remedy("make sure that nothing starts the VM or writes to its disks during the restore"))
     }
 }

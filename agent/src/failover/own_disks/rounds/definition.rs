@@ -128,7 +128,11 @@ impl Failbacks {
         match checked {
             // There is nothing better to start from, but the operator must know.
             Err(why) if why.code == codes::IMAGES_REDEFINED && !self.was_handed_back(failback.vm) => {
-                let message = format!("{} may start with outdated data: {}", report.vm.name, why.message);
+                let message = format!(
+                    "{} may start with outdated data: {}; \
+                     check the data in the guest before you rely on it",
+                    report.vm.name, why.message
+                );
                 self.node.events.record(Happening::critical(codes::IMAGES_REDEFINED, message.clone()).vm(failback.vm));
                 self.disks.update_state(failback.vm, |write_state| write_state.status.note = Some(message));
                 Ok(())

@@ -208,7 +208,8 @@ impl Failbacks {
                 Class::Failed,
                 codes::RUN_MOVED_ON,
                 "the failback transfer is restarting from a newer recovery point",
-            ));
+            )
+            .remedy("no action is needed; the failback continues automatically"));
         }
         active_round.point = offered;
         let this = self.clone();

@@ -41,6 +41,7 @@ impl SourceReader {
                 codes::VM_GONE,
                 "the host's VM service no longer lists the VM; it may have been migrated or undefined",
             )
+            .remedy("run `landfall vm list` to see which host has the VM")
         };
         self.node.vms.vm(self.primary.vm.id).ok_or_else(vm_gone_error)
     }

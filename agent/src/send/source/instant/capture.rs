@@ -129,6 +129,7 @@ impl SourceReader {
 pub fn find_image<'a>(images: &'a [Image], disk: &DiskSpec) -> Result<&'a Image, Refusal> {
     let image = images.iter().find(|image| image.target == disk.target).ok_or_else(|| {
         Refusal::new(Class::Failed, codes::DISK_MISSING, format!("the VM no longer has a disk '{}'", disk.target))
+            .remedy("check the VM's disks with `virsh domblklist`, and reattach the disk if it was removed by mistake")
             .field("disk")
     })?;
     disk_size::check_matches_replica(&disk.target, disk.bytes, image.bytes)?;

@@ -161,7 +161,8 @@ pub(super) async fn ensure_intact(
         context.node.proposer.commit(command).await?;
         let (from, to) = (member_name(&state, holder), member_name(&state, member));
         let message = format!(
-            "{to} is now the replica host of {}, because the recovery point is damaged on {from}",
+            "{to} is now the replica host of {}, because the recovery point is damaged on {from}; \
+             check the storage of {from}",
             replica.vm.name
         );
         context.node.events.record(Happening::warning("replica_moved", message).vm(vm).node(&to));
