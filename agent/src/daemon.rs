@@ -219,11 +219,14 @@ fn build_runtime() -> Result<Runtime, Vec<Refusal>> {
         .enable_all()
         .build()
         .map_err(|error| {
-            vec![Refusal::new(
-                Class::Failed,
-                codes::NO_RUNTIME,
-                format!("the process cannot start its threads: {error}"),
-            )]
+            vec![
+                Refusal::new(
+                    Class::Failed,
+                    codes::NO_RUNTIME,
+                    format!("the process cannot start its threads: {error}"),
+                )
+                .remedy("check the host's free memory and the process's task limit (`TasksMax`, `ulimit -u`)"),
+            ]
         })
 }
 
@@ -249,6 +252,7 @@ fn shutdown_signal() -> Result<impl Future<Output = ()> + Send + 'static, Refusa
     let listen = |kind| {
         signal(kind).map_err(|error| {
             Refusal::new(Class::Failed, codes::NO_SIGNALS, format!("the process cannot handle signals: {error}"))
+                .remedy("check the limit on open files (`ulimit -n`), then try again")
         })
     };
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);

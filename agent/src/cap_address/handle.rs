@@ -102,7 +102,10 @@ impl CapAddressKeeper {
         let mailbox = Arc::new(Mailbox::default());
         let thread_mailbox = Arc::clone(&mailbox);
         std::thread::Builder::new().name("cap-address".to_owned()).spawn(move || keeper.run(&thread_mailbox)).map_err(
-            |error| Refusal::new(Class::Failed, codes::CAP_ADDRESS, format!("cannot start a thread: {error}")),
+            |error| {
+                Refusal::new(Class::Failed, codes::CAP_ADDRESS, format!("cannot start a thread: {error}"))
+                    .remedy("check the host's free memory and the process's task limit (`TasksMax`, `ulimit -u`)")
+            },
         )?;
         Ok(Self { cap, interface, mailbox, state: state_rx, dropped, lease })
     }

@@ -249,6 +249,7 @@ impl Keeper {
                 true => format!("{} has lost the CAP's address {}: {fault}", self.node, self.format_addresses()),
                 false => format!("{} cannot hold the CAP's address {}: {fault}", self.node, self.format_addresses()),
             };
+            let message = format!("{message}; fix this on that host, then check with `landfall doctor`");
             self.record_event(Happening::critical("cap_address_lost", message));
         }
         self.update_state(|state| *state = AddressState { fault: Some(fault), ..AddressState::default() });
@@ -294,8 +295,12 @@ impl Keeper {
         }
         match &fault {
             Some(fault) => {
-                let message =
-                    format!("{} could not hold the CAP's address {}: {fault}", self.node, self.format_addresses());
+                let message = format!(
+                    "{} could not hold the CAP's address {}: {fault}; fix this so that the host can take over as \
+                     leader",
+                    self.node,
+                    self.format_addresses()
+                );
                 self.record_event(Happening::warning("cap_address_unfit", message));
             }
             None => {
@@ -359,7 +364,8 @@ impl Keeper {
             return;
         }
         let message = format!(
-            "cannot announce the CAP's address {} on the network, so other sites may be slow to reconnect: {why}",
+            "cannot announce the CAP's address {} on the network, so other sites may be slow to reconnect: {why}; \
+             run `landfall doctor` for the fix",
             self.format_addresses()
         );
         self.record_event(Happening::warning("cap_address_unannounced", message));

@@ -25,4 +25,5 @@ pub fn unexpected_response_error(responder: &str) -> Refusal {
         codes::PROTOCOL,
         format!("{responder} sent an answer that does not match the request (protocol error)"),
     )
+    .remedy(Refusal::UPGRADE)
 }

@@ -79,6 +79,7 @@ pub fn receiver_location(state: &State, replica: &Replica) -> Result<Location, R
             codes::HOLDER_REMOVED,
             format!("the replica host (member {id}) is no longer a member of the site"),
         )
+        .remedy("run `landfall doctor` at the replica's site")
     })?;
     Ok(Location {
         node: member.node.clone(),

@@ -196,7 +196,10 @@ pub(crate) async fn run<T, F: Future<Output = Result<T, Refusal>>>(
     let event = match &result {
         Ok(_) => Happening::info("export_completed", format!("{subject} is complete")),
         Err(_) if export.pulse.beats() == 0 => return result,
-        Err(refusal) => Happening::warning("export_failed", format!("{subject} failed: {}", refusal.message)),
+        Err(refusal) => Happening::warning(
+            "export_failed",
+            format!("{subject} failed: {}; fix the cause, then run the command again", refusal.message),
+        ),
     };
     node.events.record(event.vm(vm).node(&node.name));
     result

@@ -116,7 +116,8 @@ pub async fn update_member_list(node: &Node, list: MemberList) -> Result<(), Ref
         if position.incarnation() > old_position.incarnation() {
             let message = format!(
                 "{cap} was rebuilt with `cluster recover` (generation {}); its latest configuration changes may \
-                 be lost, and its former hosts are no longer accepted",
+                 be lost, and its former hosts are no longer accepted; check the replicated VMs with `landfall vm \
+                 list`",
                 position.incarnation()
             );
             node.events.record(Happening::warning("peer_recovered", message).node(&node.name));

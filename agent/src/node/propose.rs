@@ -228,10 +228,10 @@ impl Proposer {
             .field("node")
             .remedy("first start or remove the hosts that `landfall node list` shows as down")));
         }
-        self.consensus
-            .change_voters(remaining_voters)
-            .await
-            .map_err(|error| Refusal::new(Class::Unreachable, codes::VOTERS_UNCHANGED, error.to_string()))?;
+        self.consensus.change_voters(remaining_voters).await.map_err(|error| {
+            Refusal::new(Class::Unreachable, codes::VOTERS_UNCHANGED, error.to_string())
+                .remedy("check the hosts with `landfall node list`, then try again")
+        })?;
         Ok(Ok(()))
     }
 

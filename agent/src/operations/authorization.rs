@@ -91,7 +91,10 @@ fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcom
     let event = match outcome {
         // The new entry replaced an entry of another trust group.
         Outcome::Stopped(vms) if !vms.is_empty() => {
-            let message = format!("{message}; replication stopped for {} VMs of another trust group", vms.len());
+            let message = format!(
+                "{message}; replication stopped for {} VMs of another trust group; run `landfall vm list` to see which",
+                vms.len()
+            );
             Happening::warning("authorization_added", message)
         }
         _ => Happening::info("authorization_added", message),
@@ -130,8 +133,11 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
         .filter_map(|vm| before.replicas.get(&vm))
         .map(|replica| NamedVm { uuid: replica.vm.id, name: replica.vm.name.to_string() })
         .collect();
-    let message =
-        format!("{primary} may no longer replicate to this site; replication stopped for {} VMs", stopped.len());
+    let message = format!(
+        "{primary} may no longer replicate to this site; replication stopped for {} VMs; if this was not intended, \
+         see `landfall authorization add --help`",
+        stopped.len()
+    );
     node.events.record(Happening::warning("authorization_removed", message).with("primary", &primary));
     Ok(AuthorizationRemoved { primary, stopped })
 }

@@ -183,6 +183,7 @@ async fn request_removal(node: &Node, request: RequestId) -> Result<Result<(), R
             CallError::Closed { close: Close::Removed, .. }
             | CallError::Dial(DialError::Refused { close: Close::Removed, .. }),
         ) => Ok(Ok(())),
-        Err(error) => Err(Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string())),
+        Err(error) => Err(Refusal::new(Class::Unreachable, codes::OWNER_UNREACHABLE, error.to_string())
+            .remedy("check the leader with `landfall cluster status`, then try again")),
     }
 }

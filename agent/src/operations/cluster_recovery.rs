@@ -72,7 +72,8 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
     drop(membership);
     let state = agent.begin_next_life(survivor).await?;
     let message = format!(
-        "{} recovered the site as its only host (generation {} of {}); removed hosts: {}",
+        "{} recovered the site as its only host (generation {} of {}); removed hosts: {}; run `landfall doctor` to \
+         see what needs attention",
         answer.node,
         state.incarnation,
         answer.cluster,

@@ -287,7 +287,13 @@ pub async fn peer_remove(node: &Node, cap: Fqdn) -> Result<PeerRemoved, Refusal>
         name.or_else(|| before.primaries.get(&vm).map(|primary| &primary.vm.name)).map(ToString::to_string)
     };
     let stopped = stopped.into_iter().map(|vm| NamedVm { uuid: vm, name: name(vm).unwrap_or_default() }).collect();
-    node.events.record(Happening::warning("peer_removed", format!("no longer paired with {cap}")).with("cap", &cap));
+    node.events.record(
+        Happening::warning(
+            "peer_removed",
+            format!("no longer paired with {cap}; to pair again, run `landfall peer invite`"),
+        )
+        .with("cap", &cap),
+    );
     Ok(PeerRemoved { cap, stopped })
 }
 

@@ -187,7 +187,8 @@ pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Positio
         true => Happening::info("ca_rotated", format!("CA rotation finished; only the CA {ca} is valid from now on")),
         false => {
             let message = format!(
-                "CA rotation finished; only the CA {ca} is valid from now on, but {} did not switch to it",
+                "CA rotation finished; only the CA {ca} is valid from now on, but {} did not switch to it; run \
+                 `landfall doctor` to see which hosts or sites can no longer connect",
                 names.join(", ")
             );
             Happening::warning("ca_rotated", message)

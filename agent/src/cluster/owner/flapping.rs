@@ -69,9 +69,14 @@ fn report_change(node: &Node, change: QuarantineEvent) {
             tracing::info!(node = %name, "a host was lost while this agent was stalled or had no majority: that does not count toward quarantine");
             return;
         }
-        (QuarantineEvent::Began(_), Some(quarantine)) => {
-            Happening::warning(codes::NODE_QUARANTINED, format!("{name} is quarantined: it {}", quarantine.reason()))
-        }
+        (QuarantineEvent::Began(_), Some(quarantine)) => Happening::warning(
+            codes::NODE_QUARANTINED,
+            format!(
+                "{name} is quarantined: it {}; it keeps its replicas but gets no new ones until it stays up; check \
+                 its network and `journalctl -u landfall` there",
+                quarantine.reason()
+            ),
+        ),
         _ => Happening::info("quarantine_ended", format!("{name} is no longer quarantined")),
     };
     node.events.record(event.node(&name));

@@ -243,10 +243,15 @@ async fn reassign_replica(
             let Ok(location) = assignment::receiver_location(&state, replica) else { return };
             let message = match reassignment {
                 Reassignment::Assign(_) => {
-                    format!("the replica of {} was taken over by {}", replica.vm.name, location.node)
+                    format!(
+                        "the replica of {} was taken over by {}; check the former replica host with `landfall node \
+                         list`",
+                        replica.vm.name, location.node
+                    )
                 }
                 Reassignment::Seed { .. } => format!(
-                    "no host with a replica of {} is reachable, so the primary site will send a full copy to {}",
+                    "no host with a replica of {} is reachable, so the primary site will send a full copy to {}; \
+                     check the lost hosts with `landfall node list`",
                     replica.vm.name, location.node
                 ),
             };

@@ -46,7 +46,7 @@ pub(super) async fn step_down_on_failure(mut address_state: watch::Receiver<Addr
         {
             let message = format!(
                 "{} is stepping down as the site's leader because it cannot hold the site's shared IP address \
-                 (CAP): {fault}",
+                 (CAP): {fault}; another host takes over; fix this so that the host can lead again",
                 node.name
             );
             node.events.record(Happening::critical("cap_given_up", message).node(&node.name));

@@ -96,7 +96,8 @@ impl Owner {
                     Class::Failed,
                     codes::TOO_YOUNG,
                     "this host became the site's leader only a moment ago",
-                ),
+                )
+                .remedy("try again in a few seconds"),
             };
             if self.clock.now().since(request.requested_at) >= HANDOVER_START_TIMEOUT {
                 request.complete(Err(refusal.remedy("nothing was changed; try again, or choose another host")));

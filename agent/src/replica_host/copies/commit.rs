@@ -139,8 +139,11 @@ impl Receiver {
             || "the latest changes were not sent to that host".to_owned(),
             |refusal| refusal.message.clone(),
         );
-        let message =
-            format!("the second copy on {} of the replica of {} is out of sync: {why}", host.node, replica.vm.name);
+        let message = format!(
+            "the second copy on {} of the replica of {} is out of sync: {why}; Landfall rebuilds the copy when a \
+             host is available",
+            host.node, replica.vm.name
+        );
         self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&host.node));
         Ok(())
     }
@@ -223,7 +226,8 @@ impl Receiver {
                     Class::Unreachable,
                     codes::COPY_UNREACHABLE,
                     "a host with a copy of the replica is unreachable",
-                ))
+                )
+                .remedy("check the hosts with `landfall node list`"))
             }
         })
         .await

@@ -85,7 +85,10 @@ async fn commit_step(node: &Node, state: &State, replica: &Replica, step: Step, 
         Step::GiveUp => Happening::info("copy_given_up", format!("{node_name} stopped copying the replica of {name}")),
         Step::Leave(_) => Happening::warning(
             "copy_left",
-            format!("{node_name} no longer has an up-to-date copy of the replica of {name}"),
+            format!(
+                "{node_name} no longer has an up-to-date copy of the replica of {name}; Landfall makes another if \
+                 the `copies` setting requires it and a host is available"
+            ),
         ),
     };
     node.events.record(event.vm(vm).node(&node_name));

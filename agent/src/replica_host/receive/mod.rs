@@ -422,7 +422,9 @@ impl Receiver {
         }
         if assignment::peer_ca_fingerprint(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
             let message = format!("the source host does not belong to the paired site {}", admitted.primary);
-            return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message).field("primary"));
+            return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message)
+                .remedy("check the pairing with `landfall peer list` at both sites")
+                .field("primary"));
         }
         if replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment {
             return Err(Refusal::new(

@@ -118,7 +118,8 @@ impl BranchForwarder {
 
 fn warn_of_single_copy(node: &Node, replica: &Replica, why: &Refusal) {
     let message = format!(
-        "the saved disks of the old copy of {} are stored on one host only, with no second copy: {}",
+        "the saved disks of the old copy of {} are stored on one host only, with no second copy: {}; check the other \
+         hosts with `landfall node list`",
         replica.vm.name, why.message
     );
     node.events.record(Happening::warning("branch_single_copy", message).vm(replica.vm.id).node(&node.name));
@@ -278,7 +279,8 @@ impl Receiver {
         let verification = BranchVerification { branch: branch.id, outcome };
         self.rounds.verifications.lock().insert(vm, verification.clone());
         let message = format!(
-            "the data that the old copy of {} wrote at {} is kept at this site as branch {}",
+            "the data that the old copy of {} wrote at {} is kept at this site as branch {}; run `landfall failover \
+             status` for the VM to see it",
             replica.vm.name, replica.primary, branch.id
         );
         let (node, replica) = (self.node.clone(), replica.clone());

@@ -92,6 +92,7 @@ pub(super) async fn close_session(session: Session) {
 
 pub(super) fn out_of_order_error() -> Refusal {
     Refusal::new(Class::Refused, codes::PROTOCOL, "protocol error: a request arrived out of order")
+        .remedy(Refusal::UPGRADE)
 }
 
 impl Receiver {

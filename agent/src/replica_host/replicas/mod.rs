@@ -186,7 +186,10 @@ impl Replicas {
         let before = self.open_errors.lock().insert(vm, (now, refusal.clone()));
         if before.is_none_or(|(_, before)| before != *refusal) {
             tracing::warn!(%vm, %refusal, "could not open a replica");
-            let message = format!("the replica of {vm} cannot be opened on this host: {}", refusal.message);
+            let message = format!(
+                "the replica of {vm} cannot be opened on this host: {}; check its storage (Landfall keeps retrying)",
+                refusal.message
+            );
             self.node.events.record(Happening::warning("replica_not_opened", message).vm(vm).node(&self.node.name));
         }
     }

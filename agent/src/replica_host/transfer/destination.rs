@@ -212,8 +212,11 @@ impl IncomingTransfer<'_> {
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
         let points = points.join(", ");
-        let message =
-            format!("the replica of {} was copied to this host with damaged points: {points}", self.replica.vm.name);
+        let message = format!(
+            "the replica of {} was copied to this host with damaged points: {points}; run `landfall point list` for \
+             the VM to see which points are intact",
+            self.replica.vm.name
+        );
         let event = Happening::critical("point_damaged", message).vm(self.replica.vm.id).node(&self.node.name);
         self.node.events.record(event.with("points", &points));
     }

@@ -65,8 +65,11 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
         return Err(Refusal::new(Class::Unreachable, codes::RETURNING, message));
     }
     node.events.record(
-        Happening::warning("kept_points_missing", format!("{message}. The VM's new replica starts without them"))
-            .vm(vm),
+        Happening::warning(
+            "kept_points_missing",
+            format!("{message}. The VM's new replica starts without them; check {host} with `landfall node list`"),
+        )
+        .vm(vm),
     );
     Ok(())
 }

@@ -151,8 +151,13 @@ async fn abort_transfer(node: &Node, replica: &Replica, purpose: Purpose, refusa
         Purpose::Join => (Command::Leave { vm, epoch, member: node.me }, "copy_given_up", "copy"),
     };
     if node.proposer.commit(command).await.is_ok() {
+        let next_step = match purpose {
+            Purpose::Hold => "the replica stays on its current host, so fix the cause and move it again",
+            Purpose::Join => "Landfall tries again later, on this host or another",
+        };
         let message = format!(
-            "the {operation} of the replica of {name} to this host was aborted after repeated failures: {refusal}"
+            "the {operation} of the replica of {name} to this host was aborted after repeated failures: {refusal}; \
+             {next_step}"
         );
         node.events.record(Happening::warning(kind, message).vm(vm).node(&node.name));
     }

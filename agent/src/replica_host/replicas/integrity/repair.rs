@@ -225,7 +225,11 @@ impl Replicas {
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
         let from: Vec<&str> = outcome.sources.iter().map(NodeName::as_str).collect();
         let message = format!("{}, from the copy on {}", ranges.join("; "), from.join(", "));
-        let event = format!("damage in the replica of {} was repaired on this host: {message}", replica.vm.name);
+        let event = format!(
+            "damage in the replica of {} was repaired on this host: {message}; check this host's disks (`dmesg`, \
+             SMART)",
+            replica.vm.name
+        );
         let event = Happening::warning("point_repaired", event).vm(replica.vm.id).node(&self.node().name);
         self.node().events.record(event.with("leaves", &outcome.leaves).with("from", &from.join(",")));
         message

@@ -165,7 +165,11 @@ impl Replicas {
         let message = format!("{}; damaged points: {}", ranges.join("; "), points.join(", "));
         let warning =
             if vm_runs_from_it { "; the VM runs from this replica and may have read the damaged data" } else { "" };
-        let event = format!("the replica of {} is damaged on this host: {message}{warning}", replica.vm.name);
+        let event = format!(
+            "the replica of {} is damaged on this host: {message}{warning}; check this host's disks, and run \
+             `landfall vm show` for the VM to see the next step",
+            replica.vm.name
+        );
         let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
         self.node().events.record(event.with("points", &points.join(",")));
         Ok(VerifyOutcome { finished_at: at, damage: Some(message), repaired })

@@ -76,7 +76,7 @@ impl Replicas {
             }
         }
         let message = "the newest recovery point changed or was unavailable while it was being labelled";
-        Err(Refusal::new(Class::Failed, codes::POINT_IN_USE, message))
+        Err(Refusal::new(Class::Failed, codes::POINT_IN_USE, message).remedy("try again in a moment"))
     }
 
     async fn newest_listed_name(&self, vm: VmId) -> Option<PointName> {
