@@ -141,7 +141,8 @@ impl BrokerClient {
                         Class::Failed,
                         codes::BEHIND,
                         format!("an agent of {} does not know the current replica host yet", self.cap),
-                    );
+                    )
+                    .remedy("if this persists, run `landfall cluster status` at that site");
                     return Err(Box::new(BrokerAnswer::Refused(behind_error)));
                 }
                 state.record_location(vm, &location);
@@ -331,7 +332,7 @@ impl BrokerClient {
             BrokerAnswer::Refused(refusal) => Err(refusal),
             _ => {
                 let text = format!("{agent} sent an answer that does not match the request");
-                Ok(AttemptOutcome::Failed(Refusal::new(Class::Failed, codes::PROTOCOL, text)))
+                Ok(AttemptOutcome::Failed(Refusal::new(Class::Failed, codes::PROTOCOL, text).remedy(Refusal::UPGRADE)))
             }
         }
     }

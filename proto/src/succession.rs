@@ -38,13 +38,13 @@ const WARRANT_USAGE_DER: &[u8] = &[0x69, 0xba, 0x13];
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unfit {
     /// A certificate does not have the form that Landfall issues.
-    #[error("it is malformed: {0}")]
+    #[error("the CA certificate is malformed: {0}")]
     Malformed(String),
     /// The previous CA has not signed the warrant.
-    #[error("it is not signed by the previous CA")]
+    #[error("the new CA is not signed by the previous CA")]
     Unsigned,
     /// The warrant is for another cluster.
-    #[error("it was signed for {claimed}, not for {cap}")]
+    #[error("the new CA was signed for {claimed}, not for {cap}")]
     OtherCap {
         /// The expected CAP name.
         cap: Fqdn,
@@ -55,7 +55,7 @@ pub enum Unfit {
     #[error("the previous CA names a different successor")]
     OtherCa,
     /// The received chain is not newer than the known chain.
-    #[error("it is outdated (log position {told}, but {known} is already known)")]
+    #[error("the CA chain is outdated (log position {told}, but {known} is already known)")]
     Stale {
         /// The log position of the received chain.
         told: Position,
@@ -66,10 +66,10 @@ pub enum Unfit {
     #[error("that site has already announced a different successor CA")]
     Rival,
     /// The successor does not chain to a trusted CA.
-    #[error("it does not chain to a known CA")]
+    #[error("the new CA does not chain to a known CA")]
     Unconnected,
     /// The chain has too many successors.
-    #[error("it names {0} successors; at most {CHAIN_MAX} are kept")]
+    #[error("the CA chain names {0} successors; at most {CHAIN_MAX} are kept")]
     TooMany(usize),
 }
 

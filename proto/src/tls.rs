@@ -67,6 +67,7 @@ impl Identity {
     pub fn member(key: Arc<NodeKey>, certificate: &[u8], ca: &[u8]) -> Result<Self, Refusal> {
         let unusable_error = |why: String| {
             Refusal::new(Class::Failed, codes::BAD_CERTIFICATE, format!("the host's certificate cannot be used: {why}"))
+                .remedy("check that the files in data_dir are intact and belong to this host")
         };
         let leaf = Leaf::read(certificate).map_err(unusable_error)?;
         if leaf.key != key.fingerprint() {

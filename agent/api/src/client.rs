@@ -141,6 +141,7 @@ impl Client {
             Fault::TooLarge(limit) => {
                 let message = format!("the agent's response exceeds the limit of {limit} bytes");
                 Refusal::new(Class::Failed, codes::ANSWER_TOO_LARGE, message)
+                    .remedy("request less at once, such as one VM or a shorter period")
             }
         }
     }

@@ -66,7 +66,9 @@ pub(super) fn format_whole_units(total_seconds: u64) -> String {
 /// Makes a path absolute for use in a request, because the agent has a different working directory.
 pub(super) fn absolute_dir(dir: &Path) -> Result<PathBuf, Refusal> {
     std::path::absolute(dir).map_err(|error| {
-        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{}: {error}", dir.display())).field("dir")
+        Refusal::new(Class::Usage, codes::INVALID_VALUE, format!("{}: {error}", dir.display()))
+            .field("dir")
+            .remedy("specify an absolute path")
     })
 }
 

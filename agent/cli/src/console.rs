@@ -171,6 +171,7 @@ impl Console {
         let read_result = (&mut self.stdin).take(INPUT_LINE_MAX).read_line(&mut line);
         read_result.map_err(|error| {
             Refusal::new(Class::Failed, codes::NO_INPUT, format!("cannot read standard input: {error}"))
+                .remedy("pass the token or pairing code in place of `-`")
         })?;
         match line.trim() {
             "" => Err(Refusal::new(

@@ -115,6 +115,7 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ea
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| {
                 Refusal::new(Class::Failed, codes::NO_RUNTIME, format!("the async runtime cannot start: {error}"))
+                    .remedy("check the free memory and the limit on open files (`ulimit -n`)")
             })?;
             runtime.block_on(run_agent_command(other, Session::new(Client::new(socket), output, console)))
         }

@@ -45,7 +45,9 @@ impl From<io::Error> for EarlyExit {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::OutputClosed;
         }
-        Refusal::new(Class::Failed, codes::NO_OUTPUT, format!("cannot write to standard output: {error}")).into()
+        Refusal::new(Class::Failed, codes::NO_OUTPUT, format!("cannot write to standard output: {error}"))
+            .remedy("check where the output is redirected; the command itself may have taken effect")
+            .into()
     }
 }
 

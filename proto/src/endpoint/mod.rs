@@ -243,6 +243,7 @@ impl Endpoint {
         let driver = Driver::start(&inner.outside, inner.role, inner.identity.load().key(), inner.socket.clone());
         let driver = driver.map_err(|error| {
             Refusal::new(Class::Failed, codes::BIND_FAILED, format!("the endpoint cannot be bound again: {error}"))
+                .remedy("run `ss -ulpn` to check that no other program uses the port")
         })?;
         inner.configure_listener(&driver)?;
         inner.driver.store(Arc::new(driver));

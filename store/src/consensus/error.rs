@@ -65,7 +65,12 @@ impl ProposeError {
             Self::Membership(_) => (Class::Failed, codes::MEMBERSHIP),
             Self::Stopped(_) => (Class::Failed, codes::STOPPED),
         };
-        Refusal::new(class, code, self.to_string())
+        let refusal = Refusal::new(class, code, self.to_string());
+        match self {
+            Self::Busy(_) => refusal.remedy("try again in a moment"),
+            Self::Stopped(_) => refusal.remedy("run `journalctl -u landfall` on this host to find the cause"),
+            _ => refusal,
+        }
     }
 }
 

@@ -204,7 +204,8 @@ impl State {
                 codes::SAME_CLUSTER,
                 format!("{cap} presented one of this site's own CA certificates"),
             )
-            .field("ca")),
+            .field("ca")
+            .remedy("check that the address belongs to the other site, not to a host of this one")),
             None => Ok(()),
         }
     }

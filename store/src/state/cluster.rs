@@ -94,7 +94,9 @@ impl State {
         let claimer = self.require_member(member)?;
         if claimer.witness && !planted::is(Bug::WitnessClaims) {
             let message = format!("{} is a witness (it only votes) and cannot be the site's leader", claimer.node);
-            return Err(Refusal::new(Class::Refused, codes::WITNESS, message).field("member"));
+            return Err(Refusal::new(Class::Refused, codes::WITNESS, message)
+                .field("member")
+                .remedy("choose a host that is not a witness from `landfall node list`"));
         }
         let term = Term(entry.position);
         let vacant = self.claim.is_none() || planted::is(Bug::AlwaysVacant);
@@ -111,7 +113,9 @@ impl State {
             }
             _ => {
                 let message = format!("member {member} is not the site's leader");
-                Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("member"))
+                Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message)
+                    .field("member")
+                    .remedy("run `landfall cluster status` to see which host is the leader"))
             }
         }
     }

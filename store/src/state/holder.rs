@@ -18,6 +18,9 @@ use crate::codes;
 pub(super) const REASSIGNED_REMEDY: &str =
     "check the replica's current host with `landfall vm show VM`, then repeat the command";
 
+/// The remedy for a request that does not match the current placement of a replica.
+const SHOW_REPLICA_REMEDY: &str = "run `landfall vm show VM` to see where the replica is stored now";
+
 impl State {
     /// Returns the replica of `vm`. Fails if `epoch` is stale.
     pub(super) fn require_replica_epoch(&self, vm: VmId, epoch: Epoch) -> Result<&Replica, Refusal> {
@@ -93,7 +96,9 @@ impl State {
         if replica.copying_since(member) != Some(begun) && !planted::is(Bug::GivenUpNodeJoins) {
             let node = self.node_name(member);
             let message = format!("{node} is not assigned to store a copy of the replica of {}", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, codes::NOT_JOINING, message).field("member"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_JOINING, message)
+                .field("member")
+                .remedy(SHOW_REPLICA_REMEDY));
         }
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.in_sync.insert(member);
@@ -155,7 +160,9 @@ impl State {
                 self.refuse_seeding(replica)?;
                 if to == replica.holder {
                     let message = format!("{} already holds the replica of {}", self.node_name(to), replica.vm.name);
-                    return Err(Refusal::new(Class::Refused, codes::ALREADY_HOLDER, message).field("to"));
+                    return Err(Refusal::new(Class::Refused, codes::ALREADY_HOLDER, message)
+                        .field("to")
+                        .remedy("to move it, choose another host from `landfall node list`"));
                 }
                 if replica.in_sync.contains(&to) {
                     return self.assign_holder(entry, vm, epoch, to);
@@ -192,7 +199,9 @@ impl State {
         if !replica.in_sync.contains(&to) && !planted::is(Bug::InSyncSetNotConsulted) {
             let node = self.node_name(to);
             let message = format!("{node} does not have an up-to-date replica of {}", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, codes::NOT_IN_SYNC, message).field("to"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_IN_SYNC, message)
+                .field("to")
+                .remedy(SHOW_REPLICA_REMEDY));
         }
         let copies = self.resolved_settings().copies;
         if let Some(replica) = self.replicas.edit(&vm) {
@@ -242,7 +251,9 @@ impl State {
                 return Ok(Outcome::Epoch(epoch));
             }
             let message = format!("the replica of {} is not being copied from its primary", replica.vm.name);
-            return Err(Refusal::new(Class::Refused, codes::NOT_SEEDING, message).field("vm"));
+            return Err(Refusal::new(Class::Refused, codes::NOT_SEEDING, message)
+                .field("vm")
+                .remedy(SHOW_REPLICA_REMEDY));
         };
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.holder = node;

@@ -92,7 +92,9 @@ impl State {
                 "the replica of {} was reassigned in the meantime (epoch {}, expected {epoch})",
                 replica.vm.name, replica.epoch
             );
-            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message).field("epoch"));
+            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message)
+                .field("epoch")
+                .remedy("if a command failed with this error, repeat it"));
         }
         let kept = KeptPoint { root: point.root, at: entry.at, vm: replica.vm.clone() };
         if keep {

@@ -37,6 +37,7 @@ impl State {
                 format!("the host with member ID {id} is no longer part of this site"),
             )
             .field("member")
+            .remedy("run `landfall node list` to see the hosts of this site")
         })
     }
 
@@ -45,7 +46,9 @@ impl State {
         let member = self.require_member(id)?;
         if member.witness {
             let message = format!("{} is a witness (it only votes) and cannot host VMs or replicas", member.node);
-            return Err(Refusal::new(Class::Refused, codes::WITNESS, message).field("node"));
+            return Err(Refusal::new(Class::Refused, codes::WITNESS, message)
+                .field("node")
+                .remedy("choose a host that is not a witness from `landfall node list`"));
         }
         Ok(member)
     }
@@ -83,7 +86,8 @@ impl State {
         let is_token_used = token.used_by.is_some() && !planted::is(Bug::TokenTakesSecondKey);
         let TicketKind::Join { witness, replaces } = token.kind.clone() else {
             return Err(Refusal::new(Class::Refused, codes::UNKNOWN_TICKET, "this token cannot be used to add a host")
-                .field("token"));
+                .field("token")
+                .remedy("run `landfall token create` on a host of the site, and join with that token"));
         };
         let member_with_key = self.members.values().find(|member| member.key == newcomer.key).cloned();
         if let Some(member) = member_with_key {

@@ -145,7 +145,9 @@ impl State {
                 "the XML definition of VM {vm} is too large to save ({bytes} bytes; the limit is \
                  {HOME_DEFINITION_MAX})"
             );
-            return Err(Refusal::new(Class::Refused, codes::TOO_LARGE, message).field("definition"));
+            return Err(Refusal::new(Class::Refused, codes::TOO_LARGE, message)
+                .field("definition")
+                .remedy("shorten it with `virsh edit`, for example by removing unused metadata"));
         }
         if self.homes.contains(&vm) {
             self.home_definitions.put(vm, definition.clone());

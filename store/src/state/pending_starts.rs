@@ -56,7 +56,8 @@ impl State {
                 Class::Refused,
                 codes::RUN_MOVED_ON,
                 format!("no move, failback or restore is waiting for VM {vm} to shut down"),
-            ));
+            )
+            .remedy("run `landfall site status` to see whether the operation finished or was cancelled"));
         }
         if self.site.debts.get(&vm).is_none_or(|debt| debt.by != by) {
             self.site.debts.put(vm, Debt { by, host, since: entry.at });

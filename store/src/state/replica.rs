@@ -255,7 +255,9 @@ impl State {
             Self::check_trust(replica, primary, &self.permit(primary)?)?;
             // The VM has a new primary site, so the former one may not remove the replica.
             let message = format!("the replica of {} now belongs to {}", replica.vm.name, replica.primary);
-            return Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary"));
+            return Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message)
+                .field("primary")
+                .remedy("manage the VM's replication at that site"));
         }
         self.refuse_promoted(vm)?;
         // A primary may not delete kept points, labels or the rewind journal. A later `Place` reuses the replica.

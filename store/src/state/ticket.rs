@@ -34,7 +34,8 @@ impl State {
         let unexpired = self.tickets.values().filter(|stored| stored.expires_at > entry.at);
         Self::check_limit(unexpired.count(), limits::TICKETS, "tickets")?;
         if self.tickets.get(&ticket.id).is_some_and(|stored| stored.expires_at > entry.at) {
-            return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists"));
+            return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists")
+                .remedy("repeat the command"));
         }
         self.purge_tickets(entry.at);
         self.tickets.put(ticket.id, ticket.clone());

@@ -139,5 +139,7 @@ fn in_use_error(path: &Path) -> Refusal {
 
 fn socket_error(action: &str, path: &Path, error: &io::Error) -> Refusal {
     let message = format!("cannot {action} the socket {}: {error}", quoted(&path.display().to_string()));
-    Refusal::new(Class::Failed, codes::SOCKET_FAILED, message).field("socket")
+    Refusal::new(Class::Failed, codes::SOCKET_FAILED, message)
+        .field("socket")
+        .remedy("make its directory writable for the agent, or set a different `socket` in the configuration file")
 }

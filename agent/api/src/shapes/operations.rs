@@ -69,4 +69,5 @@ operations!(declare);
 
 pub(super) fn not_supported() -> Refusal {
     Refusal::new(landfall_proto::Class::Refused, codes::NOT_SUPPORTED, "this agent does not support that request")
+        .remedy("upgrade Landfall on this host and restart the agent")
 }

@@ -138,7 +138,9 @@ pub fn check_term(newest: Option<Term>, term: Term) -> Result<(), Refusal> {
         return Ok(());
     };
     let message = format!("the request came from a former leader (term {term}); this host is already at term {newest}");
-    Err(Refusal::new(Class::Refused, Code::StaleTerm.word(), message).field("term"))
+    Err(Refusal::new(Class::Refused, Code::StaleTerm.word(), message)
+        .field("term")
+        .remedy("if this repeats, run `landfall cluster status` to check that the site has a leader"))
 }
 
 #[cfg(test)]

@@ -77,5 +77,7 @@ pub fn matching_restore(
 /// Returns the error for a recovery point whose content has changed since the plan was made (invariant R16).
 pub fn changed_content_error(number: u64) -> Refusal {
     let message = format!("recovery point {number} no longer has the content that it had when it was selected");
-    Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point")
+    Refusal::new(Class::Refused, codes::OTHER_CONTENT, message)
+        .field("point")
+        .remedy("run `landfall point list VM` and select a recovery point again")
 }

@@ -11,7 +11,7 @@ use landfall_store::internal::{is_barred_by_takeover, takeover_at_home};
 use landfall_store::state::VmRecord;
 
 use super::next_step::{describe_restart, lost_host_remedy};
-use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict};
+use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict, missing_copy_remedy};
 use super::view::Reports;
 use crate::codes;
 use crate::operations::causes::format_seconds;
@@ -158,11 +158,15 @@ fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, hos
                  period"
         );
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
+        reasons.advise(format!(
+            "run `landfall event tail --no-follow` on {host} to find the cause, and check its free disk space"
+        ));
     }
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
         let copy_status =
             if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
         let message = format!("only {host} has the VM's data ({copy_status}), so {}", total_loss_text(host));
         reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
+        reasons.advise(missing_copy_remedy(replica.joiner.is_some()));
     }
 }

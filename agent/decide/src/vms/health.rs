@@ -18,14 +18,22 @@ use landfall_proto::model::{Primary, Replica};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::health_rules as rules;
-use super::reason::Reasons;
 pub use super::reason::Verdict;
+use super::reason::{Reasons, missing_copy_remedy};
 use crate::codes;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
 /// Error codes that indicate a problem with a VM's files, rather than with their current use.
 const BROKEN_VM_CODES: [&str; 3] = [codes::INVALID_FILE, codes::DUPLICATE_VM, codes::IMAGE_UNUSABLE];
+
+/// The remedy for a sending host or replica host that does not answer.
+const SILENT_HOST_REMEDY: &str =
+    "find the host with `landfall node list`, then check its network and `systemctl status landfall` on it";
+
+/// The remedy for a VM that no host reports.
+const MISSING_VM_REMEDY: &str =
+    "start the VM's host if `landfall node list` shows it as down, or define the VM again if it was removed by mistake";
 
 fn check_point_age(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
     if let Some(age) = rules::age_if_late(point.taken_at, interval, now) {
@@ -46,6 +54,11 @@ fn check_statistics(reasons: &mut Reasons, sender: &SenderFigures, interval: Dur
             format!("{missed} of {due} replication cycles were missed in this monitoring interval"),
             command,
         );
+        reasons.advise(format!(
+            "look for errors with `landfall event tail --no-follow` on the VM's host, and check the link's \
+             bandwidth; once the cause is fixed, `{}` clears this warning",
+            reasons.vm_command("reset-statistics")
+        ));
     }
     if let Some(average) = rules::excessive_latency(&sender.statistics, interval) {
         let message = format!(
@@ -53,6 +66,10 @@ fn check_statistics(reasons: &mut Reasons, sender: &SenderFigures, interval: Dur
             average.as_secs()
         );
         reasons.warning(codes::LATENCY_HIGH, message, "landfall settings show");
+        reasons.advise(
+            "check the link between the sites and any bandwidth limit in `landfall settings show`, or give the VM \
+             a longer replication interval",
+        );
     }
     if let Some(ahead) = sender.clock_skew_ms.and_then(rules::excessive_skew) {
         reasons.add_clock_skew("the other site's", ahead);
@@ -108,6 +125,10 @@ fn add_sender_error(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&st
         Some(Code::ResyncRequired) => {
             let command = reasons.vm_command("resync");
             reasons.critical(&fault.code, fault.message.clone(), command);
+            reasons.advise(format!(
+                "run `{}` to compare the disks with the replica and send the differences",
+                reasons.vm_command("resync")
+            ));
             ReplicationState::WaitingToResynchronize
         }
         _ if fault.code == codes::REVERSAL_FAILING => {
@@ -184,7 +205,8 @@ pub fn primary_health<N: Display>(
 ) -> Verdict {
     let mut reasons = Reasons::new(primary.vm.id);
     if let Some(stop) = &primary.stopped {
-        reasons.add_stopped(stop, "landfall peer list".to_owned());
+        let remedy = format!("run `{}` at the replica's site to see how to add it again", reasons.vm_command("show"));
+        reasons.add_stopped(stop, "landfall peer list".to_owned(), remedy);
         return reasons.into_verdict(ReplicationState::Stopped);
     }
     if !primary.rivals.is_empty() {
@@ -199,14 +221,17 @@ pub fn primary_health<N: Display>(
     }
     if primary.sender.is_none() {
         reasons.critical(codes::NO_SENDER, "the VM was not found on any host of this site", "landfall node list");
+        reasons.advise(MISSING_VM_REMEDY);
         return reasons.into_verdict(ReplicationState::Error);
     }
     if primary.paused.is_some() {
         let command = reasons.vm_command("resume");
         reasons.warning(codes::PAUSED, "replication is paused at the primary site, so no changes are sent", command);
+        reasons.advise(format!("run `{}` to resume replication", reasons.vm_command("resume")));
     }
     let Some(sender) = sender else {
         reasons.critical(codes::SENDER_SILENT, "the VM's host does not answer", "landfall node list");
+        reasons.advise(SILENT_HOST_REMEDY);
         return reasons.into_verdict(ReplicationState::Error);
     };
     let interval = sender
@@ -220,6 +245,7 @@ pub fn primary_health<N: Display>(
     if sender.unconfirmed.is_some() {
         let message = "the newest recovery point is not confirmed, because the replica host has no quorum";
         reasons.warning(codes::POINT_UNCONFIRMED, message, "landfall cluster status");
+        reasons.advise("run `landfall cluster status` at the replica's site, and start the hosts that are down");
     }
     check_statistics(&mut reasons, sender, interval);
     check_point_contents(&mut reasons, sender);
@@ -250,6 +276,7 @@ fn check_copy_count(reasons: &mut Reasons, replica: &Replica, possible: usize) {
         if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
     let message = format!("only {copy_count} of {possible} copies of the replica are complete; {copy_status}");
     reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
+    reasons.advise(missing_copy_remedy(replica.joiner.is_some()));
 }
 
 /// The reports from the nodes that store a replica.
@@ -270,10 +297,12 @@ fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderF
         if let Some(damage) = &figures.damage {
             let command = format!("landfall point verify {vm}");
             reasons.critical(codes::COPY_DAMAGED, format!("the copy on {node}: {damage}"), command);
+            reasons.advise(format!("run `landfall point verify {vm}` to check the newest point on every host"));
         }
         if let Some(fault) = &figures.fault {
             let message = format!("the copy on {node}: {fault}");
             reasons.warning(codes::COPY_FAULT, message, "landfall event tail --no-follow");
+            reasons.advise(format!("run `landfall event tail --no-follow` on {node} for details"));
         }
     }
 }
@@ -285,22 +314,26 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
     if let Some(stop) = &replica.stopped {
         let (primary, storage, group) = (&replica.primary, &replica.storage, &replica.trust_group);
         let command = format!("landfall authorization add {primary} --storage {storage} --trust-group {group}");
-        reasons.add_stopped(stop, command);
+        let remedy = format!("to add the entry again, run `{command}`");
+        reasons.add_stopped(stop, command, remedy);
         return reasons.into_verdict(ReplicationState::Stopped);
     }
     if replica.paused.is_some() {
         let command = reasons.vm_command("resume");
         let message = "replication is paused at the replica's site, so no changes are accepted";
         reasons.critical(Code::PausedAtReplica.word(), message, command);
+        reasons.advise(format!("run `{}` to resume replication", reasons.vm_command("resume")));
     }
     match holder {
         None => {
             let message = "the VM's replica host does not answer";
             reasons.critical(codes::HOLDER_SILENT, message, "landfall node list");
+            reasons.advise(SILENT_HOST_REMEDY);
         }
         Some(holder) => {
             if let Some(fault) = &holder.fault {
                 reasons.critical(codes::REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
+                reasons.advise("run `landfall event tail --no-follow` on the replica host for details");
             }
             if let Some(damage) = &holder.damage {
                 let hint =
@@ -329,6 +362,7 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
         let message = "all hosts that have the VM's recovery points are unreachable, so the primary site is sending a new \
              copy to another host";
         reasons.warning(codes::SEEDING, message, "landfall node list");
+        reasons.advise("start the hosts that `landfall node list` shows as down, or wait for the new copy");
         ReplicationState::Seeding
     } else if replica.handover.is_some() {
         ReplicationState::Moving

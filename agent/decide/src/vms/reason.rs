@@ -11,6 +11,14 @@ use crate::codes;
 pub(crate) const CHECK_LOG_REMEDY: &str =
     "to find the cause, check the VM's own log on the host that `landfall failover status VM` shows";
 
+/// Returns the remedy for a replica with too few complete copies. `is_copying` says whether a host is making one.
+pub(crate) fn missing_copy_remedy(is_copying: bool) -> &'static str {
+    match is_copying {
+        true => "wait for that copy to finish",
+        false => "run `landfall node list` to check that another host is up, not drained, and has free disk space",
+    }
+}
+
 /// A VM's replication state and health, with the reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
@@ -58,6 +66,11 @@ impl Reasons {
         }
     }
 
+    /// Like [`Reasons::set_remedy`], for a remedy that always applies.
+    pub(crate) fn advise(&mut self, remedy: impl Into<String>) {
+        self.set_remedy(Some(remedy.into()));
+    }
+
     /// Adds a problem that needs attention now.
     pub(crate) fn critical(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
         self.add(Health::Critical, code, message.into(), command.into());
@@ -77,15 +90,19 @@ impl Reasons {
         format!("landfall vm {verb} {}", self.vm)
     }
 
-    /// Adds the reason why replication has stopped. `authorize` is the command to suggest for a removed authorization.
-    pub(crate) fn add_stopped(&mut self, stop: &Stop, authorize: String) {
+    /// Adds the reason why replication has stopped. `authorize` and `remedy` apply to a removed authorization.
+    pub(crate) fn add_stopped(&mut self, stop: &Stop, authorize: String, remedy: String) {
         match stop {
             Stop::AuthorizationRemoved => {
                 let message = "the VM's replication stopped because its authorization entry was removed";
                 self.critical(codes::AUTHORIZATION_REMOVED, message, authorize);
+                self.advise(remedy);
             }
             Stop::PeerRemoved => {
                 self.critical(codes::PEER_REMOVED, "the other site is no longer paired", "landfall peer invite");
+                self.advise(
+                    "to pair the sites again, run `landfall peer invite` and accept its code at the other site",
+                );
             }
         }
     }
@@ -98,6 +115,7 @@ impl Reasons {
              inaccurate"
         );
         self.warning(codes::CLOCK_SKEW, message, "timedatectl status");
+        self.advise("synchronize the clocks of both sites with NTP, and check them with `timedatectl status`");
     }
 
     /// Adds a warning that initial replication is incomplete. `starts_at` is its start time, if that is in the future.
