@@ -141,6 +141,7 @@ fn vms_received_from<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item
 
 fn not_replicated_error(vm: VmId, with: &Fqdn) -> Refusal {
     Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated with {with}"))
+        .remedy("run `landfall vm list` at both sites to see where the VM replicates")
 }
 
 /// Handles a request from the site `from`, as identified by its certificate. `None` is success without a reply value.

@@ -81,7 +81,8 @@ impl Sender {
             });
             self.back_off(delay).await;
             if failures == 1 {
-                let message = format!("sending {} failed: {}", self.primary.vm.name, error.to_refusal());
+                let message =
+                    format!("sending {} failed and will be retried: {}", self.primary.vm.name, error.to_refusal());
                 self.node.events.record(Happening::warning("sending_failed", message).vm(self.primary.vm.id));
             }
         }
