@@ -15,7 +15,7 @@ pub fn replica_visible_to<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Res
     let not_found = || {
         Refusal::new(Class::NotFound, Code::NoReplica.word(), format!("this site has no replica of {vm} for {primary}"))
             .field("vm")
-            .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to CAP` at the VM's primary site")
+            .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to SITE` at the VM's primary site")
     };
     let replica = state.replicas.get(&vm).ok_or_else(not_found)?;
     if replica.primary == *primary {

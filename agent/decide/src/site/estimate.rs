@@ -155,7 +155,7 @@ fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>) -> Vec<HostEstimat
 fn notes(estimate: &SiteEstimate) -> Vec<String> {
     let mut notes: Vec<String> = slow_link_note(estimate).into_iter().collect();
     if estimate.first_copy_seconds.is_some_and(|seconds| seconds > SEED_AFTER_SECONDS) {
-        let command = "`landfall vm seed export VM DIR` after `landfall vm enable VM --to CAP --start +7d`";
+        let command = "`landfall vm seed export VM DIR` after `landfall vm enable VM --to SITE --start +7d`";
         notes.push(format!("to shorten initial replication, ship the largest VMs on a portable disk: run {command}"));
     }
     notes.extend(estimate.hosts.iter().filter_map(shortage_note));

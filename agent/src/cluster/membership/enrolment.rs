@@ -255,8 +255,11 @@ fn corrupt_file_error(name: &str, error: &dyn std::fmt::Display) -> Refusal {
 pub fn is_store_empty(kv: &dyn Kv) -> Result<bool, Refusal> {
     // Skip keys that start with `!`, which are the store's internal metadata.
     let first_pairs = kv.scan(b"\"", b"\xff", 1);
-    let first_pairs = first_pairs
-        .map_err(|error| Refusal::new(Class::Failed, codes::STORE_DAMAGED, error.to_string()).field("data_dir"))?;
+    let first_pairs = first_pairs.map_err(|error| {
+        Refusal::new(Class::Failed, codes::STORE_DAMAGED, error.to_string())
+            .field("data_dir")
+            .remedy("check `dmesg` for errors of the disk that holds data_dir, then start the agent again")
+    })?;
     Ok(first_pairs.is_empty())
 }
 

@@ -41,7 +41,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
         let refusal =
             Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated")).field("vm");
-        refusal.remedy("run `landfall vm enable VM --to CAP` to enable replication first")
+        refusal.remedy("run `landfall vm enable VM --to SITE` to enable replication first")
     })?;
     let before = state.site.boot(spec.id);
     let port = request.port.map_or(before.port, |port| Some(port).filter(|port| *port > 0));

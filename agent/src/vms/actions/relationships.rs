@@ -49,7 +49,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
         (None, None) => {
             return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
                 .field("vm")
-                .remedy("run `landfall vm enable VM --to CAP` to enable replication first"));
+                .remedy("run `landfall vm enable VM --to SITE` to enable replication first"));
         }
     };
     Ok(VmLocation { uuid: id, node: location.node, address: location.data, epoch: location.epoch })
@@ -327,7 +327,7 @@ pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMo
             .field("vm")
             .remedy(match state.vm(id).peer() {
                 Some(site) => format!("run the command at the replica site, {site}"),
-                None => "run `landfall vm enable VM --to CAP` to enable replication first".to_owned(),
+                None => "run `landfall vm enable VM --to SITE` to enable replication first".to_owned(),
             })
     })?;
     let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {

@@ -80,7 +80,7 @@ pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) 
     }
     Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
         .field("vm")
-        .remedy("run `landfall vm enable VM --to CAP` to enable replication first"))
+        .remedy("run `landfall vm enable VM --to SITE` to enable replication first"))
 }
 
 /// Returns the committed record of how this site replicates `vm`, which may be failed over to this site. Fails if this

@@ -182,7 +182,7 @@ pub(crate) fn require_primary<'a>(state: &'a State, vm: VmId, command: &str) -> 
                 .remedy(format!("run `landfall {command}` at {}, the VM's primary site", replica.primary))
         }
         None => Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("VM {vm} is not replicated"))
-            .remedy("run `landfall vm enable VM --to CAP` to enable replication first"),
+            .remedy("run `landfall vm enable VM --to SITE` to enable replication first"),
     })
 }
 

@@ -48,7 +48,7 @@ fn replica_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<Mem
             .field("vm")
             .remedy(match state.vm(id).peer() {
                 Some(site) => format!("run the command at the replica site, {site}"),
-                None => "first run `landfall vm enable VM --to CAP --start +7d` at the primary site, then import the \
+                None => "first run `landfall vm enable VM --to SITE --start +7d` at the primary site, then import the \
                      seed at the replica site"
                     .to_owned(),
             })

@@ -17,7 +17,7 @@ impl State {
         let primary = self.primaries.get(&vm).ok_or_else(|| {
             Refusal::not_found("replicated vm", &vm.to_string())
                 .field("vm")
-                .remedy("first enable its replication with `landfall vm enable VM --to CAP`")
+                .remedy("first enable its replication with `landfall vm enable VM --to SITE`")
         })?;
         if !self.vm(vm).is_sent() || self.site.inbound.contains(&vm) {
             let message = format!("{} is not being replicated now", primary.vm.name);
