@@ -132,7 +132,7 @@ impl State {
     /// Records a fork that relists point `from` as `number`, abandoning the points in between.
     pub(super) fn fork_stay(&mut self, entry: Entry, vm: VmId, from: u64, number: u64) {
         let since = self.present_stay(vm).map(|stay| stay.since);
-        // A fork from the newest point skips one number, and so abandons no point.
+        // Relisting the newest point advances the number by two. Only a larger step abandons points.
         if since.is_some() || number - from > 2 {
             self.site.cancel_stay(vm);
             let stay = Stay { from, since: since.unwrap_or(entry.at), next: Some(number) };

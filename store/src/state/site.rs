@@ -44,7 +44,7 @@ site_tables! {
     5, level 4: pub(super) sent_as: Table<VmId, SavedSendOptions>,
     /// The latest runs, by number.
     6, level 4: pub runs: Table<u64, SiteRun>,
-    /// Kept points, by VM and sequence number.
+    /// The daily and weekly points that `keep_days` retains, by VM and sequence number.
     7, level 4: pub(super) kept: Table<(VmId, u64), KeptPoint>,
     /// Periodic samples of each replica's newest point number, with the local time, oldest first.
     8, level 4: pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,

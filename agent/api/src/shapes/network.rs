@@ -43,7 +43,7 @@ pub struct NetworkClear {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapAdd {
-    /// The peer's CAP. May be omitted if there is only one peer.
+    /// The peer's client access point (CAP). May be omitted if there is only one peer.
     #[serde(default)]
     pub peer: Option<Fqdn>,
     /// The subnet at the peer.
@@ -57,7 +57,7 @@ pub struct NetworkMapAdd {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapCreate {
-    /// The peer's CAP. May be omitted if there is only one peer.
+    /// The peer's client access point (CAP). May be omitted if there is only one peer.
     #[serde(default)]
     pub peer: Option<Fqdn>,
     /// The subnet at the peer.
@@ -98,7 +98,7 @@ impl From<NetworkMapRule> for NetworkMapStatus {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NetworkMapRemove {
-    /// The peer's CAP. May be omitted if only one peer has a rule for `from`.
+    /// The peer's client access point (CAP). May be omitted if only one peer has a rule for `from`.
     #[serde(default)]
     pub peer: Option<Fqdn>,
     /// The subnet at the peer.

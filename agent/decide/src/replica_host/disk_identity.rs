@@ -72,8 +72,8 @@ impl DiskHistory<'_> {
             (Some(old), Some(new)) => old.id == new.id,
             (None, None) => old == new && !is_forgotten && has_name_until(now.sequence),
             (None, Some(new)) => self.site.disk_rows(self.vm).next().is_some_and(|row| {
-                let is_first_of_name = row.disks.iter().any(|first| first.target == *old && first.id == new.id);
-                then.sequence < row.first && is_first_of_name && has_name_until(row.first)
+                let had_old_name_first = row.disks.iter().any(|first| first.target == *old && first.id == new.id);
+                then.sequence < row.first && had_old_name_first && has_name_until(row.first)
             }),
             (Some(_), None) => false,
         }

@@ -238,7 +238,7 @@ impl Shared {
     }
 
     /// Makes all copies in progress fail, because a file that they have listed is about to be replaced.
-    pub(super) fn invalidate_listings(&self) {
+    pub(super) fn abort_running_copies(&self) {
         self.lock_state().replacements += 1;
     }
 

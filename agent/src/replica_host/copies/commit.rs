@@ -173,11 +173,11 @@ impl Receiver {
     /// Starts the worker that reconciles each replica assigned to this node with its second copies.
     pub fn start_worker(&self) {
         self.node.start_worker("held-replicas", Wake::on_commit(CHECK_INTERVAL), self, |this, worker_state| {
-            Box::pin(this.reconcile_replicas(worker_state))
+            Box::pin(this.sync_with_copies(worker_state))
         });
     }
 
-    async fn reconcile_replicas(&self, worker_state: &mut WorkerState) {
+    async fn sync_with_copies(&self, worker_state: &mut WorkerState) {
         let WorkerState { reconciled, failed_at } = worker_state;
         let state = self.node.state();
         let is_hosted_here = |replica: &Replica| {

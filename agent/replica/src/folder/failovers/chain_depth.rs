@@ -56,7 +56,7 @@ impl ReplicaStore {
         let shortened = long_chains.iter().try_for_each(|names| {
             let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
             let draft = self.fold_to_temporary(folded, &below[0], &mut progress)?;
-            self.shared.invalidate_listings();
+            self.shared.abort_running_copies();
             self.replace_layer(&folded[0], &draft)
         });
         self.record_stamps().and(shortened)?;

@@ -150,10 +150,10 @@ impl ScanJob {
             stopped,
             began_nanos: unix_nanos(self.clock.as_ref()),
         });
-        let forgets_writes =
+        let is_planted_bug =
             planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
         let is_untouched =
-            forgets_writes || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
+            is_planted_bug || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
         let reported = dirty_blocks(&source, views, spec)?;
         let mut to_read = if is_untouched { Some(Blocks::default()) } else { reported.clone() };
         if let Some(to_read) = &mut to_read {
