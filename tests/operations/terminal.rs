@@ -58,7 +58,7 @@ fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
     let (r1, p1, uuid) = (r.first(), p.first(), vm.uuid().to_string());
     let waited = typed(p1, &format!("vm enable {WORK} --to cluster-r --limit 2 --wait"), " left", "\x03");
     assert!(waited.contains("initial replication: ") && waited.contains("the agent continues"));
-    assert!(shows(p1, "vm list").contains("/s, about"));
+    has(shows(p1, "vm list"), &["/s, about"]).unwrap();
     p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
     goes_on(r1);
     assert!(shows(p1, &format!("vm set {WORK} --recovery-points 2")).lines().count() <= 2);

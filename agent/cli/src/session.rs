@@ -106,9 +106,16 @@ impl<'a> Session<'a> {
                 Ok(answer) => String::from_utf8_lossy(&answer.line()).into_owned(),
                 Err(refusal) => refusal.to_string(),
             };
-            Box::pin(self.console.style.vm_names.fetch_for(&text, &self.client)).await;
+            self.prefetch_vm_names_in(&text).await;
         }
         reply
+    }
+
+    /// Fetches the VM names needed to display `text` on a terminal.
+    pub(super) async fn prefetch_vm_names_in(&self, text: &str) {
+        if self.is_brief() {
+            Box::pin(self.console.style.vm_names.fetch_for(text, &self.client)).await;
+        }
     }
 
     /// Returns true if the output format is text rather than JSON.

@@ -330,15 +330,17 @@ async fn execute(
 async fn print_status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let path = route(&["vms", &vm.to_string(), "failover"]);
     let answer = session.client().send(Method::GET, &path, None::<&()>, Patience::Quick).await?;
-    session.print::<FailoverStatus>(&answer)?;
     let status: FailoverStatus = answer.shape()?;
+    session.prefetch_vm_names_in(&format!("VM {}", status.uuid)).await;
+    session.print::<FailoverStatus>(&answer)?;
     hint_next(status.next, session);
     // Ignore errors: older agents report only the IDs of branches.
     if session.prints_tables()
         && !status.branches.is_empty()
         && let Ok(branches) = session.fetch::<Vec<BranchStatus>>(&route(&["vms", &vm.to_string(), "branches"])).await
     {
-        session.console().write_data(failover_text::format_branches(&branches).as_bytes())?;
+        let text = failover_text::format_branches(&branches, &session.console().style);
+        session.console().write_data(text.as_bytes())?;
     }
     print_stale_disks(vm, session).await
 }
@@ -394,9 +396,8 @@ async fn print_stale_disks(vm: &VmSelector, session: &mut Session<'_>) -> Result
     if stale_images.is_empty() {
         return Ok(());
     }
-    let mut text =
-        "\nThese disk images are out of date and no longer in use, because the VM has since run elsewhere:\n"
-            .to_owned();
+    let heading = "These disk images are out of date and no longer in use, because the VM has since run elsewhere:";
+    let mut text = format!("\n{}", session.console().style.paragraph("", heading));
     for image in &stale_images {
         text += &format!("{}\n", printable(&image.to_string()));
     }

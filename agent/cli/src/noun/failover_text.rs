@@ -116,12 +116,13 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
 }
 
 /// Lists where each branch (a saved, diverged version of the VM's disks) is stored and when it expires.
-pub(super) fn format_branches(branches: &[BranchStatus]) -> String {
+pub(super) fn format_branches(branches: &[BranchStatus], style: &Style) -> String {
     let format_branch = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
         let base = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
         let until = expires_at.map_or("you discard it".to_owned(), |at| at.to_string());
         let files: String = files.iter().map(|file| printable(&file.to_string_lossy()) + "\n").collect();
-        format!("\nBranch {branch} is kept on {node} until {until}{base}:\n{files}")
+        let heading = style.paragraph("", &format!("Branch {branch} is kept on {node} until {until}{base}:"));
+        format!("\n{heading}{files}")
     };
     branches.iter().map(format_branch).collect()
 }
