@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant as Moment, sleep};
 
+use super::hung_storage::{image_paths, unless_storage_hangs};
 use super::incidents::Incidents;
 use super::job::{Job, LiveInstant, LiveSource};
 use super::reader_locks::{VmGuard, VmLocks, shutdown_error};
@@ -107,7 +108,9 @@ impl Instants {
 
     async fn create(self: Arc<Self>, vm: VmId, hold: Duration, request: Option<Asked>) -> Result<Instant, Refusal> {
         let id = FreezeId(self.host.numbers.next()?);
-        self.run_locked(id, vm, hold, Box::pin(self.open_disks(id, vm, request))).await
+        let paths = self.catalog.get(vm).map(|entry| image_paths(entry.images.iter().flatten())).unwrap_or_default();
+        let opening = unless_storage_hangs(&self.catalog, vm, paths, Box::pin(self.open_disks(id, vm, request)));
+        self.run_locked(id, vm, hold, async { opening.await? }).await
     }
 
     /// Runs `begin` under the VM's lock. The view expires after `hold`, or below the free bytes that `begin` returns.
@@ -397,7 +400,9 @@ impl Instants {
             }
             Source::Off(off) => {
                 let run = self.catalog.get(off.vm).ok().map(|entry| entry.run);
-                off.end(&self.host, run, marks, &self.untouched).await
+                let (vm, paths) = (off.vm, image_paths(off.disks.iter()));
+                let ending = Box::pin(off.end(&self.host, run, marks, &self.untouched));
+                unless_storage_hangs(&self.catalog, vm, paths, ending).await.unwrap_or(false)
             }
         }
     }

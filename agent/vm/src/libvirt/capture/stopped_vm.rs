@@ -55,7 +55,7 @@ pub(in crate::libvirt) struct OfflineInstant {
     /// The VM that is being read.
     pub vm: VmId,
     vm_state: DomainState,
-    disks: Vec<DiskImage>,
+    pub(super) disks: Vec<DiskImage>,
     since: Option<MarkRecord>,
     /// The dirty ranges in the bitmaps of the mark `since`.
     written: DirtyRanges,
