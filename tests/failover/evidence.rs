@@ -168,6 +168,7 @@ fn with_slow_images(node: &str, programs: &Path) -> NodeSpec {
     let script = r#"#!/bin/sh
 PATH=${PATH#*:}
 [ "$1" = --read-only ] && exec qemu-nbd "$@"
+[ "$1" = --discard=unmap ] && shift
 image=${1#json:}
 shift
 exec qemu-nbd --object throttle-group,id=slow,x-iops-write=1 "json:{\"driver\":\"throttle\",\"throttle-group\":\"slow\",\"file\":$image}" "$@"

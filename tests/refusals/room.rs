@@ -195,7 +195,7 @@ fn a_failback_that_does_not_fit_is_announced_by_day_and_refused_before_it_change
     });
     let doctor = p1.call(["doctor"]);
     assert!(
-        doctor.stdout.contains("would be unable to fail back") && doctor.stdout.contains(&*storage_name),
+        doctor.stdout.contains("could not fail back") && doctor.stdout.contains(&*storage_name),
         "{doctor}"
     );
 
