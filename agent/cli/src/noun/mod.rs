@@ -21,6 +21,7 @@ pub(super) mod notify;
 pub(super) mod peer;
 pub(super) mod point;
 mod point_remove;
+mod point_table;
 mod restart;
 mod rewind;
 pub(super) mod seed;

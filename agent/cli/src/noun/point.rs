@@ -8,12 +8,10 @@ use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::branch::{BranchExport, BranchExported};
 use landfall_api::shapes::point::{
-    CopyProof, PointDiff, PointDifference, PointExport, PointExported, PointProof, PointStatus, PointVerify,
-    RANGES_LISTED,
+    CopyProof, PointDiff, PointDifference, PointExport, PointExported, PointProof, PointVerify, RANGES_LISTED,
 };
 use landfall_api::shapes::site::{GuestFiles, PointFiles};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::message::control::PointState;
 
 use super::point_remove::{self, RemoveArgs};
 use super::rewind::{self, CreateArgs, ListArgs, PointArgs};
@@ -21,7 +19,7 @@ use crate::amount::{HOUR, WaitArgs, absolute_dir, bytes, parse_timeout};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
-use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
+use crate::table::{Facts, Table, ToText, or_dash, printable};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -154,40 +152,6 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             let answer = session.request_long(Method::POST, &path, Some(&request), None, "comparing").await?;
             session.print::<PointDifference>(&answer)
         }
-    }
-}
-
-/// Formats a recovery point's state, including the hosts on which it is damaged.
-fn format_state(point: &PointStatus) -> String {
-    match point.damaged_at.is_empty() {
-        true if point.kept_at.is_some() => format!("{}, kept", json_name(&point.state)),
-        true => json_name(&point.state),
-        false if point.state == PointState::Damaged => format!("damaged at {}", joined(&point.damaged_at)),
-        false => format!("{}, damaged at {}", json_name(&point.state), joined(&point.damaged_at)),
-    }
-}
-
-/// Returns a table with one row for each point.
-pub(super) fn points_table(points: &[PointStatus]) -> Table {
-    let mut table = Table::new(["POINT", "TAKEN", "CONSISTENCY", "CHANGED", "COPIES", "VERIFIED", "STATE", "ROOT"]);
-    for point in points {
-        table.row([
-            point.point.to_string(),
-            point.taken_at.to_string(),
-            json_name(&point.consistency),
-            bytes(point.bytes),
-            joined(&point.copies),
-            or_dash(point.verified_at),
-            format_state(point),
-            point.root.to_string(),
-        ]);
-    }
-    table
-}
-
-impl ToText for Vec<PointStatus> {
-    fn text(&self, style: &Style) -> String {
-        points_table(self).text(style)
     }
 }
 

@@ -16,7 +16,7 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::model::HoldReason;
 
-use super::point::points_table;
+use super::point_table::points_table;
 use crate::amount::{bytes, parse_duration, seconds};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
