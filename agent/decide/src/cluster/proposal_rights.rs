@@ -175,7 +175,7 @@ mod tests {
         Site.AddRule any     Site.GuestNetworks any  Site.Label holder  Site.Unlabel any  Site.Restored itself
         Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any      Site.HasRules any
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
-        Site.BeginWith any   Site.Recovery any
+        Site.BeginWith any   Site.Recovery any    Site.Exclude any
     ";
 
     /// The messages of a file of golden bytes.
