@@ -288,6 +288,11 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         (RunState::Running, ..) if run.cancelled => format!("The {operation} is being cancelled."),
         (RunState::Running, ..) => format!("The {operation} of {vm_count} is under way."),
         (RunState::Cancelled, ..) => format!("The {operation} was cancelled."),
+        (_, Goal::Move | Goal::Failback, Some(fault))
+            if fault.code == codes::DISK_FULL && run.taking_part().all(|row| row.progress.started_at.is_some()) =>
+        {
+            format!("{vm_count} started at {to}, but replication from there has not resumed: {}.", fault.message)
+        }
         (_, _, Some(fault)) => format!("The {operation} was aborted: {}.", fault.message),
         (_, Goal::Drill, _) => {
             let keep_hint =
