@@ -194,10 +194,7 @@ fn a_failback_that_does_not_fit_is_announced_by_day_and_refused_before_it_change
         if warnings.contains("cannot replicate back") && warnings.contains(&*storage_name) { Ok(()) } else { Err(plan) }
     });
     let doctor = p1.call(["doctor"]);
-    assert!(
-        doctor.stdout.contains("could not fail back") && doctor.stdout.contains(&*storage_name),
-        "{doctor}"
-    );
+    assert!(doctor.stdout.contains("could not fail back") && doctor.stdout.contains(&*storage_name), "{doctor}");
 
     let contents = ["db", "web"].map(|vm| write(&fail_over(r1, vm), 2));
     // Each has room for one VM.
