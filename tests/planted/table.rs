@@ -86,7 +86,7 @@ fn of_the_cluster() -> Vec<Found> {
         line(CertificateRenewedLate, "R9", Decide, "cluster::renewal::tests::a_certificate_is_renewed_at_half_of_its_life_and_one_from_the_future_at_once", "assertion failed: is_due(now, made(4))"),
         line(SuccessorUnsigned, "R12", Store, "state::ca_tests::a_successor_that_the_present_ca_has_not_signed_is_refused", "called `Result::unwrap_err()` on an `Ok` value"),
         line(RetiredCaCounts, "R11", Store, "state::ca_tests::a_rotation_ends_once_every_member_and_every_peer_has_followed", "assertion `left == right` failed"),
-        line(WildClockBelieved, "R9", Decide, "cluster::renewal::tests::a_board_that_begins_in_1970_knows_better_and_one_wild_clock_ends_nobodys_certificate", "assertion failed: !is_over(wild, made(1))"),
+        line(WildClockBelieved, "R9", Decide, "cluster::renewal::tests::a_board_that_begins_in_1970_knows_better_and_one_wild_clock_ends_nobodys_certificate", "assertion failed: !is_expired(wild, made(1))"),
         line(CopyIsLeftOver, "R13", Decide, "replica_host::leftover::tests::only_what_another_holder_has_superseded_is_not_kept", "right: Some(InSync)"),
         line(PlacedOnDeadNode, "R9", Decide, "replica_host::placement::tests::each_reason_keeps_a_node_out_and_is_told", "is suitable, but was not chosen"),
         line(SuccessorBehind, "R9", Decide, "cluster::leader_transfer::tests::whoever_cannot_own_it_is_told_why", "called `Result::unwrap_err()` on an `Ok` value"),
