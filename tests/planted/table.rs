@@ -106,7 +106,7 @@ fn of_what_is_kept() -> Vec<Found> {
         line(BaseNotCompared, "R4", Replica, "folder::receiving::session_tests::a_set_that_does_not_fit_is_refused_and_changes_nothing", "called `Result::unwrap_err()` on an `Ok` value"),
         line(StagedNotSynced, "R13", Replica, "folder::receiving::session_tests::what_is_staged_whole_is_synced_with_its_name_before_that_is_answered", "answered before it is on disk"),
         line(RewriteNotMarked, "R4", Replica, "folder::receiving::rewrite_tests::a_point_that_is_overwritten_in_part_is_not_given_out", "a torn point is given out"),
-        line(AgreedSetDropped, "R13", Replica, "folder::receiving::copy_sync_tests::what_only_one_copy_has_staged_is_dropped_there_and_what_only_the_holder_has_is_passed_on_from_its_log", "assertion `left == right` failed"),
+        line(AgreedSetDropped, "R13", Replica, "folder::receiving::agreed_tests::what_only_one_copy_has_staged_is_dropped_there_and_what_only_the_holder_has_is_passed_on_from_its_log", "assertion `left == right` failed"),
         line(JoinerNotWaitedFor, "R13", Agent, "replica_host::copies::tests::a_joiner_is_waited_for_from_before_it_is_proposed_until_its_own_answer", "whatever is in flight waits for it"),
         line(OldAssignmentTaken, "R3", Replica, "folder::receiving::session_tests::lower_epochs_are_refused_even_after_a_restart_and_a_newer_session_ends_an_older_one", "right: (\"stale_epoch\""),
         line(OldSenderTaken, "R3", Replica, "folder::receiving::session_tests::lower_epochs_are_refused_even_after_a_restart_and_a_newer_session_ends_an_older_one", "called `Result::unwrap_err()` on an `Ok` value"),

@@ -15,8 +15,8 @@ use landfall_proto::{Code, Refusal};
 
 use super::chains::base::Base;
 use super::chains::scheduler::MergeQueue;
-use super::damage::scrub::Sweep;
-use super::damage::verification_state::Proofs;
+use super::damage::proofs::Proofs;
+use super::damage::sweep::Sweep;
 use super::failovers::branch::{self, Branches};
 use super::failovers::run::{self, Runs};
 use super::layout::{APPLYING, Layout, MANIFEST};

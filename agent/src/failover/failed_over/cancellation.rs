@@ -8,7 +8,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
 use landfall_proto::model::FailoverStep;
 use landfall_proto::planted::{self, Bug};
-use landfall_replica::folder::run_end::End;
+use landfall_replica::folder::closing::End;
 
 use super::image_cleanup::branch_expiry;
 use super::runs::DesiredRun;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::run_end::End;
-use landfall_replica::folder::verification_state::Damage;
+use landfall_replica::folder::closing::End;
+use landfall_replica::folder::proofs::Damage;
 use landfall_vm::service::VmState;
 use tokio::time::{sleep, timeout};
 

@@ -17,7 +17,7 @@ use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replic
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_replica::folder::ReplicaStore;
-use landfall_replica::folder::local_import::Local;
+use landfall_replica::folder::local::Local;
 use landfall_replica::image::indirect::{is_indirect, stored_in};
 use landfall_replica::image::unchanged::uncache_volumes;
 use landfall_replica::image::{FileStamp, Readable, Source};

@@ -9,7 +9,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PromotionId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, remove_from};
-use landfall_replica::folder::run_end::Host;
+use landfall_replica::folder::closing::Host;
 
 use crate::failover::failed_over::image_cleanup::{file_uses, host_facts};
 use crate::node::blocking::blocking;

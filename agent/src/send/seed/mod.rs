@@ -20,7 +20,7 @@ use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::local_import::Local;
+use landfall_replica::folder::local::Local;
 use landfall_replica::image::durable::fault;
 use landfall_replica::image::{Readable, Source};
 use landfall_vm::service::{Image, ImageFormat};

@@ -23,11 +23,11 @@ use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
+use super::alike::FetchRanges;
 use super::check::CopyVerifier;
-use super::chunk_reuse::FetchRanges;
 use crate::codes;
 use crate::folder::chains::chain;
-use crate::folder::damage::verification_state::{Damage, Proofs};
+use crate::folder::damage::proofs::{Damage, Proofs};
 use crate::folder::failovers::branch::{branches_in, ensure_no_vm_images, new_former_path};
 use crate::folder::failovers::old_images;
 use crate::folder::failovers::run::remove_folder;

@@ -7,7 +7,7 @@
 
 use landfall_proto::Refusal;
 
-use super::verification_state::Proof;
+use super::proofs::Proof;
 use crate::folder::chains::chain;
 use crate::folder::store::ReplicaStore;
 

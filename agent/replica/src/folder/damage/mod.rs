@@ -2,9 +2,9 @@
 
 pub(super) mod external_changes;
 pub mod overwritten;
+pub mod proofs;
 pub mod repair;
-pub mod scrub;
-pub mod verification_state;
+pub mod sweep;
 pub(super) mod verify;
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
-use super::verification_state::Damage;
+use super::proofs::Damage;
 use crate::codes;
 use crate::evidence::{Uses, refuse_used};
 use crate::folder::chains::chain;

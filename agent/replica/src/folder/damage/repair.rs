@@ -13,7 +13,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::Tip;
 use landfall_proto::refusal::Class;
 
-use super::verification_state::Damage;
+use super::proofs::Damage;
 use super::verify::confirm_damage;
 use crate::codes;
 use crate::folder::chains::base::Base;

@@ -9,7 +9,7 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 
-use super::verification_state::{Damage, RANGES_MAX};
+use super::proofs::{Damage, RANGES_MAX};
 use crate::folder::chains::chain::{self, PointDisk};
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};

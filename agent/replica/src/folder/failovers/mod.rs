@@ -3,6 +3,7 @@
 pub mod branch;
 pub(super) mod branch_disks;
 pub(super) mod chain_depth;
+pub mod closing;
 mod fork;
 pub(super) mod move_in;
 pub mod old_copy;
@@ -10,7 +11,6 @@ pub mod old_images;
 mod own_disks;
 pub(super) mod prune;
 pub mod run;
-pub mod run_end;
 
 #[cfg(test)]
 mod outage_tests;

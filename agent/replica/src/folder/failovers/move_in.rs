@@ -7,11 +7,11 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 
+use super::closing::End;
 use super::run::RunFolder;
-use super::run_end::End;
 use crate::codes;
 use crate::folder::manifest::DiskEntry;
-use crate::folder::receiving::local_import::Local;
+use crate::folder::receiving::local::Local;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::{FileStamp, Image, ImageFormat, Readable, Source, links};
 

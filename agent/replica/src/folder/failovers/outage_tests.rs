@@ -18,7 +18,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::chain_depth::BACKING_FILES_MAX;
-use super::run_end::{End, Host};
+use super::closing::{End, Host};
 use crate::folder::chains::chain::chain;
 use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::pins::Wants;

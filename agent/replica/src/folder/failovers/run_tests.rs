@@ -6,7 +6,7 @@ use std::path::Path;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{PointName, PromotionId};
 
-use super::run_end::{End, Host};
+use super::closing::{End, Host};
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 use crate::folder::*;
 use crate::image::Source;

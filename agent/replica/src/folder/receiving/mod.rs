@@ -1,10 +1,10 @@
 //! Receives data into a replica: stages, verifies and applies each change set, and lists its recovery point.
 
-pub mod commit;
-pub mod copy_sync;
+pub mod agreed;
+pub mod fill;
 mod index_realignment;
-pub mod initial;
-pub mod local_import;
+pub mod landing;
+pub mod local;
 pub(super) mod parts;
 pub(super) mod rehash;
 pub(super) mod renamed_disks;
@@ -15,11 +15,11 @@ pub mod stage;
 mod parts_tests;
 
 #[cfg(test)]
-mod copy_sync_tests;
+mod agreed_tests;
+#[cfg(test)]
+mod fill_tests;
 #[cfg(test)]
 mod head_tests;
-#[cfg(test)]
-mod initial_tests;
 #[cfg(test)]
 mod rehash_tests;
 #[cfg(test)]

@@ -13,7 +13,7 @@ use landfall_proto::id::Root;
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::DiskSpec;
 
-use super::initial::DiskContent;
+use super::fill::DiskContent;
 use crate::folder::layout::{leaves_name, spare_leaves_name};
 use crate::folder::reading::read_back::open_valid_leaves;
 use crate::folder::store::ReplicaStore;

@@ -12,7 +12,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
-use super::initial::DiskContent;
+use super::fill::DiskContent;
 use super::parts::follows_part;
 use crate::codes;
 use crate::folder::chain;

@@ -29,7 +29,7 @@ fn room(folder: &Path) -> u64 {
 }
 
 /// The bytes of data that reading the newest point back takes, and its damage.
-fn read_back(store: &ReplicaStore) -> (u64, Vec<verification_state::Damage>) {
+fn read_back(store: &ReplicaStore) -> (u64, Vec<proofs::Damage>) {
     let mut read = 0;
     let damage = store.pin(None).unwrap().examine(&mut |_, data| {
         read += data;

@@ -18,8 +18,8 @@ use landfall_proto::message::leaves::{LeafAnswer, LeafRequest};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::PointEntry;
+use landfall_replica::folder::proofs::Damage;
 use landfall_replica::folder::repair::{Fetched, WantedLeaf};
-use landfall_replica::folder::verification_state::Damage;
 use quinn::{RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
 

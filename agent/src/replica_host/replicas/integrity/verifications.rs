@@ -9,7 +9,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Since;
 use landfall_proto::message::control::ProofFigures;
 use landfall_replica::folder::PointEntry;
-use landfall_replica::folder::verification_state::Damage;
+use landfall_replica::folder::proofs::Damage;
 use parking_lot::Mutex;
 
 /// The most recent verification of each VM.

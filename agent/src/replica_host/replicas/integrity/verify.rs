@@ -16,7 +16,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::control::ProofFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::verification_state::Damage;
+use landfall_replica::folder::proofs::Damage;
 use landfall_store::State;
 use landfall_vm::aside::wait;
 use parking_lot::Mutex;

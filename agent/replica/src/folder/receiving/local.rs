@@ -13,7 +13,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::Class;
 use landfall_proto::seam::Clock;
 
-use super::initial::fill_extent;
+use super::fill::fill_extent;
 use crate::codes;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -213,5 +213,5 @@ fn seed_damaged_error(target: &DiskTarget) -> Refusal {
 }
 
 #[cfg(test)]
-#[path = "local_import_tests.rs"]
+#[path = "local_tests.rs"]
 mod tests;

@@ -152,5 +152,5 @@ impl ReplicaStore {
 }
 
 #[cfg(test)]
-#[path = "run_end_tests.rs"]
+#[path = "closing_tests.rs"]
 mod tests;

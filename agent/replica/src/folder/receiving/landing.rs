@@ -23,7 +23,7 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 
-use super::initial::{DiskContent, patch_index};
+use super::fill::{DiskContent, patch_index};
 use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;

@@ -201,5 +201,5 @@ fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, needs_read: &mut [boo
 }
 
 #[cfg(test)]
-#[path = "scrub_tests.rs"]
+#[path = "sweep_tests.rs"]
 mod tests;
