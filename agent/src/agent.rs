@@ -34,7 +34,7 @@ use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
 use crate::member::{MemberSetup, Membership};
 use crate::node::answers::unexpected_response_error;
-use crate::node::vm_service_handle::VmServiceHandle;
+use crate::node::vm_service_handle::VmSide;
 use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use crate::{cap_address, codes};
@@ -62,7 +62,7 @@ struct Inner {
     trust: Trust,
     control: Endpoint,
     calls: Calls,
-    vms: VmServiceHandle,
+    vms: VmSide,
     events: Events,
     supervisor: Supervisor,
     membership: watch::Sender<Option<Arc<Membership>>>,
@@ -107,7 +107,7 @@ impl Agent {
             config: Arc::new(config),
             external,
             work_dir,
-            vms: VmServiceHandle::new(service, Arc::clone(&clock)).with_hooks_dir(steps),
+            vms: VmSide::new(service, Arc::clone(&clock)).with_hooks_dir(steps),
             events: Events::new(clock),
             supervisor: Supervisor::default(),
             seams,
@@ -148,7 +148,7 @@ impl Agent {
     }
 
     /// Returns the handle to the node's VM service and its latest report.
-    pub fn vms(&self) -> &VmServiceHandle {
+    pub fn vms(&self) -> &VmSide {
         &self.inner.vms
     }
 

@@ -47,7 +47,7 @@ use crate::node::placements::Placements;
 use crate::node::propose::Proposer;
 use crate::node::rollback_gate::ConsensusGate;
 use crate::node::tasks::TaskSet;
-use crate::node::vm_service_handle::VmServiceHandle;
+use crate::node::vm_service_handle::VmSide;
 use crate::node::workers::Supervisor;
 use crate::node::{Handles, Node, peers};
 use crate::replica_host::receive::Receiver;
@@ -75,7 +75,7 @@ pub struct MemberSetup {
     /// Which certificates are trusted.
     pub trust: Trust,
     /// The handle to the node's VM service.
-    pub vms: VmServiceHandle,
+    pub vms: VmSide,
     /// The log of recent events.
     pub events: Events,
     /// Restarts workers that panic.

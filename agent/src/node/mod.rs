@@ -71,7 +71,7 @@ use crate::node::quarantines::Quarantines;
 use crate::node::rollback_gate::ConsensusGate;
 use crate::node::targets::control_target;
 use crate::node::tasks::TaskSpawner;
-use crate::node::vm_service_handle::VmServiceHandle;
+use crate::node::vm_service_handle::VmSide;
 
 /// A cheaply cloneable handle to this node as a cluster member.
 #[derive(Clone)]
@@ -118,7 +118,7 @@ pub struct Handles {
     /// The members that this node considers down. Maintained only while it is the leader.
     pub down: watch::Receiver<DownSince>,
     /// This node's VM service and its latest report.
-    pub vms: VmServiceHandle,
+    pub vms: VmSide,
     /// Other nodes' keys that are in use at two addresses at once, as with a cloned host.
     pub duplicate_keys: watch::Receiver<Vec<DuplicateKey>>,
     /// The replicas that this node's VM service has registered, with their assignment epochs.

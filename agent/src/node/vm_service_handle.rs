@@ -83,7 +83,7 @@ impl VmServiceState {
 
 /// The agent's handle to this node's VM service and its latest report.
 #[derive(Clone)]
-pub struct VmServiceHandle {
+pub struct VmSide {
     service: Option<Arc<dyn VmService>>,
     clock: Arc<dyn Clock>,
     last_report: watch::Sender<Arc<ServiceReport>>,
@@ -106,7 +106,7 @@ pub struct VmServiceHandle {
     abilities: Arc<OnceCell<Abilities>>,
 }
 
-impl VmServiceHandle {
+impl VmSide {
     /// Creates a handle with no report yet. `service` is `None` on a witness.
     pub fn new(service: Option<Arc<dyn VmService>>, clock: Arc<dyn Clock>) -> Self {
         let (last_report, retained) = (watch::Sender::new(Arc::default()), RetainedFormats::default());
