@@ -9,7 +9,7 @@
 //!   run-<id>/seed.img    the image that passes those settings to the guest
 //!   branch-<id>/         a former run whose data is kept: see `branch`
 //!   origin-<id>          the branch from whose disks run <id> starts: see `branch_disks`
-//!   taken-<id>           records that the disks used here before failover <id> are a point: see `run_end`
+//!   taken-<id>           records that the disks used here before failover <id> are a point: see `closing`
 //! ```
 //!
 //! An overlay is available immediately and keeps its point listed. A raw image, for commands that support no other

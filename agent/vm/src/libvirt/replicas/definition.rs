@@ -39,7 +39,7 @@ use uuid::Uuid;
 pub(super) use self::performance::memory_demand;
 pub(super) use self::portable::remove_landfall_elements;
 use self::tree::Element;
-use super::host::Host;
+use super::host::{Host, HostExtras};
 use super::machine_disk::Machine;
 use super::offers::FALLBACK_HUGE_PAGE_KIB;
 use super::role::Role;
@@ -119,8 +119,7 @@ struct Derivation<'a> {
     wanted: &'a Wanted,
     host: &'a Host,
     file_size: FileSize<'a>,
-    /// The host's default huge page size in KiB.
-    default_page_kib: u64,
+    extras: &'a HostExtras,
     /// Whether host paths in the recovery point's definition may be used.
     trusted: bool,
     /// Whether the definition comes from this site, so its paths, devices and programs are kept.
@@ -143,17 +142,18 @@ pub fn derive(
     host: &Host,
     size: FileSize<'_>,
 ) -> Result<Derived, Refusal> {
-    derive_with_page_size(machine, terms, wanted, host, size, FALLBACK_HUGE_PAGE_KIB)
+    let extras = HostExtras { default_page_kib: FALLBACK_HUGE_PAGE_KIB, inactive_networks: BTreeSet::new() };
+    derive_with_extras(machine, terms, wanted, host, size, &extras)
 }
 
-/// Like [`derive()`], for a host whose default huge page size is `default_page_kib`.
-pub(super) fn derive_with_page_size(
+/// Like [`derive()`], with further facts about the host.
+pub(super) fn derive_with_extras(
     machine: &Machine,
     terms: &Terms,
     wanted: &Wanted,
     host: &Host,
     size: FileSize<'_>,
-    default_page_kib: u64,
+    extras: &HostExtras,
 ) -> Result<Derived, Refusal> {
     let is_test = wanted.role.part == VmRole::Test;
     let derivation = |is_persistent| Derivation {
@@ -162,7 +162,7 @@ pub(super) fn derive_with_page_size(
         wanted,
         host,
         file_size: size,
-        default_page_kib,
+        extras,
         // A test runs alongside the production VM, and must share nothing with that VM or with this host.
         trusted: terms.trusted && terms.retired.is_none() && !is_test,
         is_local: terms.retired.is_some() && !is_test,

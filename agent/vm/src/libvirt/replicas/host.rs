@@ -50,8 +50,6 @@ pub struct Host {
     pub version: (u32, u32),
     /// The UUIDs of libvirt's secrets.
     pub secrets: BTreeSet<String>,
-    /// The libvirt networks that are defined, but not started.
-    pub inactive_networks: BTreeSet<String>,
     /// The names of libvirt's network filters.
     pub filters: BTreeSet<String>,
     /// Whether TPMs can be emulated.
@@ -78,6 +76,28 @@ pub struct Host {
     pub time_zone: Option<String>,
     /// The libvirt and QEMU versions, as printed by `virsh version`.
     pub software: String,
+}
+
+/// Further facts about this host. They are separate because the released [`Host`] cannot gain fields.
+#[derive(Clone, Debug)]
+pub(super) struct HostExtras {
+    /// The default huge page size in KiB.
+    pub(super) default_page_kib: u64,
+    /// The libvirt networks that are defined, but not started.
+    pub(super) inactive_networks: BTreeSet<String>,
+}
+
+/// Lists the inactive networks. They only improve a message, so a failed query counts as none.
+pub(super) async fn list_inactive_networks(virsh: &Virsh) -> BTreeSet<String> {
+    let lists: [&[&str]; 1] = [&["net-list", "--name", "--inactive"]];
+    let answers = virsh.each_undiagnosed(ASK, &lists).await.map(|(answers, _)| answers).unwrap_or_default();
+    answers
+        .iter()
+        .flat_map(|answer| answer.lines())
+        .map(str::trim)
+        .filter(|row| !row.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 /// QEMU's capabilities for one guest architecture.
@@ -154,9 +174,7 @@ impl Host {
             xml.contains("secret"),
             xml.contains("<filterref"),
         ];
-        // The inactive networks only improve a message, so `are_needed` has no entry for them.
-        let lists: [&[&str]; 4] =
-            [&["net-list", "--name"], &["secret-list"], &["nwfilter-list"], &["net-list", "--name", "--inactive"]];
+        let lists: [&[&str]; 3] = [&["net-list", "--name"], &["secret-list"], &["nwfilter-list"]];
         let (mut answers, failure) = virsh.each_undiagnosed(ASK, &lists).await?;
         for ((answer, list), is_needed) in answers.iter_mut().zip(lists).zip(are_needed) {
             if is_needed && failure.is_some() && answer.trim().is_empty() {
@@ -165,7 +183,6 @@ impl Host {
         }
         let rows = |answer: usize| answers[answer].lines().map(str::trim).filter(|row| !row.is_empty());
         self.networks = rows(0).map(str::to_owned).collect();
-        self.inactive_networks = rows(3).map(str::to_owned).collect();
         self.secrets = rows(1).filter_map(|row| row.split(' ').next()).map(str::to_owned).collect();
         self.filters = rows(2).filter_map(|row| row.split_once(' ')).map(|(_, name)| name.trim().to_owned()).collect();
         Ok(())

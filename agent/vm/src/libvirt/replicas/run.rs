@@ -10,10 +10,10 @@ use super::cpu_features;
 use super::definition::host_devices::usb_products;
 use super::definition::memory_demand;
 use super::definition::tree::Element;
-use super::definition::{Derived, Wanted, derive_with_page_size};
+use super::definition::{Derived, Wanted, derive_with_extras};
 use super::domains::Domain;
 use super::guest_state;
-use super::host::Host;
+use super::host::{Host, HostExtras, list_inactive_networks};
 use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
 use super::{Replicas, run_files};
@@ -133,12 +133,13 @@ impl Replicas {
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
         let root = self.root.clone();
-        let page_kib = self.default_page_kib;
+        let inactive_networks = list_inactive_networks(&self.domains.virsh).await;
+        let extras = HostExtras { default_page_kib: self.default_page_kib, inactive_networks };
         let terms = Terms { was_pacemakers: pacemaker::was_managed(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {
             let size = |path: &str| fs::metadata(under_root(&root, Path::new(path))).ok().map(|file| file.len());
             let terms = Terms { usb_products: Some(usb_products(&root)), ..terms };
-            let mut derived = derive_with_page_size(&machine, &terms, &wanted, &host, &size, page_kib)?;
+            let mut derived = derive_with_extras(&machine, &terms, &wanted, &host, &size, &extras)?;
             derived.notes.extend(cpu_features::lost_features_note(&root, wanted.id, &machine));
             Ok((derived, machine))
         })

@@ -131,7 +131,7 @@ impl Derivation<'_> {
             }
             self.note_home_network_down(&mac, local_name);
         }
-        if attachment.is_none() && self.host.inactive_networks.contains(local_name) {
+        if attachment.is_none() && self.extras.inactive_networks.contains(local_name) {
             self.note_inactive(&mac, local_name);
             return unplug(adapter);
         }

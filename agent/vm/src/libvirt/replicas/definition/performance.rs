@@ -117,7 +117,9 @@ impl Derivation<'_> {
     }
 
     fn adapt_huge_pages(&mut self, domain: &mut Element) {
-        let Demand { bytes, page_kib: Some(size) } = memory_demand(domain, self.default_page_kib) else { return };
+        let Demand { bytes, page_kib: Some(size) } = memory_demand(domain, self.extras.default_page_kib) else {
+            return;
+        };
         let needed = (bytes >> 10).div_ceil(size);
         let all_free = &self.host.offers.free_huge_pages;
         let free = all_free.get(&size).copied().unwrap_or(0);
