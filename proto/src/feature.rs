@@ -111,3 +111,5 @@ pub const RECOVERY: Level = Level(8);
 pub const SHARED_READINESS: Level = Level(8);
 /// The excluded disks of a replicated VM can be changed.
 pub const DISK_EXCLUSION: Level = Level(8);
+/// A replica host appends the hashes of a small change set to a log, instead of updating its hash files.
+pub const HASH_LOGS: Level = Level(8);

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use landfall_proto::id::DiskTarget;
 
 use crate::image::qcow2::InspectionCache;
+use crate::image::{durable, hash_log};
 
 /// Maximum expected number of files in a folder: two for each of 256 disks in 25 points, plus a margin.
 pub const FILES_MAX: usize = 16_384;
@@ -92,6 +93,11 @@ pub fn leaves_name(target: &DiskTarget, sequence: u64) -> String {
     format!("{target}-{sequence:020}.leaves")
 }
 
+/// Returns the name of the hash log that belongs to the leaf hash file `leaves`.
+pub(super) fn hash_log_name(leaves: &str) -> String {
+    format!("{leaves}{}", hash_log::SUFFIX)
+}
+
 /// Returns the name of a disk's unused leaf hash file, which the next point recycles.
 pub(super) fn spare_leaves_name(target: &DiskTarget) -> String {
     format!("{target}.spare.leaves")
@@ -129,7 +135,7 @@ pub fn is_plain(name: &str) -> bool {
 
 /// Returns true if the store may delete a file with this name once nothing refers to it.
 pub fn is_ours(name: &str) -> bool {
-    [".qcow2", ".leaves", ".index", crate::image::durable::TEMPORARY].iter().any(|suffix| name.ends_with(suffix))
+    [".qcow2", ".leaves", ".index", hash_log::SUFFIX, durable::TEMPORARY].iter().any(|suffix| name.ends_with(suffix))
 }
 
 #[cfg(test)]

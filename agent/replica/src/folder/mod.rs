@@ -8,6 +8,7 @@
 //!   vda-00000000000000000007.qcow2  disk vda at point 7: a base image with preallocated tables for the oldest point,
 //!                                   and a write-once overlay for each later point
 //!   vda-00000000000000000007.leaves the hash of each leaf (64 KiB) of that disk
+//!   vda-…7.leaves.hashlog           the changes to that file and to the index, for later points that share the file
 //!   vda.spare.leaves                the leaf hash file of a removed point, recycled for the next point
 //!   vda.index                       the block hashes of the newest content
 //!   vda.filling.qcow2               the image during initial replication, before there is a point

@@ -237,6 +237,11 @@ impl Shared {
         self.policy.level() >= feature::PARTS
     }
 
+    /// Returns true if every possible reader supports hash logs.
+    pub(super) fn supports_hash_logs(&self) -> bool {
+        self.policy.level() >= feature::HASH_LOGS
+    }
+
     /// Makes all copies in progress fail, because a file that they have listed is about to be replaced.
     pub(super) fn abort_running_copies(&self) {
         self.lock_state().replacements += 1;

@@ -87,7 +87,7 @@ pub struct ReplicaStore {
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
     /// Maps the current name of each renamed disk to its name at the newest point.
     pub(super) renamed_disks: BTreeMap<DiskTarget, DiskTarget>,
-    /// The disks whose index has been verified against their content since the store was opened.
+    /// The disks whose index file has been verified against their content since the store was opened, and needs no log.
     pub(super) trusted_indexes: BTreeSet<DiskTarget>,
     /// Failovers and tests that have images here.
     pub(super) runs: Runs,

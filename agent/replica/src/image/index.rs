@@ -15,14 +15,15 @@
 //!
 //! An index is either written sequentially and renamed into place ([`IndexWriter`]), or patched in place
 //! ([`HashIndex::patch`]), in which case the caller clears or sets the root. An index is used only if it has the
-//! expected root. Readers and writers need one buffer of [`BUFFER_BYTES`] for any disk size. All functions perform
-//! blocking I/O.
+//! expected root, or a hash log leads there (`hash_log.rs`). Readers and writers need one buffer of [`BUFFER_BYTES`] for
+//! any disk size. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
@@ -30,6 +31,7 @@ use landfall_proto::message::data::COMPARE_MAX;
 
 use super::durable::{self, fault, none_if_missing};
 use super::entry::{IndexForm, LEAF_ENTRY_BYTES};
+use super::hash_log::Patches;
 pub use super::hashes::Hashes;
 pub use super::index_writer::IndexWriter;
 use super::regions::{self, REGION_BLOCKS, REGION_BYTES, Region};
@@ -94,6 +96,8 @@ pub struct HashIndex {
     node_bytes: u64,
     disk_bytes: u64,
     root: Option<Root>,
+    /// The changes from a hash log that the file does not have yet.
+    patches: Arc<Patches>,
 }
 
 impl HashIndex {
@@ -135,7 +139,32 @@ impl HashIndex {
         let length = file.metadata().map_err(|error| fault("inspect", path, &error))?.len();
         let min_length =
             hashes_offset(version, disk_bytes) + tree::node_count(disk_bytes, node_bytes) * entry_bytes(version);
-        Ok((length >= min_length).then(|| Self { file, path: path.to_owned(), version, node_bytes, disk_bytes, root }))
+        let index =
+            Self { file, path: path.to_owned(), version, node_bytes, disk_bytes, root, patches: Arc::default() };
+        Ok((length >= min_length).then_some(index))
+    }
+
+    /// Returns the index as it reads with `patches`, which give it the root hash `root`.
+    pub(super) fn patched(self, patches: Patches, root: Root) -> Self {
+        Self { patches: Arc::new(patches), root: Some(root), ..self }
+    }
+
+    pub(super) fn patches(&self) -> &Patches {
+        &self.patches
+    }
+
+    pub(super) fn try_clone(&self) -> Result<Self, Refusal> {
+        let file = self.file.try_clone().map_err(|error| fault("open", &self.path, &error))?;
+        Ok(Self { file, path: self.path.clone(), patches: Arc::clone(&self.patches), ..*self })
+    }
+
+    pub(super) fn file_bytes(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    /// Fills `bytes` from the file offset `at`, with the patches laid over them.
+    pub(super) fn read_at(&self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(bytes, at).map(|()| self.patches.apply(at, bytes))
     }
 
     /// Returns the disk's root hash, or `None` while the index is being patched.
@@ -165,9 +194,7 @@ impl HashIndex {
 
     /// Returns a cursor over the hashes, starting at node `first`.
     pub fn hashes_from(&self, first: u64) -> Result<Hashes, Refusal> {
-        let file = self.file.try_clone().map_err(|error| fault("open", &self.path, &error))?;
-        let index = Self { file, path: self.path.clone(), ..*self };
-        Ok(Hashes::new(index, first))
+        Ok(Hashes::new(self.try_clone()?, first))
     }
 
     /// Reads up to `count` hashes, starting at node `first`.
@@ -183,7 +210,7 @@ impl HashIndex {
 
     /// Fills `bytes` with the raw entries starting at `node`.
     pub(super) fn read_raw(&self, node: u64, bytes: &mut [u8]) -> Result<(), Refusal> {
-        self.file.read_exact_at(bytes, self.node_offset(node)).map_err(|error| fault("read", &self.path, &error))
+        self.read_at(self.node_offset(node), bytes).map_err(|error| fault("read", &self.path, &error))
     }
 
     /// Returns the index's granularity. Only meaningful for a sender's index.
@@ -233,7 +260,7 @@ impl HashIndex {
         }
         let at = self.node_offset(first * nodes);
         let data = holes::seek_data(&self.file, at).map_err(|error| fault("read", &self.path, &error))?;
-        match (data - at) / (nodes * HASH_BYTES) {
+        match (data.min(self.patches.next_offset(at)) - at) / (nodes * HASH_BYTES) {
             0 => Ok(all_unknown(&self.read_stored(first * nodes, nodes)?).into()),
             count => Ok(count.min(regions_left)),
         }

@@ -169,7 +169,7 @@ impl IndexWriter {
         self.file.get_ref().write_all_at(&entries, regions::entry_offset(number * SECTION_REGIONS))
     }
 
-    /// Syncs the hashes, writes the header and renames the file into place. Returns the disk's root hash.
+    /// Writes the header, syncs the file and renames it into place. Returns the disk's root hash.
     pub fn finish(self) -> Result<Root, Refusal> {
         let temporary = durable::temporary(&self.path);
         let expected = tree::node_count(self.disk_bytes, self.node_bytes);
@@ -199,10 +199,9 @@ impl IndexWriter {
     }
 }
 
-/// Syncs the temporary `file`, then writes `header` and durably renames the file to `path`.
+/// Writes `header` to the temporary `file`, syncs the file and durably renames it to `path`.
 pub(super) fn publish(file: &File, path: &Path, header: &[u8]) -> Result<(), Refusal> {
     let temporary = durable::temporary(path);
-    durable::sync(file, &temporary)?;
     durable::step("write root")
         .and_then(|()| file.write_all_at(header, 0))
         .map_err(|error| fault("write", &temporary, &error))?;

@@ -5,6 +5,9 @@
 //! 1 GiB section. These summary hashes identify the pages that two files share. Readers do not need them, and files
 //! from earlier versions lack them. A sparse file omits the leaf hashes of all-zero regions and the page hashes of
 //! all-zero sections.
+//!
+//! Instead of a file, a [`LeafWriter`] can produce patches to the previous point's file, for a
+//! [hash log](super::hash_log).
 
 use std::fs::{self, File};
 use std::io;
@@ -15,6 +18,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 
 use super::durable::{self, fault};
+use super::hash_log::Patches;
 use super::index::{
     BUFFER_BYTES, HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN, V1_PLAIN, V4_THIN, all_unknown, encode_header,
 };
@@ -66,9 +70,14 @@ const fn section_hash_offset(disk_bytes: u64, section: u64) -> u64 {
     page_hash_offset(disk_bytes, hashed_pages(disk_bytes) + section)
 }
 
+/// Returns the size of a file with all summary hashes.
+const fn file_bytes(disk_bytes: u64) -> u64 {
+    section_hash_offset(disk_bytes, regions::sections(disk_bytes))
+}
+
 /// Reads the page and section hashes of a leaf file. A missing or unreadable hash is harmless, as it is recomputed.
 pub struct SummaryHashes {
-    file: File,
+    file: HashIndex,
     pages: HashArray,
     sections: HashArray,
 }
@@ -83,11 +92,11 @@ struct HashArray {
 }
 
 impl HashArray {
-    fn get(&mut self, file: &File, number: u64) -> Option<Hash> {
+    fn get(&mut self, file: &HashIndex, number: u64) -> Option<Hash> {
         let first = number - number % SECTION_PAGES;
         if self.first_cached.replace(first) != Some(first) {
             self.cached = vec![UNKNOWN; self.count.saturating_sub(first).min(SECTION_PAGES) as usize];
-            if file.read_exact_at(self.cached.as_flattened_mut(), self.offset + first * HASH_BYTES).is_err() {
+            if file.read_at(self.offset + first * HASH_BYTES, self.cached.as_flattened_mut()).is_err() {
                 self.cached.clear();
             }
         }
@@ -98,9 +107,9 @@ impl HashArray {
 impl SummaryHashes {
     /// Opens the page and section hashes of `leaves`. Returns `None` if the file has none.
     pub fn open(leaves: &HashIndex) -> Option<Self> {
-        let file = File::open(leaves.path()).ok()?;
+        let file = leaves.try_clone().ok()?;
         let bytes = leaves.disk_bytes();
-        let length = file.metadata().ok()?.len();
+        let length = file.file_bytes().ok()?;
         let count =
             [regions::sections(bytes), 0].into_iter().find(|count| length == section_hash_offset(bytes, *count))?;
         let pages =
@@ -118,18 +127,16 @@ impl SummaryHashes {
     }
 }
 
-/// Writes leaf hashes page by page to a temporary file, which is renamed into place when finished.
-pub struct LeafWriter {
-    file: File,
+/// Writes leaf hashes page by page to `O`.
+pub struct LeafWriter<O = LeafFile> {
+    output: O,
+    /// The path for error messages.
     path: PathBuf,
     disk_bytes: u64,
     thin: bool,
     merger: Merger,
-    /// The page and section hashes of the reused file, if any.
+    /// The page and section hashes that the output has already, if any.
     old_hashes: Option<SummaryHashes>,
-    leaves: WriteBuffer,
-    pages: WriteBuffer,
-    sections: WriteBuffer,
 }
 
 impl LeafWriter {
@@ -152,10 +159,51 @@ impl LeafWriter {
         } else {
             durable::create(&temporary)?
         };
-        let (merger, leaves, pages, sections) = Default::default();
-        Ok(Self { file, path: path.to_owned(), disk_bytes, thin, merger, old_hashes, leaves, pages, sections })
+        let output =
+            LeafFile { file, path: path.to_owned(), is_reused: old_hashes.is_some(), buffers: Default::default() };
+        Ok(Self { output, path: temporary, disk_bytes, thin, merger: Merger::default(), old_hashes })
     }
 
+    /// Syncs the file and renames it into place. Returns the disk's root hash.
+    pub fn finish(self) -> Result<Root, Refusal> {
+        let LeafFile { file, path, mut buffers, .. } = self.output;
+        durable::step("write hashes")
+            .and_then(|()| buffers.iter_mut().try_for_each(|buffer| buffer.flush(&file)))
+            .and_then(|()| file.set_len(file_bytes(self.disk_bytes)))
+            .map_err(|error| fault("write", &self.path, &error))?;
+        let root = Root(self.merger.finish(true).unwrap_or_default());
+        let version = if self.thin { V4_THIN } else { V1_PLAIN };
+        publish(&file, &path, &encode_header(version, LEAF_BYTES, self.disk_bytes, Some(root)))?;
+        Ok(root)
+    }
+}
+
+impl LeafWriter<LeafPatches> {
+    /// Collects the differences from `old`. Returns `None` for a file in the format of an earlier version.
+    pub fn patching(old: &HashIndex) -> Option<Self> {
+        let disk_bytes = old.disk_bytes();
+        if !old.is_thin() || old.file_bytes().ok()? != file_bytes(disk_bytes) {
+            return None;
+        }
+        let output = LeafPatches { old: old.try_clone().ok()?, patches: Patches::default() };
+        let old_hashes = SummaryHashes::open(old);
+        Some(Self {
+            output,
+            path: old.path().to_owned(),
+            disk_bytes,
+            thin: true,
+            merger: Merger::default(),
+            old_hashes,
+        })
+    }
+
+    /// Returns the disk's root hash and the differences.
+    pub fn into_patches(self) -> (Root, Patches) {
+        (Root(self.merger.finish(true).unwrap_or_default()), self.output.patches)
+    }
+}
+
+impl<O: Output> LeafWriter<O> {
     /// Skips the next page if it already has `hash` in the reused file. Returns true if it was skipped.
     pub fn skip_page_if_same(&mut self, hash: Hash) -> Result<bool, Refusal> {
         let is_same =
@@ -182,13 +230,10 @@ impl LeafWriter {
         if !self.thin || first / SECTION_LEAVES >= regions::sections(self.disk_bytes) {
             return Ok(false);
         }
-        if self.old_hashes.is_some() {
-            let pages_at = page_hash_offset(self.disk_bytes, first / PAGE_LEAVES);
-            holes::punch(&self.file, TABLE_OFFSET + first * HASH_BYTES, SECTION_LEAVES * HASH_BYTES)
-                .and_then(|()| holes::punch(&self.file, pages_at, SECTION_PAGES * HASH_BYTES))
-                .map_err(|error| self.write_error(&error))?;
-        }
-        self.advance(zeroes::section_hash(first / SECTION_LEAVES), SECTION_LEAVES)
+        self.output
+            .clear(TABLE_OFFSET + first * HASH_BYTES, SECTION_LEAVES)
+            .and_then(|()| self.output.clear(page_hash_offset(self.disk_bytes, first / PAGE_LEAVES), SECTION_PAGES))
+            .and_then(|()| self.advance(zeroes::section_hash(first / SECTION_LEAVES), SECTION_LEAVES))
             .map_err(|error| self.write_error(&error))?;
         Ok(true)
     }
@@ -201,15 +246,14 @@ impl LeafWriter {
             merge_page(&mut page, self.disk_bytes, first, leaves, self.thin);
             let (at, hash) =
                 (page_hash_offset(self.disk_bytes, first / PAGE_LEAVES), page.finish(false).unwrap_or_default());
-            written = self.pages.write(&self.file, at, &hash).and_then(|()| self.advance(hash, PAGE_LEAVES));
+            written = self.output.write(Array::Pages, at, &[hash]).and_then(|()| self.advance(hash, PAGE_LEAVES));
         } else {
             merge_page(&mut self.merger, self.disk_bytes, first, leaves, self.thin);
         }
-        let (at, bytes) = (TABLE_OFFSET + first * HASH_BYTES, leaves.as_flattened());
-        let written = written.and_then(|()| match (all_unknown(leaves), &self.old_hashes) {
-            (true, None) => Ok(()),
-            (true, Some(_)) => holes::punch(&self.file, at, bytes.len() as u64),
-            (false, _) => self.leaves.write(&self.file, at, bytes),
+        let at = TABLE_OFFSET + first * HASH_BYTES;
+        let written = written.and_then(|()| match all_unknown(leaves) {
+            true => self.output.clear(at, leaves.len() as u64),
+            false => self.output.write(Array::Leaves, at, leaves),
         });
         written.map_err(|error| self.write_error(&error))
     }
@@ -222,28 +266,66 @@ impl LeafWriter {
             return Ok(());
         }
         let at = section_hash_offset(self.disk_bytes, done / SECTION_LEAVES - 1);
-        self.sections.write(&self.file, at, &self.merger.last_subtree(SECTION_LEAVES).unwrap_or_default())
+        self.output.write(Array::Sections, at, &[self.merger.last_subtree(SECTION_LEAVES).unwrap_or_default()])
     }
 
     fn write_error(&self, error: &io::Error) -> Refusal {
-        fault("write", &durable::temporary(&self.path), error)
+        fault("write", &self.path, error)
+    }
+}
+
+/// The three arrays of hashes in a leaf hash file.
+#[derive(Clone, Copy)]
+pub enum Array {
+    Leaves,
+    Pages,
+    Sections,
+}
+
+/// Where a [`LeafWriter`] puts its hashes. Within each array, the file offsets `at` ascend.
+pub trait Output {
+    fn write(&mut self, array: Array, at: u64, hashes: &[Hash]) -> io::Result<()>;
+
+    /// Sets `count` hashes to [`UNKNOWN`].
+    fn clear(&mut self, at: u64, count: u64) -> io::Result<()>;
+}
+
+/// A leaf hash file, which has a temporary name until it is finished.
+pub struct LeafFile {
+    file: File,
+    path: PathBuf,
+    is_reused: bool,
+    /// One for each [`Array`].
+    buffers: [WriteBuffer; 3],
+}
+
+impl Output for LeafFile {
+    fn write(&mut self, array: Array, at: u64, hashes: &[Hash]) -> io::Result<()> {
+        self.buffers[array as usize].write(&self.file, at, hashes.as_flattened())
     }
 
-    /// Syncs the file and renames it into place. Returns the disk's root hash.
-    pub fn finish(mut self) -> Result<Root, Refusal> {
-        durable::step("write hashes")
-            .and_then(|()| self.leaves.flush(&self.file))
-            .and_then(|()| self.pages.flush(&self.file))
-            .and_then(|()| self.sections.flush(&self.file))
-            .and_then(|()| self.file.set_len(section_hash_offset(self.disk_bytes, regions::sections(self.disk_bytes))))
-            .map_err(|error| self.write_error(&error))?;
-        let root = Root(self.merger.finish(true).unwrap_or_default());
-        publish(
-            &self.file,
-            &self.path,
-            &encode_header(if self.thin { V4_THIN } else { V1_PLAIN }, LEAF_BYTES, self.disk_bytes, Some(root)),
-        )?;
-        Ok(root)
+    fn clear(&mut self, at: u64, count: u64) -> io::Result<()> {
+        if self.is_reused { holes::punch(&self.file, at, count * HASH_BYTES) } else { Ok(()) }
+    }
+}
+
+/// The hashes that differ from those of an existing file.
+pub struct LeafPatches {
+    old: HashIndex,
+    patches: Patches,
+}
+
+impl Output for LeafPatches {
+    fn write(&mut self, _: Array, at: u64, hashes: &[Hash]) -> io::Result<()> {
+        let mut old = vec![UNKNOWN; hashes.len()];
+        self.old.read_at(at, old.as_flattened_mut())?;
+        let places = (at..).step_by(HASH_BYTES as usize).zip(hashes.iter().copied());
+        self.patches.0.extend(places.zip(old).filter(|((_, new), old)| new != old).map(|(patch, _)| patch));
+        Ok(())
+    }
+
+    fn clear(&mut self, at: u64, count: u64) -> io::Result<()> {
+        self.write(Array::Leaves, at, &vec![UNKNOWN; count as usize])
     }
 }
 

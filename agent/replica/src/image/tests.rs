@@ -210,7 +210,7 @@ fn a_damaged_or_foreign_index_is_none_and_a_failed_write_leaves_the_old_one() {
             }
         }
     }
-    assert!(failed >= 7, "{failed} steps can fail");
+    assert!(failed >= 6, "{failed} steps can fail");
     indexes.retain(&[(target, Root([9; 32]))]).unwrap();
     assert!(!path.exists());
 }

@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use super::chain;
 use crate::codes;
 use crate::folder::layout::{
-    LOCK, MANIFEST, filling_name, index_name, is_ours, leaves_name, parse_leaves_name, spare_leaves_name,
+    LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name, spare_leaves_name,
 };
 use crate::folder::manifest::{PointEntry, RECOVERY_POINTS_MAX};
 use crate::folder::store::{ReplicaStore, list_folder};
@@ -173,7 +173,7 @@ impl ReplicaStore {
             // If a chain is broken, the files that it needs are unknown, so remove nothing.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
             needed_files.extend(names);
-            needed_files.insert(disk.leaves.clone());
+            needed_files.extend([disk.leaves.clone(), hash_log_name(&disk.leaves)]);
         }
         for disk in self.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
             needed_files.insert(index_name(&disk.target));

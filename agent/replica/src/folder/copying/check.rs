@@ -139,8 +139,15 @@ fn check_whole_disk(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Re
 fn rebuild_leaf_hashes(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     let Some(index) = HashIndex::open(&layout.index(&disk.target))? else { return Ok(()) };
     let path = layout.path(&disk.leaves);
+    let old = HashIndex::open(&path)?;
+    let is_of_earlier_point =
+        |old: &HashIndex| old.compute_root().is_ok_and(|root| root == old.root() && root != Some(disk.root));
+    if old.as_ref().is_some_and(is_of_earlier_point) {
+        // Only the hash log is damaged, and other points may need the file as it is.
+        return Ok(());
+    }
     // The site's feature level is unknown here. If the old file is thin (sparse), the level must allow that format.
-    let thin = HashIndex::open(&path)?.is_some_and(|damaged| damaged.is_thin());
+    let thin = old.is_some_and(|damaged| damaged.is_thin());
     // Unlink first: the path may be a hard link to a damaged file outside this copy.
     durable::remove(&path)?;
     let mut leaves = LeafWriter::create(&path, disk.bytes, thin, &layout.path(&spare_leaves_name(&disk.target)))?;

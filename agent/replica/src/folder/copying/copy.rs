@@ -1,8 +1,8 @@
 //! The source side of a replica copy: serves a replica's files to another node.
 //!
 //! The listing is a snapshot of the manifest and the files of its points, which remain pinned until the source is
-//! dropped. Pinned files do not change: overlays are written once, and merges wait. A source created while an earlier
-//! source exists therefore lists all of the earlier files unchanged.
+//! dropped. Pinned files do not change: overlays are written once, merges wait, and hash logs only grow. A source created
+//! while an earlier source exists therefore lists all of the earlier data unchanged.
 //!
 //! Unless `freeze` is set, the replica still accepts new points, up to
 //! [`POINTS_MAX`](crate::folder::manifest::POINTS_MAX) including the pinned ones. Trailing zeroes of a chunk are
@@ -20,7 +20,7 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
 use crate::folder::chains::chain;
-use crate::folder::layout::MANIFEST;
+use crate::folder::layout::{MANIFEST, hash_log_name};
 use crate::folder::pins::Pin;
 use crate::folder::store::ReplicaStore;
 use crate::folder::trail::transfer;
@@ -68,6 +68,7 @@ impl ReplicaStore {
         for disk in self.manifest().points.iter().flat_map(|point| &point.disks) {
             names.extend(chain::chain(self.layout(), &disk.file)?);
             names.insert(disk.leaves.clone());
+            names.extend(Some(hash_log_name(&disk.leaves)).filter(|log| self.layout().path(log).exists()));
         }
         let manifest = self.manifest().encode()?;
         let mut files = vec![(MANIFEST.to_owned(), manifest.len() as u64)];

@@ -37,7 +37,7 @@ use crate::folder::manifest::{self, Manifest, POINTS_MAX, PointEntry};
 use crate::folder::pins::FolderLock;
 use crate::folder::trail::transfer::{LogCopyProgress, is_journal_metadata};
 use crate::image::durable::{self, fault};
-use crate::image::tree;
+use crate::image::{hash_log, tree};
 
 /// Maximum accepted file size: the base image of the largest disk, with its tables and a margin.
 const FILE_BYTES_MAX: u64 = tree::MAX_DISK_BYTES + (tree::MAX_DISK_BYTES >> 8);
@@ -151,7 +151,8 @@ impl Import {
                 kept.insert(file.0.clone());
             } else {
                 durable::remove(&self.layout.path(&file.0))?;
-                any_removed |= !is_journal_metadata(&file.0);
+                // These two only grow, which leaves the verified points as they were.
+                any_removed |= !is_journal_metadata(&file.0) && !file.0.ends_with(hash_log::SUFFIX);
             }
         }
         if any_removed {

@@ -21,10 +21,9 @@ use crate::folder::chains::chain::{self, Overlay, OwnClusters, PointDisk};
 use crate::folder::chains::fold::{Patch, write_folded};
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::open_valid_leaves;
+use crate::folder::reading::read_back::{open_leaves, open_valid_leaves};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
-use crate::image::index::HashIndex;
 use crate::image::source::Readable;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 
@@ -264,9 +263,7 @@ impl ReplicaStore {
     ) -> Result<usize, Refusal> {
         for older in self.manifest.points.iter().rev().filter(|older| older.sequence < point.sequence) {
             let Some(entry) = older.disk(&leaf.disk) else { continue };
-            let leaves = HashIndex::open(&self.layout().path(&entry.leaves)).ok().flatten();
-            let leaves =
-                leaves.filter(|leaves| leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == leaf.disk_bytes);
+            let leaves = open_leaves(self.layout(), entry).ok().flatten().filter(|_| entry.bytes == leaf.disk_bytes);
             let hash = leaves.map(|leaves| leaves.read(leaf.offset / LEAF_BYTES, 1)).transpose()?.unwrap_or_default();
             if hash.first() == Some(&leaf.hash) {
                 continue;

@@ -15,10 +15,10 @@ use super::verify::leaf_byte_range;
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
 use crate::folder::layout::{LOCK, Layout, SWEEP};
 use crate::folder::manifest::{DiskEntry, PointEntry};
+use crate::folder::reading::read_back::open_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::folder::trail::LogCursor;
 use crate::image::durable;
-use crate::image::index::HashIndex;
 use crate::image::source::Readable;
 use crate::image::tree::{self, LEAF_BYTES};
 
@@ -143,8 +143,7 @@ fn leaves_match(
         return Ok(true);
     }
     let hashes = |disk: &DiskEntry| {
-        let index =
-            HashIndex::open(&layout.path(&disk.leaves))?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
+        let index = open_leaves(layout, disk)?.ok_or_else(|| Refusal::not_found("file", &disk.leaves))?;
         index.read_stored(leaf_range.start, leaf_range.end - leaf_range.start).map(|stored| (index, stored))
     };
     let (index, expected) = hashes(entry)?;

@@ -14,9 +14,8 @@ use crate::folder::chains::chain::{self, PointDisk};
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::{self, BadLeaf, open_valid_leaves};
+use crate::folder::reading::read_back::{self, BadLeaf, open_leaves, open_valid_leaves};
 use crate::folder::store::ReplicaStore;
-use crate::image::index::HashIndex;
 use crate::image::pieces::Piece;
 use crate::image::tree::{self, LEAF_BYTES};
 
@@ -102,8 +101,7 @@ pub(in crate::folder) fn confirm_damage(
             push_damage(&mut confirmed, entry, 0..entry.bytes);
             continue;
         };
-        let leaves = HashIndex::open(&layout.path(&entry.leaves))?.filter(|leaves| leaves.node_bytes() == LEAF_BYTES);
-        let Some(leaves) = leaves.filter(|leaves| leaves.disk_bytes() == entry.bytes) else {
+        let Some(leaves) = open_leaves(layout, entry)? else {
             find_disk_damage(layout, entry, Some(&content), &mut confirmed, &mut |_, _| Ok(()))?;
             continue;
         };

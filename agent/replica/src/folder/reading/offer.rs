@@ -9,6 +9,7 @@ use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
 
 use super::changes::blocks_to_extents;
 use super::export::PinnedPoint;
+use super::read_back::open_leaves;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
@@ -51,9 +52,8 @@ impl Offer {
     }
 
     fn open_leaves(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
-        let leaves = HashIndex::open(&self.point.layout().path(&disk.leaves))?;
-        let fits = |leaves: &HashIndex| leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == disk.bytes;
-        leaves.filter(fits).ok_or_else(|| self.point.damaged_error(disk, 0..disk.bytes, "the block hashes are lost"))
+        open_leaves(self.point.layout(), disk)?
+            .ok_or_else(|| self.point.damaged_error(disk, 0..disk.bytes, "the block hashes are lost"))
     }
 
     /// Returns the next batch of a disk's hashes, starting at node `first`. `node_bytes` selects sections (1 GiB),

@@ -5,6 +5,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::model::Overlap;
 
 use super::export::PinnedPoint;
+use super::read_back::open_leaves;
 use crate::image::HashIndex;
 use crate::image::index::UNKNOWN;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
@@ -26,7 +27,7 @@ impl PointsDisk<'_> {
         let entry =
             self.point.entry().disk(self.target).ok_or_else(|| Refusal::not_found("disk", self.target.as_str()))?;
         let no_hashes_error = || self.point.damaged_error(entry, 0..entry.bytes, "the block hashes are lost");
-        HashIndex::open(&self.point.layout().path(&entry.leaves))?.ok_or_else(no_hashes_error)
+        open_leaves(self.point.layout(), entry)?.ok_or_else(no_hashes_error)
     }
 
     /// Compares this disk with the disk that it would replace.

@@ -8,8 +8,9 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use parking_lot::Mutex;
 
-use crate::folder::layout::Layout;
+use crate::folder::layout::{Layout, hash_log_name};
 use crate::folder::manifest::DiskEntry;
+use crate::image::hash_log::HashFile;
 use crate::image::index::{HashIndex, UNKNOWN};
 use crate::image::pieces::{Piece, process_with_workers};
 use crate::image::regions::{self, REGION_BYTES};
@@ -21,11 +22,18 @@ use crate::image::zeroes;
 const WORKERS_MAX: usize = 16;
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
+/// Opens the leaf hashes of a point's disk without verifying them. Returns `None` if they are missing.
+pub(in crate::folder) fn open_leaves(layout: &Layout, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
+    let Some(stored) = HashIndex::open(&layout.path(&entry.leaves))? else { return Ok(None) };
+    let leaves = stored.follow_log(&layout.path(&hash_log_name(&entry.leaves)), HashFile::Leaves, entry.root)?;
+    let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
+    Ok((fits && leaves.root() == Some(entry.root)).then_some(leaves))
+}
+
 /// Opens the leaf hashes of a point's disk. Returns `None` unless they match the disk's root hash.
 pub(in crate::folder) fn open_valid_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
-    let leaves = HashIndex::open(&layout.path(&entry.leaves)).ok().flatten()?;
-    let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
-    (fits && leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
+    let leaves = open_leaves(layout, entry).ok().flatten()?;
+    (leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
 }
 
 /// The byte range of a leaf that failed verification, and the reason.

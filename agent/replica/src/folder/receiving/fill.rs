@@ -17,13 +17,14 @@ use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
-use crate::folder::layout::{Layout, Pulse};
+use crate::folder::layout::{Layout, Pulse, hash_log_name};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back;
 use crate::folder::store::{Epochs, Filling, ReplicaStore};
 use crate::image::digest::ExtentDigest;
 use crate::image::durable::{self, fault};
 use crate::image::extent;
+use crate::image::hash_log::HashFile;
 use crate::image::index::{HashIndex, IndexWriter};
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
@@ -120,7 +121,12 @@ impl ReplicaStore {
             Some(DiskContent::Point(entry)) => {
                 let expected_root =
                     (!self.is_top_doubted() || self.trusted_indexes.contains(target)).then_some(entry.root);
-                let stored_index = HashIndex::open(&self.layout().index(target))?;
+                let mut stored_index = HashIndex::open(&self.layout().index(target))?;
+                if !self.trusted_indexes.contains(target) {
+                    let log = self.layout().path(&hash_log_name(&entry.leaves));
+                    let follow = |index: HashIndex| index.follow_log(&log, HashFile::Index, entry.root);
+                    stored_index = stored_index.map(follow).transpose()?;
+                }
                 let is_usable = |index: &HashIndex| {
                     index.disk_bytes() == entry.bytes
                         && (self.trusted_indexes.contains(target)

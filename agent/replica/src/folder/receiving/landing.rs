@@ -30,11 +30,12 @@ use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay};
 use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
 use crate::folder::manifest::{DiskEntry, PointEntry};
+use crate::folder::reading::read_back::open_leaves;
 use crate::folder::store::{Filling, ReplicaStore};
 use crate::image::change_set::ChangeSetReader;
 use crate::image::digest::Digest;
 use crate::image::index::HashIndex;
-use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
+use crate::image::tree::BLOCK_BYTES;
 use crate::image::{durable, qcow2};
 
 impl ReplicaStore {
@@ -209,19 +210,18 @@ impl ReplicaStore {
 
     fn ensure_leaf_hashes(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<String, Refusal> {
         let (spec, root) = &set.disks[disk];
-        let name = leaves_name(&spec.target, set.tip.sequence);
-        let is_current = |index: &HashIndex| index.root() == Some(*root) && index.node_bytes() == LEAF_BYTES;
-        if HashIndex::open(&self.layout().path(&name))?.is_some_and(|index| is_current(&index)) {
-            return Ok(name);
+        // Staging has either written a new file, or logged the changes to the previous one.
+        let previous = self.top_disk(&spec.target).filter(|entry| entry.bytes == spec.bytes).map(|entry| entry.leaves);
+        for leaves in [leaves_name(&spec.target, set.tip.sequence)].into_iter().chain(previous) {
+            let entry =
+                DiskEntry { target: spec.target.clone(), bytes: spec.bytes, root: *root, file: String::new(), leaves };
+            if open_leaves(self.layout(), &entry)?.is_some() {
+                return Ok(entry.leaves);
+            }
         }
-        if let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target)
-            && entry.root == *root
-            && entry.bytes == spec.bytes
-        {
-            return Ok(entry.leaves);
-        }
-        if self.write_new_leaves(set, disk, digest)? == *root {
-            return Ok(name);
+        let (actual_root, leaves) = self.write_new_leaves(set, disk, digest)?;
+        if actual_root == *root {
+            return Ok(leaves);
         }
         let message = format!(
             "the replica of disk {} is damaged and cannot be updated to recovery point {}",
@@ -249,12 +249,12 @@ impl ReplicaStore {
         let before = before.and_then(|before| {
             before.disk(&spec.target).or_else(|| before.disk(self.renamed_disks.get(&spec.target)?))
         });
-        if before.is_some_and(|before| before.root == *root) && digest.changes(disk).next().is_none() && !was_filling {
-            // The disk is unchanged, but its index still describes the content from before a fork. It is updated on
-            // demand.
+        let is_trusted = self.trusted_indexes.remove(&spec.target);
+        let own_leaves = leaves_name(&spec.target, set.tip.sequence);
+        if self.top_disk(&spec.target).is_none_or(|entry| entry.leaves != own_leaves || entry.root != *root) {
+            // The hash log has the changes, or there are none. An index from before a fork is updated on demand.
             return Ok(());
         }
-        let is_trusted = self.trusted_indexes.remove(&spec.target);
         let is_reliable = was_filling || is_trusted || before.is_some_and(|before| index.root() == Some(before.root));
         if index.disk_bytes() > spec.bytes {
             return durable::remove(&path);

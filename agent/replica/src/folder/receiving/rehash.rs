@@ -1,25 +1,26 @@
 //! Computes a disk's leaf hashes and root hash after a change set, without reading the disk.
 //!
 //! A changed leaf's hash is computed from the indexed block hashes and those of the changed blocks. Unchanged leaves
-//! are taken from the newest point. The result overwrites an earlier point's hash file ([`LeafWriter`]), so the cost is
-//! the changes since that point plus reading 64 bytes per GiB of disk.
+//! are taken from the newest point. The hashes that a small change set replaces are appended to a [`HashLog`]. Otherwise
+//! the result overwrites an earlier point's hash file ([`LeafWriter`]), so the cost is the changes since that point plus
+//! reading 64 bytes per GiB of disk.
 //!
 //! Here [`UNKNOWN`] stands for zeroes, whose real hashes are computed only next to data. Performs blocking I/O.
 
 use std::ops::Range;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::Root;
+use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::ChangeSet;
-use landfall_proto::model::DiskSpec;
 
-use super::fill::DiskContent;
-use crate::folder::layout::{leaves_name, spare_leaves_name};
-use crate::folder::reading::read_back::open_valid_leaves;
+use crate::folder::layout::{Pulse, hash_log_name, leaves_name, spare_leaves_name};
+use crate::folder::manifest::DiskEntry;
+use crate::folder::reading::read_back::{open_leaves, open_valid_leaves};
 use crate::folder::store::ReplicaStore;
 use crate::image::digest::{Digest, ExtentDigest};
+use crate::image::hash_log::{HashLog, Patches, RECORD_BLOCKS_MAX, Record};
 use crate::image::index::{HashIndex, UNKNOWN, all_unknown};
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, SummaryHashes, merge_page};
+use crate::image::leaves::{LeafWriter, Output, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, SummaryHashes, merge_page};
 use crate::image::regions::REGION_BYTES;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;
@@ -38,58 +39,88 @@ fn pages_to_refresh(pages: u64, sequence: u64) -> Range<u64> {
 }
 
 impl ReplicaStore {
-    /// Writes a disk's leaf hashes as of after `set`, and returns its root hash. An unchanged disk keeps its file.
-    pub(super) fn write_new_leaves(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<Root, Refusal> {
-        let (spec, _) = &set.disks[disk];
-        let mut changes = ChangeCursor::new(digest.changes(disk))?;
-        if let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target)
+    /// Stores a disk's leaf hashes as of after `set`. Returns its root hash, and the name of its leaf hash file.
+    pub(super) fn write_new_leaves(
+        &mut self,
+        set: &ChangeSet,
+        disk: usize,
+        digest: &Digest,
+    ) -> Result<(Root, String), Refusal> {
+        let (spec, root) = &set.disks[disk];
+        let changes = || ChangeCursor::new(digest.changes(disk));
+        if let Some(entry) = self.trusted_top_disk(&spec.target)
             && entry.bytes == spec.bytes
-            && changes.next.is_none()
-            && !self.is_top_doubted()
+            && changes()?.next.is_none()
         {
-            return Ok(entry.root);
+            return Ok((entry.root, entry.leaves));
         }
         let index = self.content_index(&spec.target)?;
-        let mut old = OldHashes::new(&index, self.open_old_leaves(spec)?, spec.bytes);
-        let path = self.layout().path(&leaves_name(&spec.target, set.tip.sequence));
-        // A node that has just started may not know the site's feature level yet, so keep a thin (sparse) file thin.
-        let thin = self.shared.supports_thin_replicas() || old.leaves.as_ref().is_some_and(HashIndex::is_thin);
-        let mut writer =
-            LeafWriter::create(&path, spec.bytes, thin, &self.layout().path(&spare_leaves_name(&spec.target)))?;
-        let count = tree::node_count(spec.bytes, LEAF_BYTES);
-        let refreshed = pages_to_refresh(count.div_ceil(PAGE_LEAVES), set.tip.sequence);
-        for section in 0..count.div_ceil(SECTION_LEAVES) {
-            self.layout().pulse.beat();
-            let leaves = section * SECTION_LEAVES..count.min((section + 1) * SECTION_LEAVES);
-            let pages = section * SECTION_PAGES..leaves.end.div_ceil(PAGE_LEAVES);
-            if !changes.starts_before(leaves.end * LEAF_BLOCKS) {
-                let is_due = refreshed.start < pages.end && pages.start < refreshed.end;
-                let old_hash = old.sums.as_mut().and_then(|sums| sums.section(section)).filter(|_| !is_due);
-                if old_hash.is_some_and(|hash| writer.skip_section_if_same(hash))
-                    || (old.is_zero(&leaves)? && writer.write_zero_section()?)
-                {
-                    continue;
-                }
-            }
-            for page in pages {
-                changes.write_page(page, refreshed.contains(&page), &mut old, &mut writer)?;
-            }
+        let old = self.trusted_top_disk(&spec.target);
+        if let Some(old) = &old
+            && self.log_new_hashes(set, disk, digest, &index, old)?
+        {
+            return Ok((*root, old.leaves.clone()));
         }
-        writer.finish()
+        // The new file starts a new log, so the index must no longer depend on the old one.
+        index.write_back()?;
+        let leaves = old.map(|old| self.open_old_leaves(&old)).transpose()?.flatten();
+        // A node that has just started may not know the site's feature level yet, so keep a thin (sparse) file thin.
+        let thin = self.shared.supports_thin_replicas() || leaves.as_ref().is_some_and(HashIndex::is_thin);
+        let name = leaves_name(&spec.target, set.tip.sequence);
+        let spare = self.layout().path(&spare_leaves_name(&spec.target));
+        let mut writer = LeafWriter::create(&self.layout().path(&name), spec.bytes, thin, &spare)?;
+        let old = OldHashes::new(&index, leaves, spec.bytes);
+        changes()?.write_disk(set.tip.sequence, old, &mut writer, &self.layout().pulse)?;
+        Ok((writer.finish()?, name))
     }
 
-    /// Opens the leaf hashes of the newest content, if they can be trusted for unchanged blocks.
-    fn open_old_leaves(&self, spec: &DiskSpec) -> Result<Option<(HashIndex, Option<SummaryHashes>)>, Refusal> {
-        let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target).filter(|_| !self.is_top_doubted())
-        else {
-            return Ok(None);
-        };
-        let leaves = HashIndex::open(&self.layout().path(&entry.leaves))?;
-        let leaves = leaves.filter(|leaves| leaves.root() == Some(entry.root) && leaves.node_bytes() == LEAF_BYTES);
-        let pages = leaves.as_ref().and_then(SummaryHashes::open);
+    /// Returns a disk's entry in the newest content, if its leaf hashes can be trusted for unchanged blocks.
+    fn trusted_top_disk(&self, target: &DiskTarget) -> Option<DiskEntry> {
+        self.top_disk(target).filter(|_| !self.is_top_doubted())
+    }
+
+    /// Appends the hashes that `set` changes in the disk `old` to its hash log. Returns false if the disk needs a new
+    /// leaf hash file instead.
+    fn log_new_hashes(
+        &self,
+        set: &ChangeSet,
+        disk: usize,
+        digest: &Digest,
+        index: &HashIndex,
+        old: &DiskEntry,
+    ) -> Result<bool, Refusal> {
+        let (spec, expected) = &set.disks[disk];
+        // A point that stays gets its own file, so that damage to one file does not affect all points.
+        if set.stays || old.bytes != spec.bytes || !index.is_thin() || !self.shared.supports_hash_logs() {
+            return Ok(false);
+        }
+        let mut blocks = Patches::default();
+        for change in digest.changes(disk) {
+            let change = change?;
+            if blocks.0.len() as u64 + (change.blocks.end - change.blocks.start) > RECORD_BLOCKS_MAX {
+                return Ok(false);
+            }
+            index.add_patches(&change, &mut blocks);
+        }
+        let leaves = self.open_old_leaves(old)?;
+        let Some(mut writer) = leaves.as_ref().and_then(LeafWriter::patching) else { return Ok(false) };
+        let old_hashes = OldHashes::new(index, leaves, spec.bytes);
+        let changes = ChangeCursor::new(digest.changes(disk))?;
+        changes.write_disk(set.tip.sequence, old_hashes, &mut writer, &self.layout().pulse)?;
+        let (root, leaves) = writer.into_patches();
+        // A damaged summary hash also gives a wrong root. Writing a new file computes that hash again.
+        if root != *expected {
+            return Ok(false);
+        }
+        let log = HashLog::read(&self.layout().path(&hash_log_name(&old.leaves)))?;
+        log.append(&Record { from: old.root, to: root, leaves, index: blocks })
+    }
+
+    fn open_old_leaves(&self, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
+        let leaves = open_leaves(self.layout(), entry)?;
         // Without page hashes, the file can only be verified as a whole.
-        let leaves = if pages.is_some() { leaves } else { open_valid_leaves(self.layout(), &entry) };
-        Ok(leaves.map(|leaves| (leaves, pages)))
+        let has_pages = leaves.as_ref().and_then(SummaryHashes::open).is_some();
+        Ok(if has_pages { leaves } else { open_valid_leaves(self.layout(), entry) })
     }
 }
 
@@ -104,13 +135,43 @@ impl<I: Iterator<Item = Result<ExtentDigest, Refusal>>> ChangeCursor<I> {
         Ok(Self { next: remaining.next().transpose()?, remaining })
     }
 
+    /// Passes to `writer` the leaf hashes of the whole disk at point `sequence`, skipping those that it has already.
+    fn write_disk(
+        mut self,
+        sequence: u64,
+        mut old: OldHashes<'_>,
+        writer: &mut LeafWriter<impl Output>,
+        pulse: &Pulse,
+    ) -> Result<(), Refusal> {
+        let count = tree::node_count(old.bytes, LEAF_BYTES);
+        let refreshed = pages_to_refresh(count.div_ceil(PAGE_LEAVES), sequence);
+        for section in 0..count.div_ceil(SECTION_LEAVES) {
+            pulse.beat();
+            let leaves = section * SECTION_LEAVES..count.min((section + 1) * SECTION_LEAVES);
+            let pages = section * SECTION_PAGES..leaves.end.div_ceil(PAGE_LEAVES);
+            if !self.starts_before(leaves.end * LEAF_BLOCKS) {
+                let is_due = refreshed.start < pages.end && pages.start < refreshed.end;
+                let old_hash = old.sums.as_mut().and_then(|sums| sums.section(section)).filter(|_| !is_due);
+                if old_hash.is_some_and(|hash| writer.skip_section_if_same(hash))
+                    || (old.is_zero(&leaves)? && writer.write_zero_section()?)
+                {
+                    continue;
+                }
+            }
+            for page in pages {
+                self.write_page(page, refreshed.contains(&page), &mut old, writer)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the leaf hashes of `page`, unless the file has them and `refresh` is false. Call in ascending order.
     fn write_page(
         &mut self,
         page: u64,
         refresh: bool,
         old: &mut OldHashes<'_>,
-        writer: &mut LeafWriter,
+        writer: &mut LeafWriter<impl Output>,
     ) -> Result<(), Refusal> {
         let leaves = page * PAGE_LEAVES..tree::node_count(old.bytes, LEAF_BYTES).min((page + 1) * PAGE_LEAVES);
         let blocks = leaves.start * LEAF_BLOCKS..leaves.end * LEAF_BLOCKS;
@@ -192,14 +253,14 @@ struct OldHashes<'a> {
 }
 
 impl<'a> OldHashes<'a> {
-    fn new(index: &'a HashIndex, leaves: Option<(HashIndex, Option<SummaryHashes>)>, bytes: u64) -> Self {
+    fn new(index: &'a HashIndex, leaves: Option<HashIndex>, bytes: u64) -> Self {
         let old_bytes = index.disk_bytes();
         let is_same_size = old_bytes == bytes;
-        let (leaves, sums) = leaves.filter(|(leaves, _)| leaves.disk_bytes() == old_bytes).unzip();
+        let leaves = leaves.filter(|leaves| leaves.disk_bytes() == old_bytes);
         Self {
             index,
+            sums: leaves.as_ref().and_then(SummaryHashes::open),
             leaves,
-            sums: sums.flatten(),
             bytes,
             // A single-leaf disk stores its root hash, which is not valid as a leaf hash of a larger disk.
             valid_leaves: match (is_same_size, old_bytes <= LEAF_BYTES) {

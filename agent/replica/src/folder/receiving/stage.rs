@@ -374,7 +374,7 @@ impl ReplicaStore {
 
     fn verify_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<(), Refusal> {
         let (spec, expected) = &set.disks[disk];
-        if self.write_new_leaves(set, disk, digest)? == *expected || planted::is(Bug::RootNotVerified) {
+        if self.write_new_leaves(set, disk, digest)?.0 == *expected || planted::is(Bug::RootNotVerified) {
             return Ok(());
         }
         // The index itself may be wrong. Rebuild it once from the disk's content and retry.
@@ -382,7 +382,7 @@ impl ReplicaStore {
             && !self.trusted_indexes.contains(&spec.target)
         {
             let root = self.rebuild_index(&entry)?;
-            if root == entry.root && self.write_new_leaves(set, disk, digest)? == *expected {
+            if root == entry.root && self.write_new_leaves(set, disk, digest)?.0 == *expected {
                 return Ok(());
             }
         }
