@@ -44,6 +44,15 @@ alike() {
     sed -E 's/[[:alnum:]_:.-]*[0-9][[:alnum:]_:.-]*( (s|ms|min|B|KiB|MiB|GiB)\b)?/#/g' | tr -s '[:space:]' ' '
 }
 
+# Fails unless $1 is a whole line of what was printed.
+has_line() {
+  local row
+  while IFS= read -r row; do
+    [[ $(alike <<<"$row") != "$1 " ]] || return 0
+  done <"$work/printed"
+  return 1
+}
+
 # Runs $command at $host on a terminal. Fails unless it succeeds and prints every line of $shown.
 prints_what_is_shown() {
   local printed line answer
@@ -54,6 +63,8 @@ prints_what_is_shown() {
   for line in "${shown[@]}"; do
     line=$(alike <<<"${line/%continue: */continue:}")
     line=${line% } && [[ $printed == *"${line%...}"* ]] || ! echo "NOT PRINTED: $line" || return
+    # An unreachable peer has the same line, with a remark at its end.
+    [[ $line != 'peers '* ]] || has_line "$line" || ! echo "NOT A WHOLE LINE: $line" || return
   done
 }
 

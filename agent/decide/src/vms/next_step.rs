@@ -15,6 +15,7 @@ use landfall_store::State;
 use landfall_store::internal::awaits_choice;
 use landfall_store::state::{Phase, VmRecord};
 
+pub(super) use self::remedies::step_remedy;
 pub use self::remedies::{describe_restart, force_cancel_remedy, lost_host_remedy, lost_images_remedy};
 use crate::codes;
 

@@ -1,10 +1,25 @@
-//! Instructions for a failed-over VM that has lost its host or its images, or is about to move to another host.
+//! Instructions for a failed-over VM that should fail back, has lost its host or its images, or is about to move to
+//! another host.
 
+use landfall_api::shapes::next::{Action, NextStep};
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_store::State;
+use landfall_store::internal::awaits_choice;
+use landfall_store::state::VmRecord;
 
-use super::vm_argument;
+use super::{Observed, vm_argument};
+
+/// Formats `next` as a remedy. If it is one step of a failback, suggests the command that performs all of them.
+pub(in crate::vms) fn step_remedy(state: &State, vm: &VmRecord<'_>, seen: &Observed, next: &NextStep) -> String {
+    let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
+    // A failback cannot choose between two versions that were both started on purpose.
+    match is_failback_step && vm.is_failed_over() && state.level >= feature::RUNS && !awaits_choice(state, vm.id) {
+        true if seen.peer_silent => "once the VM's primary site is reachable, run `landfall site failback`".to_owned(),
+        true => "run `landfall site failback` to protect the VM again".to_owned(),
+        false => next.sentence.clone(),
+    }
+}
 
 /// Returns instructions for starting the failed-over `vm` when its host is unreachable.
 pub fn lost_host_remedy(state: &State, vm: VmId) -> String {

@@ -173,9 +173,13 @@ fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
 fn a_site_that_knows_runs_names_the_failback_instead_of_its_single_steps() {
     let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
     away.level = feature::RUNS;
-    let shown = build_view(&away, &away.vm(VM), &Reports::default(), well());
-    let expected = "once the VM's primary site is reachable, run `landfall site failback`".to_owned();
-    assert_eq!(shown.verdict.details[0].remedy, Some(expected));
+    for (silent_since, expected) in [
+        (Some(UnixMillis(9)), "once the VM's primary site is reachable, run `landfall site failback`"),
+        (None, "run `landfall site failback` to protect the VM again"),
+    ] {
+        let shown = build_view(&away, &away.vm(VM), &Reports { silent_since, ..Reports::default() }, well());
+        assert_eq!(shown.verdict.details[0].remedy.as_deref(), Some(expected));
+    }
 }
 
 #[test]

@@ -5,16 +5,15 @@ use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_api::shapes::next::{self, Action, NextStep};
 use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
 use landfall_api::shapes::words::Step;
-use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, awaits_choice, last_images};
+use landfall_store::internal::{LastImages, last_images};
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
-use super::next_step::{Observed, command, next_step};
+use super::next_step::{Observed, command, next_step, step_remedy};
 use super::reason::{Reasons, Verdict};
 use crate::codes;
 use crate::operations::causes::format_seconds;
@@ -95,20 +94,10 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         if let Some(next) =
             next.as_ref().filter(|_| indicates_down(detail) || PHASE_CODES.contains(&detail.code.as_str()))
         {
-            detail.remedy = Some(remedy(state, vm, next));
+            detail.remedy = Some(step_remedy(state, vm, &seen, next));
         }
     }
     View { verdict, phase: phase(vm, &seen), next }
-}
-
-/// Formats `next` as a remedy. If it is one step of a failback, suggests the command that performs all of them.
-fn remedy(state: &State, vm: &VmRecord<'_>, next: &NextStep) -> String {
-    let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
-    // A failback cannot choose between two versions that were both started on purpose.
-    match is_failback_step && vm.is_failed_over() && state.level >= feature::RUNS && !awaits_choice(state, vm.id) {
-        true => "once the VM's primary site is reachable, run `landfall site failback`".to_owned(),
-        false => next.sentence.clone(),
-    }
 }
 
 /// Refines `replication` for a VM that no node has, if it is known to be transient or deleted.
