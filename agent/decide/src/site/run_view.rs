@@ -128,8 +128,14 @@ pub fn overwrite_warnings(run: &SiteRun, status: &RunStatus) -> Vec<String> {
 }
 
 /// Returns true if the VM of a failback already runs at this site, so that it only needs to be protected again.
-fn stays_here(run: &SiteRun, row: &RunVm) -> bool {
+pub(super) fn stays_here(run: &SiteRun, row: &RunVm) -> bool {
     run.arrives && row.progress.failover.is_some() && row.progress.point.is_none()
+}
+
+/// Returns true if the VM has moved, but a full disk keeps it from replicating back.
+fn is_left_unprotected(progress: &Progress) -> bool {
+    progress.step == RunStep::Done
+        && obstacles::plain_obstacle(progress).is_some_and(|obstacle| obstacle.code == codes::DISK_FULL)
 }
 
 /// Returns the time until the last VM was ready. For a guest that never responded, its start time is used, because the
@@ -226,7 +232,10 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
         notes: progress.note.iter().cloned().chain(damage_error.and_then(|fault| fault.remedy.clone())).collect(),
-        obstacle: stalled_obstacle(state, run, row).or(obstacles::plain_obstacle(progress)).map(Into::into),
+        obstacle: stalled_obstacle(state, run, row)
+            .or(obstacles::plain_obstacle(progress))
+            .filter(|_| !is_left_unprotected(progress))
+            .map(Into::into),
         fault: progress.fault.clone().map(Into::into),
     }
 }
@@ -282,6 +291,8 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
     // A failed hook script is reported separately, unless it caused the run to be canceled.
     let hook_error = run.fault.as_ref().filter(|fault| fault.code == StepOutcome::FAILED && !run.cancelled);
     let warning_text = start_warnings(run.taking_part().map(|row| (row.name.as_str(), &row.progress)));
+    let unprotected: Vec<String> =
+        run.vms.iter().filter(|row| is_left_unprotected(&row.progress)).map(|row| row.name.to_string()).collect();
     let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
         (RunState::Planned, ..) if all_stay_here => format!("{vm_count} would be protected by {} again.", status.from),
         (RunState::Planned, ..) => format!("{vm_count} would start at {to}."),
@@ -318,6 +329,10 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         }
         _ if all_stay_here => format!("{succeeded} of {vm_count} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{succeeded} of {vm_count} moved to {to} without errors."),
+        _ if !unprotected.is_empty() => format!(
+            "{vm_count} moved to {to}. Replication of {} has not resumed, because a disk is full.",
+            summarize_names(&unprotected)
+        ),
         _ => format!("{vm_count} moved to {to}, protected by {}.", status.from),
     };
     hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence

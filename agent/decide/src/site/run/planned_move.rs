@@ -9,7 +9,7 @@ use landfall_proto::message::site::Signs;
 use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
 
-use super::obstacles::peer_obstacle;
+use super::obstacles::{is_same, peer_obstacle};
 use super::{
     ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, PeerRun, RunAction, RunContext, STEP_TIMEOUT_MINUTES, UNREACHABLE_MINUTES,
     advance, failover_ended_error, host_unreachable_error, run_error, status_remedy, terminal_step,
@@ -17,6 +17,7 @@ use super::{
 use crate::codes;
 use crate::failover::admission;
 use crate::failover::hosts::old_images_host;
+use crate::site::run_view::stays_here;
 
 /// Granularity with which progress percentages are committed.
 pub(super) const PERCENT_STEP: u8 = 5;
@@ -347,7 +348,7 @@ impl RunContext<'_> {
             }
             // Time out quickly: waiting frees no space, and the VM is running.
             Some(Signs { fault: Some(full), .. }) if full.code == codes::DISK_FULL => {
-                self.block_on(row, full, ERROR_TIMEOUT_MINUTES)
+                self.finish_unprotected(row, full).or_else(|| self.block_on(row, full, ERROR_TIMEOUT_MINUTES))
             }
             Some(signs) => self.update_obstacle(
                 row,
@@ -356,5 +357,25 @@ impl RunContext<'_> {
             ),
             None => self.block_on(row, &host_unreachable_error(row), UNREACHABLE_MINUTES),
         }
+    }
+
+    /// Finishes a VM that has moved here, with a warning, once `full` has blocked its replication for too long. The row
+    /// keeps its obstacle, which tells both sites that the VM is not protected.
+    fn finish_unprotected(&self, row: &RunVm, full: &Refusal) -> Option<RunAction> {
+        let has_moved =
+            self.run.goal.has_two_halves() && !stays_here(self.run, row) && self.state.primaries.contains(&row.vm);
+        let (recorded, since) = row.progress.obstacle.as_ref()?;
+        if !has_moved || !is_same(recorded, full) || !self.has_passed(*since, ERROR_TIMEOUT_MINUTES) {
+            return None;
+        }
+        let warning = format!("the VM is not protected yet, because {}", full.message);
+        let notes: Vec<String> =
+            [row.progress.note.clone(), Some(warning), full.remedy.clone()].into_iter().flatten().collect();
+        let progress = Progress {
+            note: Some(notes.join("; ")),
+            obstacle: Some((full.clone(), *since)),
+            ..self.progress_at(row, terminal_step(&row.progress))
+        };
+        advance(row, progress, None)
     }
 }

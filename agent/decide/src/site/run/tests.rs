@@ -1,9 +1,11 @@
 use landfall_proto::model::{Boot, PromotionId, RunOptions};
 
 use landfall_api::shapes::next::Action;
+use landfall_api::shapes::run::RunState;
 
 use super::*;
 use crate::codes;
+use crate::site::run_view::run_status;
 use crate::vms::two_sites_tests::{Sites, VM};
 
 const MINUTE: u64 = 60_000;
@@ -113,6 +115,45 @@ fn vms_are_released_only_when_both_sites_have_all_of_them_stopped_and_not_after_
     assert!(
         matches!(first(&waiting, there([RunStep::Writing; 2]), 15), RunAction::Cancel(Some(why)) if why.code == "not_ready")
     );
+}
+
+#[test]
+fn a_failback_from_a_full_site_succeeds_and_says_that_the_vm_is_not_protected() {
+    let [home, away] = Sites::new().states;
+    let full = Refusal::new(Class::Failed, codes::DISK_FULL, "the storage is full").remedy("add storage");
+    let signs = [(VM, Signs { running: Some(true), fault: Some(full.clone()), ..Signs::default() })].into();
+    let at = |state: &State, run: &SiteRun, peer_run: &PeerRun, now| {
+        let (live, now) = (&BTreeSet::new(), UnixMillis(now));
+        RunContext { state, run, signs: &signs, peer_run, live, now, minute_ms: MINUTE }.due_actions()
+    };
+    let advanced = |state: &State, run: &SiteRun, peer_run: &PeerRun| {
+        let actions = at(state, run, peer_run, MINUTE);
+        let [RunAction::Advance(_, progress, None)] = &actions[..] else { panic!("{actions:?}") };
+        SiteRun { vms: vec![RunVm { progress: Progress::clone(progress), ..run.vms[0].clone() }], ..run.clone() }
+    };
+    let mut arriving = run(Goal::Failback, vec![RunVm { vm: VM, ..row(1, 5, RunStep::Finishing) }]);
+    let leaving = SiteRun { arrives: false, ..arriving.clone() };
+    arriving.peer = "away.test".parse().unwrap();
+    arriving.vms[0].progress.obstacle = Some((full, UnixMillis(0)));
+    assert_eq!(at(&home, &arriving, &PeerRun::Missing, MINUTE - 1), []);
+
+    let arrived = advanced(&home, &arriving, &PeerRun::Missing);
+    let left = advanced(&away, &leaving, &PeerRun::Half(Box::new(arrived.clone())));
+    for (state, half) in [(&home, arrived), (&away, left)] {
+        assert_eq!(at(state, &half, &PeerRun::Missing, MINUTE), [RunAction::End]);
+        let status = run_status(state, Some(1), &SiteRun { ended_at: Some(UnixMillis(MINUTE)), ..half }, None);
+        assert_eq!(status.state, RunState::Succeeded);
+        assert_eq!(
+            status.summary,
+            "1 VM moved to home.test. Replication of vm has not resumed, because a disk is full."
+        );
+        assert_eq!(status.vms[0].notes, ["the VM is not protected yet, because the storage is full; add storage"]);
+        assert!(status.fault.is_none() && status.vms[0].fault.is_none() && status.vms[0].obstacle.is_none());
+    }
+
+    // This VM was at home already, so protecting it was all that the run had to do.
+    arriving.vms[0].progress.failover = Some(PromotionId(2));
+    assert_eq!(advanced(&home, &arriving, &PeerRun::Missing).vms[0].progress.step, RunStep::Failed);
 }
 
 #[test]
