@@ -80,42 +80,26 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
         let answer = session.request(Method::POST, &vm_route(&vm, &["trail"]), Some(&query), None, "listing").await?;
         return session.print::<TrailStatus>(&answer);
     }
-    if session.prints_tables() && session.console().style.is_terminal() {
-        return list_on_terminal(&vm, session).await;
-    }
-    let list_result = session.fetch_and_print::<Vec<PointStatus>>(&vm_route(&vm, &["points"])).await;
+    let path = vm_route(&vm, &["points"]);
+    // On a terminal, the reasons for keeping a point are in its row, so the points wait until those are fetched.
+    let is_terminal = session.prints_tables() && session.console().style.is_terminal();
+    let list_result = match is_terminal {
+        true => session.fetch::<Vec<PointStatus>>(&path).await.map(Some).map_err(EarlyExit::from),
+        false => session.fetch_and_print::<Vec<PointStatus>>(&path).await.map(|()| None),
+    };
     let trail = fetch_rewind_journal(&vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
-    if trail.is_none() {
-        list_result?;
-    }
+    let unprinted_points = if trail.is_some() { list_result.unwrap_or_default() } else { list_result? };
     let mut point_holds = fetch_holds(&vm, session).await;
     point_holds.retain(|point| point.site.is_none() || trail.is_some());
+    let (in_rows, in_own_table) = if is_terminal { (point_holds, Vec::new()) } else { (Vec::new(), point_holds) };
     let console = session.console();
-    let mut text = String::new();
+    let style = &console.style;
+    let mut text = unprinted_points.map(|points| format_points(&points, None, &in_rows, style)).unwrap_or_default();
     if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
-        text.push_str(&format!("At {site}:\n{}", trail.points.text(&console.style)));
+        text.push_str(&format!("At {site}:\n{}", format_points(&trail.points, Some(site), &in_rows, style)));
     }
-    text.push_str(&format_holds(&point_holds, &console.style));
-    text.extend(trail.map(|trail| format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style))));
-    Ok(console.write_data(text.as_bytes())?)
-}
-
-/// Runs `point list` for a terminal, where the reasons for keeping a point are in its row instead of a second table.
-async fn list_on_terminal(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let list_result = session.fetch::<Vec<PointStatus>>(&vm_route(vm, &["points"])).await;
-    let trail = fetch_rewind_journal(vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
-    let local_points = if trail.is_some() { list_result.ok() } else { Some(list_result?) };
-    let point_holds = fetch_holds(vm, session).await;
-    let console = session.console();
-    let mut text =
-        local_points.map(|points| format_points(&points, None, &point_holds, &console.style)).unwrap_or_default();
-    if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
-        text.push_str(&format!(
-            "At {site}:\n{}",
-            format_points(&trail.points, Some(site), &point_holds, &console.style)
-        ));
-    }
-    text.extend(trail.map(|trail| format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style))));
+    text.push_str(&format_holds(&in_own_table, style));
+    text.extend(trail.map(|trail| format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, style))));
     Ok(console.write_data(text.as_bytes())?)
 }
 

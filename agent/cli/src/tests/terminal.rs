@@ -63,6 +63,21 @@ fn every_change_is_a_few_lines_on_a_terminal_and_wide_prints_what_a_pipe_gets() 
 }
 
 #[test]
+fn point_list_prints_each_point_once_on_a_terminal_and_in_a_pipe() {
+    let (agent, line) = (Agent::start(), words("point list web"));
+    let (out, err) = (Stream::default(), Stream::default());
+    let mut console =
+        Console::new(Box::new(Cursor::new(Vec::new())), Box::new(out.clone()), Box::new(err), (true, true));
+    console.style = Style { width: None, ..Style::for_terminal() };
+    let arguments = ["landfall"].into_iter().chain(agent.at(&line)).map(OsString::from);
+    assert_eq!(run(arguments, &mut console, &Recorded::default()), 0);
+    for text in [out.text(), agent.ask(&line).out] {
+        let first_column: Vec<&str> = text.lines().filter_map(|row| row.split_whitespace().next()).collect();
+        assert_eq!(first_column, ["POINT", "5"], "{text}");
+    }
+}
+
+#[test]
 fn a_peer_is_accepted_by_its_name_in_any_case_wherever_its_cap_is() {
     let (agent, cap) = (Agent::start(), samples::peer_status().cap);
     for (line, place) in [
