@@ -1,27 +1,25 @@
 //! A client for local NBD servers, through which a VM service exposes a point-in-time view of a running VM's disk.
 //!
-//! Requests are pipelined on one connection: callers send them, and a dedicated thread receives the replies. Holes and
-//! dirty ranges come from the server's metadata contexts. Reply times and sizes are bounded. A timeout, socket error or
-//! protocol violation closes the connection, and all later requests fail with that reason. All functions perform
-//! blocking I/O.
+//! Each calling thread sends a request and reads the reply itself, straight into its own buffer. The requests of
+//! several threads are pipelined on the one connection. Holes and dirty ranges come from the server's metadata
+//! contexts. Reply times and sizes are bounded. A timeout, socket error or protocol violation closes the connection,
+//! and all later requests fail with that reason. All functions perform blocking I/O.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, BufReader, Write};
+use std::collections::BTreeSet;
+use std::io::{self, BufReader, ErrorKind, Write};
 use std::net::Shutdown;
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
 use landfall_proto::refusal::{Class, quoted};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
-use super::nbd_handshake::{Negotiated, handshake};
-use super::nbd_reply::{Extents, Payload, Request, read_reply};
+use super::nbd_handshake::{DeadlineReader, Negotiated, handshake};
+use super::nbd_reply::{Extents, Payload, ReplyHeader, Request, invalid_reply_error};
 use super::ranges::Ranges;
 use super::source::Stretch;
 use crate::codes;
@@ -29,8 +27,9 @@ use crate::codes;
 /// Timeout for one request, generous enough for a worn disk under load.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum length of one read request.
-const MAX_READ_BYTES: usize = 256 << 10;
-const MAX_READS_IN_FLIGHT: usize = 4;
+const MAX_READ_BYTES: usize = 2 << 20;
+/// Reading up to this many bytes is faster than having the server search the following gigabytes for holes.
+const SMALL_RANGE_BYTES: u64 = 256 << 10;
 /// Maximum length of one block status request, whose length field has 32 bits.
 const MAX_STATUS_BYTES: u64 = (1 << 32) - (1 << 16);
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -61,27 +60,41 @@ pub(super) struct NbdClient {
     export: Export,
     negotiated: Negotiated,
     deadline: Duration,
-    connection: Arc<Connection>,
+    connection: Connection,
     /// The most recent allocation status, cached for later queries.
     allocation_cache: Mutex<AllocationCache>,
-    /// Buffers of completed reads, kept for reuse.
-    buffers: Mutex<Vec<Vec<u8>>>,
-    listener: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
 struct Connection {
-    stream: UnixStream,
+    stream: Arc<UnixStream>,
     /// The last request handle issued. The lock also serializes writes to the socket.
     last_handle: Mutex<u64>,
     pending: Mutex<PendingRequests>,
+    /// Held by the thread that reads from the socket.
+    replies: Mutex<Replies>,
+    /// Wakes the threads that wait for another thread to read its reply.
+    turn: Condvar,
 }
 
-/// The requests that await a reply, or the reason why the connection was closed.
+/// The handles of the requests that await a reply, and the reason why the connection was closed.
 #[derive(Debug, Default)]
 struct PendingRequests {
-    requests: BTreeMap<u64, (Request, Sender<Request>)>,
+    handles: BTreeSet<u64>,
     close_reason: Option<String>,
+}
+
+impl PendingRequests {
+    fn ensure_open(&self) -> io::Result<()> {
+        self.close_reason.as_ref().map_or(Ok(()), |why| Err(io::Error::other(why.clone())))
+    }
+}
+
+#[derive(Debug)]
+struct Replies {
+    reader: BufReader<DeadlineReader>,
+    /// A header that has been read. Only the thread that sent its request may read on.
+    header: Option<ReplyHeader>,
 }
 
 /// Consecutive ranges from `start`, each given by its end offset and whether it is a hole.
@@ -95,64 +108,87 @@ struct AllocationCache {
 type RequestHeader = (u16, u64, u32);
 
 impl Connection {
-    /// Dispatches replies until the connection closes or the server sends an invalid reply.
-    fn receive_replies(&self) {
-        let mut reader = BufReader::with_capacity(64 << 10, &self.stream);
-        // Dropping this sender wakes the caller. It outlives the loop so that the close reason is recorded first.
-        let mut waiter;
-        let why = loop {
-            waiter = None;
-            let take_request = |handle| {
-                let (request, reply_tx) = self.pending.lock().requests.remove(&handle)?;
-                waiter = Some(reply_tx);
-                Some(request)
-            };
-            let received = read_reply(&mut reader, take_request);
-            match (received, &waiter) {
-                // Sending fails if the caller has stopped waiting.
-                (Ok((_, request, true)), Some(reply_tx)) => drop(reply_tx.send(request)),
-                (Ok((handle, request, false)), Some(reply_tx)) => {
-                    self.pending.lock().requests.insert(handle, (request, reply_tx.clone()));
-                }
-                (Ok(_), None) => {}
-                (Err(error), _) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    break "the server closed the connection".to_owned();
-                }
-                (Err(error), _) => break error.to_string(),
-            }
-        };
-        self.close(why);
+    fn new(stream: Arc<UnixStream>) -> Self {
+        // The default buffer holds the whole reply to a 4 KiB read. Larger payloads bypass it.
+        let reader = BufReader::new(DeadlineReader { stream: Arc::clone(&stream), until: Instant::now() });
+        Self {
+            stream,
+            last_handle: Mutex::default(),
+            pending: Mutex::default(),
+            replies: Mutex::new(Replies { reader, header: None }),
+            turn: Condvar::new(),
+        }
     }
 
-    /// Closes the connection and fails all pending requests. Only the first reason is kept.
-    fn close(&self, why: String) {
-        let mut pending = self.pending.lock();
-        pending.close_reason.get_or_insert(why);
-        pending.requests.clear();
-        // The socket may already be closed.
-        drop(self.stream.shutdown(Shutdown::Both));
-    }
-
-    fn send_request(
-        &self,
-        (command, offset, length): RequestHeader,
-        flags: u16,
-        data: &[u8],
-        request: Request,
-    ) -> io::Result<Receiver<Request>> {
-        let (reply_tx, reply_rx) = channel();
+    /// Sends a request, and returns its handle.
+    fn send_request(&self, (command, offset, length): RequestHeader, flags: u16, data: &[u8]) -> io::Result<u64> {
         let mut handle = self.last_handle.lock();
         *handle += 1;
         {
             let mut pending = self.pending.lock();
-            if let Some(why) = &pending.close_reason {
-                return Err(io::Error::other(why.clone()));
-            }
-            pending.requests.insert(*handle, (request, reply_tx));
+            pending.ensure_open()?;
+            pending.handles.insert(*handle);
         }
-        (&self.stream).write_all(&encode_request(flags, command, *handle, offset, length))?;
-        (&self.stream).write_all(data)?;
-        Ok(reply_rx)
+        (&*self.stream).write_all(&encode_request(flags, command, *handle, offset, length))?;
+        (&*self.stream).write_all(data)?;
+        Ok(*handle)
+    }
+
+    /// Reads the reply for `handle` into `request`. Replies arrive in any order, so a thread that meets the header of
+    /// another thread's reply leaves the socket to that thread.
+    fn receive_reply(&self, handle: u64, request: &mut Request<'_>, deadline: Duration) -> io::Result<()> {
+        let until = Instant::now() + deadline;
+        let mut replies = self.replies.lock();
+        let mut receive = || -> io::Result<()> {
+            loop {
+                self.pending.lock().ensure_open()?;
+                replies.reader.get_mut().until = until;
+                match replies.header {
+                    None => {
+                        let header = ReplyHeader::read(&mut replies.reader)?;
+                        if !self.pending.lock().handles.contains(&header.handle) {
+                            let unknown = header.handle;
+                            return invalid_reply_error(format!("an answer to request {unknown}, which is not open"));
+                        }
+                        replies.header = Some(header);
+                        self.turn.notify_all();
+                    }
+                    Some(header) if header.handle == handle => {
+                        replies.header = None;
+                        if request.receive(header, &mut replies.reader)? {
+                            return Ok(());
+                        }
+                    }
+                    Some(_) => {
+                        if self.turn.wait_until(&mut replies, until).timed_out() {
+                            return Err(ErrorKind::TimedOut.into());
+                        }
+                    }
+                }
+            }
+        };
+        // Close before unlocking, or the next thread would continue in the middle of a reply.
+        let received = receive().inspect_err(|error| drop(self.close(error, deadline)));
+        self.pending.lock().handles.remove(&handle);
+        self.turn.notify_all();
+        received
+    }
+
+    /// Closes the connection because of `error`, which fails all pending requests. Returns the first such reason.
+    fn close(&self, error: &io::Error, deadline: Duration) -> String {
+        let describe = || match error.kind() {
+            ErrorKind::TimedOut | ErrorKind::WouldBlock => {
+                format!("the server did not answer within {} s", deadline.as_secs_f32())
+            }
+            ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
+                "the server closed the connection".to_owned()
+            }
+            _ => error.to_string(),
+        };
+        let why = self.pending.lock().close_reason.get_or_insert_with(describe).clone();
+        // The socket may already be closed.
+        drop(self.stream.shutdown(Shutdown::Both));
+        why
     }
 }
 
@@ -179,19 +215,13 @@ impl NbdClient {
     }
 
     fn negotiate(stream: UnixStream, export: &Export, wants_holes: bool, deadline: Duration) -> Result<Self, Refusal> {
-        let connect = || {
-            stream.set_write_timeout(Some(deadline))?;
-            let negotiated = handshake(&stream, export, wants_holes, deadline)?;
-            stream.set_read_timeout(None)?;
-            let connection = Arc::new(Connection { stream, last_handle: Mutex::default(), pending: Mutex::default() });
-            let reader = Arc::clone(&connection);
-            let listener = thread::Builder::new().name("nbd".to_owned()).spawn(move || reader.receive_replies())?;
-            Ok((negotiated, connection, listener))
-        };
-        let (negotiated, connection, listener) =
-            connect().map_err(|error: io::Error| export_error(export, &error.to_string()))?;
-        let (export, allocation_cache, listener) = (export.clone(), Mutex::default(), Some(listener));
-        Ok(Self { export, negotiated, deadline, connection, allocation_cache, buffers: Mutex::default(), listener })
+        let stream = Arc::new(stream);
+        let negotiated = stream
+            .set_write_timeout(Some(deadline))
+            .and_then(|()| handshake(&stream, export, wants_holes, deadline))
+            .map_err(|error| export_error(export, &error.to_string()))?;
+        let connection = Connection::new(stream);
+        Ok(Self { export: export.clone(), negotiated, deadline, connection, allocation_cache: Mutex::default() })
     }
 
     /// Returns the size of the disk.
@@ -199,27 +229,20 @@ impl NbdClient {
         self.negotiated.bytes
     }
 
-    fn send_request(&self, header: RequestHeader, data: &[u8], request: Request) -> Result<Receiver<Request>, Refusal> {
+    /// Sends a request, and waits for its whole reply.
+    fn exchange<'a>(
+        &self,
+        header: RequestHeader,
+        data: &[u8],
+        mut request: Request<'a>,
+    ) -> Result<Payload<'a>, Refusal> {
+        let close = |error: io::Error| export_error(&self.export, &self.connection.close(&error, self.deadline));
         // Without this flag, QEMU closes the connection after a read error instead of reporting it.
         let flags = if header.0 == CMD_READ && self.negotiated.can_dont_fragment { DONT_FRAGMENT } else { 0 };
-        self.connection.send_request(header, flags, data, request).map_err(|error| {
-            self.connection.close(error.to_string());
-            export_error(&self.export, &error.to_string())
-        })
-    }
-
-    fn wait_for_reply(&self, reply_rx: &Receiver<Request>) -> Result<Payload, Refusal> {
-        let request = reply_rx.recv_timeout(self.deadline).map_err(|_| {
-            // Unless this is a real timeout, another reason is already recorded and takes precedence.
-            self.connection.close(format!("the server did not answer within {} s", self.deadline.as_secs_f32()));
-            let why = self.connection.pending.lock().close_reason.clone().unwrap_or_default();
-            export_error(&self.export, &why)
-        })?;
+        let handle = self.connection.send_request(header, flags, data).map_err(close)?;
+        self.connection.receive_reply(handle, &mut request, self.deadline).map_err(close)?;
         let is_read_error = request.has_read_error;
-        let finished = request.finish().map_err(|error| {
-            self.connection.close(error.to_string());
-            export_error(&self.export, &error.to_string())
-        })?;
+        let finished = request.finish().map_err(close)?;
         finished.map_err(|why| {
             let refusal = export_error(&self.export, &format!("the server reports: {why}"));
             if is_read_error { Refusal { code: codes::IO_ERROR.into(), message: why, ..refusal } } else { refusal }
@@ -228,23 +251,9 @@ impl NbdClient {
 
     /// Fills `buffer` with the bytes at `offset`.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
-        let (mut in_flight, mut at) = (VecDeque::new(), offset);
-        let end = offset + buffer.len() as u64;
-        for part in buffer.chunks_mut(MAX_READ_BYTES) {
-            while at < end && in_flight.len() < MAX_READS_IN_FLIGHT {
-                let length = (end - at).min(MAX_READ_BYTES as u64);
-                let request = Request::read(at, length as u32, self.buffers.lock().pop().unwrap_or_default());
-                in_flight.push_back(self.send_request((CMD_READ, at, length as u32), &[], request)?);
-                at += length;
-            }
-            let Some(reply_rx) = in_flight.pop_front() else { break };
-            match self.wait_for_reply(&reply_rx)? {
-                Payload::Bytes(data, _) if data.len() == part.len() => {
-                    part.copy_from_slice(&data);
-                    self.buffers.lock().push(data);
-                }
-                _ => return Err(export_error(&self.export, "the server's reply has the wrong length")),
-            }
+        for (at, part) in (offset..).step_by(MAX_READ_BYTES).zip(buffer.chunks_mut(MAX_READ_BYTES)) {
+            let header = (CMD_READ, at, part.len() as u32);
+            self.exchange(header, &[], Request::read(at, part))?;
         }
         Ok(())
     }
@@ -254,24 +263,18 @@ impl NbdClient {
         let length = u32::try_from(length).map_err(|_| export_error(&self.export, "a write request is too large"))?;
         let command = if data.is_some() { CMD_WRITE } else { CMD_WRITE_ZEROES };
         *self.allocation_cache.lock() = AllocationCache::default();
-        self.wait_for_reply(&self.send_request(
-            (command, offset, length),
-            data.unwrap_or_default(),
-            Request::without_payload(),
-        )?)
-        .map(drop)
+        self.exchange((command, offset, length), data.unwrap_or_default(), Request::without_payload()).map(drop)
     }
 
     /// Makes all previous writes durable.
     pub fn flush(&self) -> Result<(), Refusal> {
-        self.wait_for_reply(&self.send_request((CMD_FLUSH, 0, 0), &[], Request::without_payload())?).map(drop)
+        self.exchange((CMD_FLUSH, 0, 0), &[], Request::without_payload()).map(drop)
     }
 
     /// Queries the block status of metadata context `number` from `offset`. Returns at least one extent.
     fn block_status(&self, number: u32, offset: u64) -> Result<Extents, Refusal> {
         let length = (self.negotiated.bytes - offset).min(MAX_STATUS_BYTES) as u32;
-        let reply_rx = self.send_request((CMD_BLOCK_STATUS, offset, length), &[], Request::status(offset, length))?;
-        let status = match self.wait_for_reply(&reply_rx)? {
+        let status = match self.exchange((CMD_BLOCK_STATUS, offset, length), &[], Request::status(offset, length))? {
             Payload::Status(contexts) => contexts.into_iter().find(|(context, _)| *context == number),
             Payload::Bytes(..) | Payload::Done => None,
         };
@@ -286,8 +289,7 @@ impl NbdClient {
         };
         let mut cache = self.allocation_cache.lock();
         let is_cached = cache.start <= offset && cache.runs.last().is_some_and(|(end, _)| offset < *end);
-        // Reading a small range is faster than having the server search the following gigabytes for holes.
-        if !is_cached && max <= MAX_READ_BYTES as u64 {
+        if !is_cached && max <= SMALL_RANGE_BYTES {
             return Ok(Stretch { hole: false, length: max });
         }
         if !is_cached {
@@ -344,11 +346,8 @@ impl NbdClient {
 impl Drop for NbdClient {
     fn drop(&mut self) {
         // Ignore errors, since the server may already have exited.
-        drop((&self.connection.stream).write_all(&encode_request(0, CMD_DISCONNECT, 0, 0, 0)));
-        self.connection.close("Landfall has stopped reading the disk".to_owned());
-        if let Some(listener) = self.listener.take() {
-            drop(listener.join());
-        }
+        drop((&*self.connection.stream).write_all(&encode_request(0, CMD_DISCONNECT, 0, 0, 0)));
+        drop(self.connection.stream.shutdown(Shutdown::Both));
     }
 }
 

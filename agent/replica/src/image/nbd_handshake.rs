@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::nbd::Export;
@@ -43,19 +44,20 @@ pub(super) struct Negotiated {
 }
 
 /// A reader with one deadline for all reads, so that a server cannot extend the timeout by trickling bytes.
-struct DeadlineReader<'a> {
-    stream: &'a UnixStream,
-    until: Instant,
+#[derive(Debug)]
+pub(super) struct DeadlineReader {
+    pub stream: Arc<UnixStream>,
+    pub until: Instant,
 }
 
-impl Read for DeadlineReader<'_> {
+impl Read for DeadlineReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let time_left = self.until.saturating_duration_since(Instant::now());
         if time_left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
         self.stream.set_read_timeout(Some(time_left))?;
-        let read = self.stream.read(buffer);
+        let read = (&*self.stream).read(buffer);
         read.map_err(
             |error| if error.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { error },
         )
@@ -68,12 +70,12 @@ fn handshake_error<T>(why: impl Into<String>) -> io::Result<T> {
 
 /// Negotiates `export` with structured replies, its dirty bitmap and, if `wants_holes` is set, allocation status.
 pub(super) fn handshake(
-    stream: &UnixStream,
+    stream: &Arc<UnixStream>,
     export: &Export,
     wants_holes: bool,
     deadline: Duration,
 ) -> io::Result<Negotiated> {
-    let mut reader = DeadlineReader { stream, until: Instant::now() + deadline };
+    let mut reader = DeadlineReader { stream: Arc::clone(stream), until: Instant::now() + deadline };
     if read_array(&mut reader)? != *b"NBDMAGIC" || read_u64(&mut reader)? != OPTION_MAGIC {
         return handshake_error("the server does not speak NBD");
     }
@@ -81,7 +83,7 @@ pub(super) fn handshake(
     if flags & FIXED_NEWSTYLE == 0 {
         return handshake_error("the server does not support fixed newstyle NBD negotiation");
     }
-    (&*stream).write_all(&u32::from(flags & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
+    (&**stream).write_all(&u32::from(flags & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
     if send_option(stream, &mut reader, OPT_STRUCTURED_REPLY, &[], &mut |_, _| Ok(()))? != REP_ACK {
         return handshake_error("the server does not support structured replies");
     }
@@ -134,7 +136,7 @@ fn encode_string(text: &str) -> Vec<u8> {
 /// error.
 fn send_option(
     mut stream: &UnixStream,
-    reader: &mut DeadlineReader<'_>,
+    reader: &mut DeadlineReader,
     option: u32,
     body: &[u8],
     on_reply: &mut dyn FnMut(u32, &[u8]) -> io::Result<()>,

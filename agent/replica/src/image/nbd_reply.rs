@@ -29,28 +29,28 @@ const CONTEXTS_MAX: usize = 2;
 pub(super) type Extents = Vec<(u32, u32)>;
 
 /// A pending request and the part of its reply received so far.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+#[derive(Debug)]
+pub(super) struct Request<'a> {
     offset: u64,
     length: u32,
-    payload: Payload,
+    payload: Payload<'a>,
     server_error: Option<String>,
     /// Whether the server reported an I/O error from its disk, as opposed to a failure of its own.
     pub has_read_error: bool,
 }
 
 /// The payload of a reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Payload {
-    /// The read buffer, and the ranges of it that have been received.
-    Bytes(Vec<u8>, Vec<Range<u32>>),
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Payload<'a> {
+    /// The caller's buffer, and the ranges of it that have been received.
+    Bytes(&'a mut [u8], Vec<Range<u32>>),
     /// The extents of each metadata context, with the context's ID.
     Status(Vec<(u32, Extents)>),
     /// No payload, as for a write or a flush.
     Done,
 }
 
-fn invalid_reply_error<T>(what: impl Into<String>) -> io::Result<T> {
+pub(super) fn invalid_reply_error<T>(what: impl Into<String>) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("the server sent an invalid NBD reply ({})", what.into())))
 }
 
@@ -72,10 +72,42 @@ pub(super) fn read_u64(stream: &mut impl Read) -> io::Result<u64> {
     read_array(stream).map(u64::from_be_bytes)
 }
 
-impl Request {
-    /// Creates a read request that reuses `buffer`.
-    pub fn read(offset: u64, length: u32, mut buffer: Vec<u8>) -> Self {
-        buffer.resize(length as usize, 0);
+/// The start of a reply or of one of its chunks, which identifies the request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReplyHeader {
+    pub handle: u64,
+    form: ReplyForm,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ReplyForm {
+    Simple { errno: u32 },
+    Chunk { kind: u16, length: u32, is_last: bool },
+}
+
+impl ReplyHeader {
+    /// Reads the next header. [`Request::receive`] reads the rest.
+    pub fn read(stream: &mut impl Read) -> io::Result<Self> {
+        match read_u32(stream)? {
+            SIMPLE_MAGIC => {
+                let errno = read_u32(stream)?;
+                Ok(Self { handle: read_u64(stream)?, form: ReplyForm::Simple { errno } })
+            }
+            STRUCTURED_MAGIC => {
+                let is_last = read_u16(stream)? & FLAG_DONE != 0;
+                let kind = read_u16(stream)?;
+                let handle = read_u64(stream)?;
+                Ok(Self { handle, form: ReplyForm::Chunk { kind, length: read_u32(stream)?, is_last } })
+            }
+            magic => invalid_reply_error(format!("it begins with {magic:#010x}")),
+        }
+    }
+}
+
+impl<'a> Request<'a> {
+    /// Creates a read request that fills `buffer`, whose length must fit into 32 bits.
+    pub fn read(offset: u64, buffer: &'a mut [u8]) -> Self {
+        let length = buffer.len() as u32;
         Self { offset, length, payload: Payload::Bytes(buffer, Vec::new()), server_error: None, has_read_error: false }
     }
 
@@ -87,6 +119,22 @@ impl Request {
     /// Creates a write or flush request, whose reply has no payload.
     pub fn without_payload() -> Self {
         Self { offset: 0, length: 0, payload: Payload::Done, server_error: None, has_read_error: false }
+    }
+
+    /// Reads what follows `header`. Returns true if the reply is complete.
+    pub fn receive(&mut self, header: ReplyHeader, stream: &mut impl Read) -> io::Result<bool> {
+        match (header.form, &self.payload) {
+            (ReplyForm::Chunk { kind, length, is_last }, _) => self.read_chunk(kind, length, stream).map(|()| is_last),
+            // With structured replies negotiated, reads never get a simple reply. Other commands may, even from QEMU.
+            (ReplyForm::Simple { errno: 0 }, Payload::Done) => Ok(true),
+            (ReplyForm::Simple { errno: 0 }, _) | (_, Payload::Bytes(..)) => {
+                invalid_reply_error("a simple reply that has no content")
+            }
+            (ReplyForm::Simple { errno }, _) => {
+                self.record_error(errno, "");
+                Ok(true)
+            }
+        }
     }
 
     /// Reads and validates one chunk of a structured reply.
@@ -140,14 +188,15 @@ impl Request {
     }
 
     fn record_error(&mut self, errno: u32, text: &str) {
-        self.has_read_error = self.payload != Payload::Done && errno as i32 == rustix::io::Errno::IO.raw_os_error();
+        self.has_read_error =
+            !matches!(self.payload, Payload::Done) && errno as i32 == rustix::io::Errno::IO.raw_os_error();
         let errno = io::Error::from_raw_os_error(errno.min(4095) as i32);
         self.server_error = Some(if text.is_empty() { errno.to_string() } else { format!("{text} ({errno})") });
     }
 
     /// Returns the payload after the last chunk. The outer error is a protocol violation. The inner error was reported
     /// by the server, and leaves the connection usable.
-    pub fn finish(mut self) -> io::Result<Result<Payload, String>> {
+    pub fn finish(mut self) -> io::Result<Result<Payload<'a>, String>> {
         if let Some(message) = self.server_error {
             return Ok(Err(message));
         }
@@ -179,39 +228,4 @@ fn record_received(received: &mut Vec<Range<u32>>, part: Range<u32>) -> io::Resu
         _ => received.push(part),
     }
     Ok(())
-}
-
-/// Reads one reply or chunk, and looks up its request by handle with `take_request`. Returns the handle, the request,
-/// and whether the reply is complete.
-pub(super) fn read_reply(
-    stream: &mut impl Read,
-    take_request: impl FnOnce(u64) -> Option<Request>,
-) -> io::Result<(u64, Request, bool)> {
-    let find = |handle| match take_request(handle) {
-        Some(request) => Ok(request),
-        None => invalid_reply_error(format!("an answer to request {handle}, which is not open")),
-    };
-    match read_u32(stream)? {
-        // With structured replies negotiated, reads never get a simple reply. Other commands may, even from QEMU.
-        SIMPLE_MAGIC => {
-            let (error, handle) = (read_u32(stream)?, read_u64(stream)?);
-            let mut request = find(handle)?;
-            if error == 0 && request.payload == Payload::Done {
-                return Ok((handle, request, true));
-            }
-            if error == 0 || matches!(request.payload, Payload::Bytes(..)) {
-                return invalid_reply_error("a simple reply that has no content");
-            }
-            request.record_error(error, "");
-            Ok((handle, request, true))
-        }
-        STRUCTURED_MAGIC => {
-            let (flags, kind) = (read_u16(stream)?, read_u16(stream)?);
-            let (handle, length) = (read_u64(stream)?, read_u32(stream)?);
-            let mut request = find(handle)?;
-            request.read_chunk(kind, length, stream)?;
-            Ok((handle, request, flags & FLAG_DONE != 0))
-        }
-        magic => invalid_reply_error(format!("it begins with {magic:#010x}")),
-    }
 }

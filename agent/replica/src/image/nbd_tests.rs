@@ -9,7 +9,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::nbd::{Export, NbdClient};
-use super::nbd_reply::{Payload, Request, read_reply};
+use super::nbd_reply::{Payload, ReplyHeader, Request};
 use super::source::{Readable, Source, Stretch};
 use super::test_disk::read_all;
 use landfall_kit::content::random_bytes;
@@ -83,6 +83,27 @@ fn greeting() -> Vec<u8> {
     .concat()
 }
 
+/// Says `greeting`, and reads the client's half of the handshake.
+fn greet(stream: &mut UnixStream, greeting: &[u8]) -> std::io::Result<()> {
+    stream.write_all(greeting)?;
+    let mut head = [0; 16];
+    stream.read_exact(&mut head[..4])?;
+    while head[8..12] != 7u32.to_be_bytes() {
+        stream.read_exact(&mut head)?;
+        let length = u32::from_be_bytes(head[12..].try_into().unwrap());
+        stream.read_exact(&mut vec![0; length as usize])?;
+    }
+    Ok(())
+}
+
+/// Reads a request, and returns its handle and offset.
+fn read_request(stream: &mut UnixStream) -> std::io::Result<(u64, u64)> {
+    let mut request = [0; 28];
+    stream.read_exact(&mut request)?;
+    let number_at = |at: usize| u64::from_be_bytes(request[at..at + 8].try_into().unwrap());
+    Ok((number_at(8), number_at(16)))
+}
+
 /// A server that says `greeting`, and then `answer` to the first request.
 fn server(socket: &Path, greeting: Vec<u8>, answer: impl FnOnce(u64) -> Vec<u8> + Send + 'static) -> JoinHandle<()> {
     let listener = UnixListener::bind(socket).unwrap();
@@ -90,17 +111,9 @@ fn server(socket: &Path, greeting: Vec<u8>, answer: impl FnOnce(u64) -> Vec<u8> 
         let (mut stream, _) = listener.accept().unwrap();
         // A client that gives up closes its end: what is written or read then fails, and the server is done.
         let speak = || -> std::io::Result<()> {
-            stream.write_all(&greeting)?;
-            let mut head = [0; 16];
-            stream.read_exact(&mut head[..4])?;
-            while head[8..12] != 7u32.to_be_bytes() {
-                stream.read_exact(&mut head)?;
-                let length = u32::from_be_bytes(head[12..].try_into().unwrap());
-                stream.read_exact(&mut vec![0; length as usize])?;
-            }
-            let mut request = [0; 28];
-            stream.read_exact(&mut request)?;
-            stream.write_all(&answer(u64::from_be_bytes(request[8..16].try_into().unwrap())))?;
+            greet(&mut stream, &greeting)?;
+            let (handle, _) = read_request(&mut stream)?;
+            stream.write_all(&answer(handle))?;
             // Until the client closes.
             std::io::copy(&mut stream, &mut std::io::sink()).map(drop)
         };
@@ -180,16 +193,50 @@ fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
     assert!(gone.message.contains("none") && gone.remedy.is_some(), "{gone}");
 }
 
-/// What comes of a request of which `said` is the answer.
-fn heard(mut said: &[u8], request: &Request) -> std::io::Result<Result<Payload, String>> {
-    let mut open = Some(request.clone());
-    loop {
-        let (_, request, last) = read_reply(&mut said, |handle| open.take().filter(|_| handle == 5))?;
-        if last {
-            return request.finish();
-        }
-        open = Some(request);
+/// Reads the first three blocks on one thread each. The server waits for all three requests, then says `answer` to
+/// their handles and offsets, and closes the connection.
+fn read_concurrently(answer: fn([(u64, u64); 3]) -> Vec<u8>) -> [Result<[u8; 4096], String>; 3] {
+    let (near, mut far) = UnixStream::pair().unwrap();
+    let server = std::thread::spawn(move || {
+        greet(&mut far, &greeting()).unwrap();
+        let requests = [(); 3].map(|()| read_request(&mut far).unwrap());
+        far.write_all(&answer(requests)).unwrap();
+    });
+    let nbd = &NbdClient::from_stream(near, &export(Path::new("pair"), "changed"), Duration::from_secs(30)).unwrap();
+    let read = |offset: u64| {
+        let mut buffer = [0xff_u8; 4096];
+        nbd.read_at(offset, &mut buffer).map(|()| buffer).map_err(|refusal| refusal.message)
+    };
+    let blocks = std::thread::scope(|scope| {
+        [0, 4096, 8192].map(|offset| scope.spawn(move || read(offset))).map(|reader| reader.join().unwrap())
+    });
+    server.join().unwrap();
+    blocks
+}
+
+#[test]
+fn concurrent_reads_are_pipelined_and_each_gets_its_own_chunks() {
+    let blocks = read_concurrently(|[first, second, third]| {
+        let half = |(handle, offset): (u64, u64), number: u16| {
+            data(handle, number, offset + 2048 * u64::from(number), &[(offset / 4096) as u8; 2048])
+        };
+        [half(third, 0), half(first, 0), half(second, 0), half(second, 1), half(third, 1), half(first, 1)].concat()
+    });
+    assert_eq!(blocks, [Ok([0; 4096]), Ok([1; 4096]), Ok([2; 4096])]);
+}
+
+#[test]
+fn an_invalid_reply_fails_all_concurrent_reads_with_its_reason() {
+    for block in read_concurrently(|[_, (handle, offset), _]| data(handle, 1, offset, &[7; 4097])) {
+        let message = block.unwrap_err();
+        assert!(message.contains("not asked for"), "{message}");
     }
+}
+
+/// What comes of a request of which `said` is the answer.
+fn heard<'a>(mut said: &[u8], mut request: Request<'a>) -> std::io::Result<Result<Payload<'a>, String>> {
+    while !request.receive(ReplyHeader::read(&mut said)?, &mut said)? {}
+    request.finish()
 }
 
 proptest! {
@@ -222,18 +269,19 @@ proptest! {
             _ => {}
         }
         chunks.push(chunk(5, 1, 0, &[]));
-        let (mut said, request) = (chunks.concat(), Request::read(4096, length as u32, vec![7; 9000]));
-        match heard(&said, &request) {
-            Ok(Ok(Payload::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes == content),
+        let mut said = chunks.concat();
+        let mut buffer = vec![7; length];
+        match heard(&said, Request::read(4096, &mut buffer)) {
+            Ok(Ok(Payload::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes[..] == content[..]),
             other => prop_assert!((1..3).contains(&fault) && other.is_err(), "{other:?}"),
         }
         // Any one bit: whatever is made of it, no more than was asked for.
         let at = flip.0 as usize % said.len();
         said[at] ^= 1 << flip.1;
-        if let Ok(Ok(Payload::Bytes(bytes, _))) = heard(&said, &request) {
+        if let Ok(Ok(Payload::Bytes(bytes, _))) = heard(&said, Request::read(4096, &mut buffer)) {
             prop_assert_eq!(bytes.len(), length);
         }
-        drop(heard(&said, &Request::status(4096, length as u32)));
+        drop(heard(&said, Request::status(4096, length as u32)));
     }
 
     #[test]
@@ -246,7 +294,7 @@ proptest! {
         let said = chunk(5, 1, 5, &[&[0, 0, 0, 2], &numbers[..]].concat());
         let before: u32 = extents[..extents.len() - 1].iter().map(|(length, _)| length).sum();
         let sound = extents.iter().all(|(length, _)| *length > 0) && before < asked;
-        match heard(&said, &Request::status(0, asked)) {
+        match heard(&said, Request::status(0, asked)) {
             Ok(found) => prop_assert!(sound && found == Ok(Payload::Status(vec![(2, extents)]))),
             Err(_) => prop_assert!(!sound),
         }
@@ -254,7 +302,7 @@ proptest! {
 }
 
 #[test]
-fn a_client_that_ends_leaves_no_thread_behind() {
+fn a_client_that_ends_closes_its_connection() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("nbd");
     let server = server(&socket, greeting(), |_| Vec::new());
