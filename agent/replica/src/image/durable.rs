@@ -174,8 +174,13 @@ impl WriteBack {
 
 /// Evicts a synced `file` from the page cache if it is large. Smaller files are soon read again or deleted.
 pub(crate) fn uncache_if_large(file: &File) {
+    uncache_start_if_large(file, None);
+}
+
+/// Like [`uncache_if_large`], but evicts only the first `bytes`, if given.
+pub(crate) fn uncache_start_if_large(file: &File, bytes: Option<NonZeroU64>) {
     if file.metadata().is_ok_and(|metadata| metadata.len() > MAX_CACHED_BYTES) {
-        _ = fadvise(file, 0, None, Advice::DontNeed);
+        _ = fadvise(file, 0, bytes, Advice::DontNeed);
     }
 }
 

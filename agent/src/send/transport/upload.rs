@@ -19,7 +19,7 @@ use crate::send::statistics::progress::Progress;
 /// The number of extents (at most 2 MiB) buffered between the spool reader and the session. QUIC has its own window.
 const READ_AHEAD_EXTENTS: usize = 4;
 
-/// The spool is evicted from the page cache after this many extents (at most 128 MiB).
+/// What has been sent of the spool is evicted from the page cache after this many extents (at most 128 MiB).
 const EVICT_AFTER_EXTENTS: u64 = 256;
 
 impl Transport {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use crate::pack::{Carried, Unpacker};
@@ -131,9 +132,12 @@ impl ChangeSetReader {
         }
     }
 
-    /// Evicts the file from the page cache if it is large, since sending it over a slow link takes hours.
+    /// Evicts what has been read of a large file from the page cache, to leave memory for guests.
     pub fn uncache(&self) {
-        durable::uncache_if_large(self.file.get_ref());
+        let mut file = self.file.get_ref();
+        if let Ok(position) = file.stream_position() {
+            durable::uncache_start_if_large(file, NonZeroU64::new(position));
+        }
     }
 
     fn read_header(&mut self) -> Result<Option<RecordHeader>, Refusal> {
