@@ -4,6 +4,7 @@ use std::path::Path;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
+use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::{PointName, PromotionId};
 
 pub use crate::folder::fold_counter::{FoldCounter, count_folds};
@@ -11,6 +12,7 @@ pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
+use crate::image::ChangeSetWriter;
 pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::{may_be_shared, shared_bytes};
@@ -38,4 +40,10 @@ pub fn relist(
 /// blocking I/O.
 pub fn resume_branch(run: &crate::folder::run::RunFolder, branch: PromotionId) -> Result<(), Refusal> {
     run.resume(branch)
+}
+
+/// Like [`ChangeSetWriter::seal`], but without syncing. A power failure may lose any page of the file, which
+/// [`inspect`](crate::image::inspect) then reports as incomplete. Performs blocking I/O.
+pub fn seal_unsynced(mut writer: ChangeSetWriter, change_set: &ChangeSet) -> Result<(), Refusal> {
+    writer.write_trailer_and_header(Some(change_set))
 }

@@ -308,6 +308,18 @@ impl ChangeSetWriter {
 
     /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory.
     pub fn seal(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
+        self.write_trailer_and_header(change_set)?;
+        if !planted::is(Bug::StagedNotSynced) {
+            durable::sync(self.file.get_ref(), &self.path)?;
+            durable::sync_folder(durable::folder_of(&self.path))?;
+        }
+        self.space.release();
+        self.sealed = true;
+        Ok(())
+    }
+
+    /// Makes the file complete for readers, without syncing it.
+    pub(crate) fn write_trailer_and_header(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
         self.space.check_space(&self.path, self.end)?;
         if !self.sealed {
             let Counts { extents, bytes } = self.counts;
@@ -328,12 +340,6 @@ impl ChangeSetWriter {
             let header = encode_header(change_set, &self.path)?;
             self.file.get_ref().write_all_at(&header, 0).map_err(|error| fault("write", &self.path, &error))?;
         }
-        if !planted::is(Bug::StagedNotSynced) {
-            durable::sync(self.file.get_ref(), &self.path)?;
-            durable::sync_folder(durable::folder_of(&self.path))?;
-        }
-        self.space.release();
-        self.sealed = true;
         Ok(())
     }
 }

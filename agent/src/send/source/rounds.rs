@@ -17,6 +17,7 @@ use landfall_proto::seam::{Clock, Time};
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{Budget, ChangeSetWriter, Proven, durable, extent, scan_part};
+use landfall_replica::internal::seal_unsynced;
 use landfall_replica::pack::Packer;
 use landfall_vm::service::Image;
 
@@ -151,7 +152,11 @@ impl SourceReader {
     pub(crate) async fn promote_read_ahead(&mut self, spool: &mut Spool, next: Part) -> Result<(), Refusal> {
         spool.in_flight = None;
         self.sender_folder
-            .run_locked(|folder| durable::rename(&folder.next_spool_path(), &folder.spool_path()))
+            .run_locked(|folder| {
+                // On ext4, a rename that replaces a file first writes the new file to disk.
+                remove_spool(&folder.spool_path())?;
+                durable::rename(&folder.next_spool_path(), &folder.spool_path())
+            })
             .await?;
         self.put_in_flight(spool, Some(next), self.node.outside.clock.now());
         self.report_convergence(spool).await
@@ -261,7 +266,9 @@ impl PartReader<'_> {
             resume_at: 0,
         };
         if writer.counts().extents > 0 {
-            return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, coverage }));
+            // A part needs no sync. It ends no dirty bitmap, and if it is lost, its blocks either are still in the
+            // backlog or return to it when the indexes are aligned.
+            return seal_unsynced(writer, &part).map(|()| Some(Part { change_set: part, coverage }));
         }
         remove_spool(self.path)?;
         backlog.advance(&part, &coverage);
