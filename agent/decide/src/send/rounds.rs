@@ -18,16 +18,21 @@ const SPOOL_SHARE_DIVISOR: u64 = 4;
 pub const CYCLE_BYTES_MAX: u64 = 8 << 30;
 /// Maximum batch size: 7 s of hard disk throughput, or 3 min on a 50 Mbit/s link.
 const PART_BYTES_MAX: u64 = 1 << 30;
-/// A batch is at most 1/N of its VM, or [`SMALL_PART_BYTES`] if that is more, because the replica host briefly stores
-/// it twice.
+/// The replica host briefly stores a batch twice. Beyond the VM's data, that may take 1/N of the VM's size, or
+/// [`SMALL_PART_BYTES`] if that is more.
 const PART_SIZE_DIVISOR: u64 = 8;
 const SMALL_PART_BYTES: u64 = 32 << 20;
 /// Minimum spool size. Nothing is sent if less space is available.
 const SPOOL_BYTES_MIN: u64 = 32 << 10;
 
 /// Returns the batch size for a VM of `vm_bytes`. Two batches fit into its share, so one is read while another is sent.
-pub fn part_bytes(available: u64, vm_bytes: u64) -> u64 {
-    spool_share(available / 2).min((vm_bytes / PART_SIZE_DIVISOR).clamp(SMALL_PART_BYTES, PART_BYTES_MAX))
+///
+/// `new_bytes` is the data that the replica host has yet to receive and has no space allocated for. Until it arrives,
+/// its space can hold the log of a larger batch, which saves backup jobs and syncs.
+pub fn part_bytes(available: u64, vm_bytes: u64, new_bytes: u64) -> u64 {
+    let spare_bytes = (vm_bytes / PART_SIZE_DIVISOR).max(SMALL_PART_BYTES);
+    let fits_replica_host = spare_bytes + new_bytes.saturating_sub(spare_bytes) / 2;
+    spool_share(available / 2).min(fits_replica_host).min(PART_BYTES_MAX)
 }
 
 /// Returns true if a second batch may be spooled. With little space, the minimum spool exceeds a VM's share.
@@ -84,6 +89,11 @@ impl RoundHistory {
     pub fn record_part(&mut self, bytes: u64, at: Time) {
         self.began.get_or_insert(at);
         self.bytes += bytes;
+    }
+
+    /// Returns true until a round has ended.
+    pub fn is_first_round(&self) -> bool {
+        self.last.is_none()
     }
 
     /// Ends the current round, if any.
@@ -162,10 +172,27 @@ mod tests {
 
     #[test]
     fn a_part_follows_the_room_and_not_the_data() {
-        assert_eq!(part_bytes(40 * GIB, 3 << 40), GIB);
-        assert_eq!(part_bytes(GIB, 3 << 40), GIB / 8);
+        assert_eq!(part_bytes(40 * GIB, 3 << 40, 0), GIB);
+        assert_eq!(part_bytes(GIB, 3 << 40, 3 << 40), GIB / 8);
         assert!(can_read_ahead(GIB) && !can_read_ahead(2 * SPOOL_BYTES_MIN));
-        assert_eq!(part_bytes(40 * GIB, GIB), GIB / 8);
+        assert_eq!(part_bytes(40 * GIB, GIB, 0), GIB / 8);
+    }
+
+    #[test]
+    fn new_data_takes_fewer_parts_and_no_more_space_on_the_replica_host() {
+        for (vm_bytes, data_bytes, expected_parts) in
+            [(GIB, GIB * 7 / 8, 3), (4 * GIB, 2 * GIB, 3), (8 * GIB, 8 * GIB, 8)]
+        {
+            let mut stored = 0;
+            let mut parts = 0;
+            while stored < data_bytes {
+                let part = part_bytes(40 * GIB, vm_bytes, data_bytes - stored).min(data_bytes - stored);
+                assert!(stored + 2 * part <= data_bytes + vm_bytes / 8, "{part} after {stored} of {data_bytes}");
+                stored += part;
+                parts += 1;
+            }
+            assert_eq!(parts, expected_parts, "{data_bytes}");
+        }
     }
 
     #[test]

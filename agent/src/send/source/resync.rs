@@ -166,7 +166,7 @@ impl DiskScanner<'_> {
 
     /// Hashes the next range of the disk into its index. Returns the offset reached.
     fn hash_next_range(&self, disk: &mut DiskBacklog, from: u64) -> Result<u64, Refusal> {
-        let reservation = disk_space::reserve_part(&self.folder.path, disk.spec.bytes)?;
+        let reservation = disk_space::reserve_part(&self.folder.path, disk.spec.bytes, 0)?;
         let max_bytes = CYCLE_BYTES_MAX.min(reservation.bytes() * DATA_PER_RESERVED_BYTE);
         let indexes = self.folder.indexes()?;
         let index = self.folder.open_index(disk)?;
@@ -213,7 +213,7 @@ fn align_index(
 
     while !backlog.disks[position].is_aligned {
         let disk = &mut backlog.disks[position];
-        let reservation = disk_space::reserve_part(&folder.path, disk.spec.bytes)?;
+        let reservation = disk_space::reserve_part(&folder.path, disk.spec.bytes, 0)?;
         let index = folder.open_index(disk)?;
         let mut update = indexes.begin_update(&disk.spec.target, &index)?;
         disk.is_aligned = alignment.step(&mut update, reservation.bytes())?;

@@ -109,13 +109,22 @@ impl SourceReader {
         let clock = Arc::clone(&self.node.outside.clock);
         let number = part::next_number(spool.next_sequence(backlog.base), backlog.base);
         let encoding = self.encoding;
+        let new_bytes = self.new_bytes(spool, &backlog);
         self.sender_folder
             .run_locked(move |folder| {
-                let reader = PartReader { folder, path: &path, encoding, sources, clock, number };
+                let reader = PartReader { folder, path: &path, encoding, sources, clock, number, new_bytes };
                 let part = reader.write_spool(&mut backlog).inspect_err(|_| drop(remove_spool(&path)))?;
                 Ok((backlog, part))
             })
             .await
+    }
+
+    /// Returns the data that the first round of an initial replication has yet to send, which allows larger parts.
+    /// Returns 0 for the first part, because the link is idle while that is read.
+    fn new_bytes(&self, spool: &Spool, backlog: &Backlog) -> u64 {
+        let is_filling = spool.record.last_sequence() == 0 && self.rounds.is_first_round() && backlog.sent_bytes > 0;
+        let total_bytes = spool.progress.as_ref().filter(|_| is_filling).map_or(0, Progress::total_bytes);
+        total_bytes.saturating_sub(backlog.sent_bytes).min(backlog.pending_bytes())
     }
 
     /// Returns true if the next part may be read while another is sent through `session`.
@@ -220,11 +229,13 @@ struct PartReader<'a> {
     sources: Vec<DiskSource>,
     clock: Arc<dyn Clock>,
     number: u64,
+    /// See [`SourceReader::new_bytes`].
+    new_bytes: u64,
 }
 
 impl PartReader<'_> {
     fn write_spool(&self, backlog: &mut Backlog) -> Result<Option<Part>, Refusal> {
-        let mut reservation = disk_space::reserve_part(&self.folder.path, backlog.vm_bytes())?;
+        let mut reservation = disk_space::reserve_part(&self.folder.path, backlog.vm_bytes(), self.new_bytes)?;
         let mut packer = Packer::new(self.encoding.compression);
         let mut budget = Budget::new(reservation.bytes(), CYCLE_BYTES_MAX);
         let indexes = self.folder.indexes()?;

@@ -72,9 +72,10 @@ pub(crate) fn with_upgrade_hint(refusal: Refusal, replica_site: &Fqdn) -> Refusa
     ))
 }
 
-/// Reserves disk space for one part (batch) of a VM whose disks total `vm_bytes`. Performs blocking I/O.
-pub(crate) fn reserve_part(folder: &Path, vm_bytes: u64) -> Result<Reservation, Refusal> {
-    room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes))
+/// Reserves disk space for one part (batch) of a VM whose disks total `vm_bytes`. For `new_bytes`, see
+/// [`part_bytes`]. Performs blocking I/O.
+pub(crate) fn reserve_part(folder: &Path, vm_bytes: u64, new_bytes: u64) -> Result<Reservation, Refusal> {
+    room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes, new_bytes))
 }
 
 /// Returns the index format for a site at protocol `level`.

@@ -32,6 +32,11 @@ impl Progress {
         self
     }
 
+    /// Returns the expected total.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.total_bytes
+    }
+
     /// Adds `bytes` to the progress, and updates the transfer rate.
     pub(crate) fn advance(&self, bytes: u64) {
         let seconds = self.clock.now().since(self.started_at).as_secs_f64().max(1.0);
