@@ -13,7 +13,7 @@ use landfall_vm::standstill::Standstill;
 use super::direct_reads::{DirectDisks, DirectReadPass};
 use super::slices::{DiskReader, ReadMethod};
 use crate::codes;
-use crate::send::source::instant::capture::unix_nanos;
+use crate::send::source::instant::capture::{find_image, unix_nanos};
 use crate::send::source::{SourceKind, SourceReader};
 
 /// The read method for a disk, and the state of its VM when the method was chosen.
@@ -73,7 +73,12 @@ impl SourceReader {
             return Ok(DiskSource { method, run: Default::default(), stopped: false });
         }
         let report = self.vm_report()?;
-        let method = ReadMethod::for_disk(&self.node, &report, disk, self.busy_wait()).await?;
+        // The VM service writes the internal disks itself. They are plain files, and not worth a backup job.
+        let method = if !is_disk_of_guest(disk.target.as_str()) && self.node.vms.defines_vms().await? {
+            ReadMethod::Image(find_image(&report.images, disk)?.clone())
+        } else {
+            ReadMethod::for_disk(&self.node, &report, disk, self.busy_wait()).await?
+        };
         let method = method.with_slice_history(&self.slice_history).or_direct(pass, disk);
         Ok(DiskSource { method, run: report.run, stopped: report.state == VmState::Stopped })
     }
