@@ -14,11 +14,12 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Code, Refusal, planted};
 use landfall_replica::image::room::{Reservation, reserve};
 use landfall_replica::image::{
-    Baseline, Blocks, Budget, ChangeSetWriter, LastScan, Proven, Source, cut_end_outside, extent, may_skip, scan,
-    scan_part,
+    Baseline, Blocks, Budget, ChangeSetWriter, HashIndex, LastScan, Proven, Source, cut_end_outside, extent, may_skip,
+    scan, scan_part, search_range,
 };
 use landfall_replica::pack::Packer;
 use landfall_vm::instant::Instant;
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::FreezeMethod;
 use tokio::sync::OwnedMutexGuard;
 
@@ -232,7 +233,8 @@ impl ScanJob {
 
                 tracing::debug!(disk = %target, length = read_bytes, "read what was written");
                 root = indexes.keep_update(target, update)?;
-            } else {
+            } else if is_disk_of_guest(target.as_str()) || differs_from_index(source, &index)? {
+                // Internal disks are small and rarely change, so comparing first saves a new index in most cycles.
                 let _reservation = folder.reserve_full_index(target, source)?;
                 let index_writer = indexes.begin(target, spec.bytes)?;
                 root =
@@ -261,6 +263,13 @@ impl OpenDisk<'_> {
     fn read_bytes(&self) -> u64 {
         self.to_read.as_ref().map_or(u64::MAX, Blocks::bytes).min(self.backlog.spec.bytes)
     }
+}
+
+/// Returns true if any block of `source` differs from `index`. Reads the whole disk, and writes nothing.
+fn differs_from_index(source: &Source, index: &HashIndex) -> Result<bool, Refusal> {
+    let mut differs = false;
+    search_range(source, index, 0..index.disk_bytes(), &mut |_| differs = true, &mut |_| ())?;
+    Ok(differs)
 }
 
 /// Returns the byte range that `extent` covers.
