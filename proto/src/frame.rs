@@ -18,7 +18,7 @@ use crate::planted::{self, Bug};
 use crate::refusal::{Class, Refusal};
 
 /// The size of the length prefix in bytes.
-const PREFIX_LEN: usize = 4;
+pub(crate) const PREFIX_LEN: usize = 4;
 
 /// An error from reading or writing a frame.
 #[derive(Debug, Error)]
@@ -125,12 +125,7 @@ pub async fn receive_sized<T: DeserializeOwned, R: AsyncRead + Unpin>(
     stream: &mut R,
     max: usize,
 ) -> Result<Option<(T, u64)>, FrameError> {
-    let mut buffer = Vec::new();
-    match read(stream, &mut buffer, max).await {
-        Ok(()) => Ok(Some((codec::decode(&buffer)?, (PREFIX_LEN + buffer.len()) as u64))),
-        Err(FrameError::Ended) => Ok(None),
-        Err(error) => Err(error),
-    }
+    crate::internal::receive_reusing(stream, &mut Vec::new(), max).await
 }
 
 /// Encodes `message` as a frame, including the length prefix. Fails if the payload exceeds `max` bytes.

@@ -1,7 +1,11 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncRead;
 
+use crate::codec;
+use crate::frame::{self, FrameError};
 use crate::id::{Epoch, Root, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
@@ -112,3 +116,19 @@ impl RecoveryStep {
 
 /// The sequence number for content that was read directly from a VM's disks and is in no recovery point.
 pub const UNSTORED: u64 = 0;
+
+/// The size of a frame's prefix, which is the big-endian length of the rest.
+pub const FRAME_PREFIX_BYTES: usize = frame::PREFIX_LEN;
+
+/// Like [`frame::receive_sized`], but reads the frame into `buffer`, which a stream of frames can reuse.
+pub async fn receive_reusing<T: DeserializeOwned, R: AsyncRead + Unpin>(
+    stream: &mut R,
+    buffer: &mut Vec<u8>,
+    max: usize,
+) -> Result<Option<(T, u64)>, FrameError> {
+    match frame::read(stream, buffer, max).await {
+        Ok(()) => Ok(Some((codec::decode(buffer)?, (FRAME_PREFIX_BYTES + buffer.len()) as u64))),
+        Err(FrameError::Ended) => Ok(None),
+        Err(error) => Err(error),
+    }
+}

@@ -20,6 +20,7 @@ use std::time::Duration;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
+use landfall_proto::internal::receive_reusing;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
@@ -343,14 +344,16 @@ impl Receiver {
         let this = self.clone();
         let disk_worker = aside(move || this.process_requests(&admitted, incoming, &outgoing));
         let reading = async {
+            let mut buffer = Vec::new();
             loop {
-                let request = frame::receive_sized::<DataRequest, _>(&mut receive, frame_max).await?;
-                match request {
+                match receive_reusing::<DataRequest, _>(&mut receive, &mut buffer, frame_max).await? {
                     Some((DataRequest::Bye, _)) | None => return Ok(()),
                     Some((request, wire_bytes)) => {
                         // Only `Begin` counts as contact with the primary. Extents may have been buffered for a while.
                         if matches!(request, DataRequest::Begin(_)) {
                             crate::node::peer_contact::record(&self.node, &primary);
+                        } else if matches!(request, DataRequest::End { .. }) {
+                            buffer = Vec::new(); // An idle session needs no memory.
                         }
                         self.replicas.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes });
                         if requests.send(request).await.is_err() {
