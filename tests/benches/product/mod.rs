@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::table::{Table, quantile};
 
 use self::libvirt::disks::Data;
+use self::libvirt::guest_writes::Load;
 use self::stage::Stage;
 
 /// How often a row that kills nodes is measured where the environment says nothing.
@@ -36,7 +37,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// Every part, in the order of measuring: the idle cluster before anything was asked of it, the deaths after it.
-const PARTS: [Part; 30] = [
+const PARTS: [Part; 31] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
@@ -57,7 +58,8 @@ const PARTS: [Part; 30] = [
     ("libvirt_guest", |_, table| table.extend(libvirt::cycles::guest())),
     ("libvirt_backup_random", |_, table| table.extend(libvirt::backup::rows(Data::Random))),
     ("libvirt_backup_text", |_, table| table.extend(libvirt::backup::rows(Data::HalfText))),
-    ("libvirt_writes", |_, table| table.extend(libvirt::guest_writes::rows())),
+    ("libvirt_writes_light", |_, table| table.extend(libvirt::guest_writes::rows(Load::Light))),
+    ("libvirt_writes_busy", |_, table| table.extend(libvirt::guest_writes::rows(Load::Busy))),
     ("libvirt_thin", |_, table| table.extend(libvirt::sizes::thin())),
     ("libvirt_data", |_, table| table.extend(libvirt::sizes::full())),
     ("libvirt_volumes", |_, table| table.extend(libvirt::volumes::rows())),

@@ -31,6 +31,8 @@ fn main() -> Result<(), String> {
     };
     let disks: Vec<File> = paths.iter().map(open).collect::<Result<_, _>>()?;
     let mut block = Aligned([0; records::BLOCK]);
+    // The kernel passes this variable on from its command line.
+    let pause = if std::env::var_os("WRITER_BUSY").is_some() { Duration::ZERO } else { PAUSE };
     // The last one again: not every disk may have it.
     let (mut told, mut longest) = (Instant::now(), Duration::ZERO);
     for number in begun.max(1).. {
@@ -45,7 +47,7 @@ fn main() -> Result<(), String> {
             (told, longest) = (Instant::now(), Duration::ZERO);
         }
         // A guest without disks for records is to be idle, so that twenty of them fit on two cores.
-        std::thread::sleep(if disks.is_empty() { Duration::from_secs(1) } else { PAUSE });
+        std::thread::sleep(if disks.is_empty() { Duration::from_secs(1) } else { pause });
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ const ROUNDS: usize = 3;
 const IN_A_ROW: u64 = 256 * MIB;
 /// The steps of a round, each with the aim for its time.
 const STEPS: [(&str, f64); 4] = [
-    ("first copy of 1 GiB", 0.7),
+    ("first copy", 0.7),
     ("1,000 scattered 4 KiB", 0.25),
     ("256 MiB in a row", 0.7),
     ("site dead until the VM is started", 0.35),
@@ -60,23 +60,31 @@ pub fn on_raw_disk(sites: &Sites, machine: &Machine<'_>) -> Option<Row> {
     Some(Row::figure(name, Unit::Micros, own.p50()).over(floor.p50()))
 }
 
-/// The median of each figure, with virtnbdbackup's as the floor.
+/// The median of each figure, with virtnbdbackup's as the floor unless `LANDFALL_VIRTNBDBACKUP` is 0.
 pub fn rows(data: Data) -> Vec<Row> {
-    if !is_installed() {
+    let has_floor = setting("LANDFALL_VIRTNBDBACKUP", 1_u8) != 0;
+    if has_floor && !is_installed() {
         return Vec::new();
     }
-    let rounds: Option<Vec<_>> = (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round(data)).collect();
+    let gibibytes = setting("LANDFALL_BACKUP_GIB", 1_u64).max(1);
+    let rounds: Option<Vec<_>> =
+        (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round(data, gibibytes, has_floor)).collect();
     let Some(rounds) = rounds else { return Vec::new() };
     let mut rows = Vec::new();
-    for (step, (name, aim)) in STEPS.into_iter().enumerate() {
+    for (step, (name, aim)) in STEPS.into_iter().enumerate().take(rounds[0].len()) {
+        let name = if step == 0 { format!("{name} of {gibibytes} GiB") } else { name.to_owned() };
         let row = |what: &str, unit, value: fn(Measured) -> f64| {
-            let [own, other] = [0, 1].map(|who| Sample(rounds.iter().map(|all| value(all[step][who])).collect()).p50());
+            let own = Sample(rounds.iter().map(|steps| value(steps[step].0)).collect()).p50();
+            if !has_floor {
+                return (own > 0.0).then(|| Row::figure(&format!("{name}, {data:?}: {what}"), unit, own));
+            }
+            let other = Sample(rounds.iter().filter_map(|steps| steps[step].1).map(value).collect()).p50();
             (other > 0.0).then(|| {
                 Row::figure(&format!("{name}, {data:?}: {what} (floor: virtnbdbackup)"), unit, own).over(other)
             })
         };
         let time = row("time", Unit::Micros, |(cost, _)| cost.time.as_secs_f64() * 1e6);
-        rows.extend(time.map(|time| time.aim(Aim::TimesFloor(aim))));
+        rows.extend(time.map(|time| if has_floor { time.aim(Aim::TimesFloor(aim)) } else { time }));
         rows.extend(row("processor", Unit::Micros, |(cost, _)| cost.processor.as_secs_f64() * 1e6));
         rows.extend(row("processor at home", Unit::Micros, |(cost, _)| cost.at_home.as_secs_f64() * 1e6));
         rows.extend(row("bytes", Unit::Megabytes, |(_, bytes)| bytes as f64 / 1e6));
@@ -84,29 +92,36 @@ pub fn rows(data: Data) -> Vec<Row> {
     rows
 }
 
-/// All steps on new sites; in each, Landfall's figures come first.
-fn round(data: Data) -> Option<[[Measured; 2]; 4]> {
+/// The steps on new sites, with Landfall's figures and, if `has_floor`, virtnbdbackup's. A disk above 1 GiB gets only
+/// the first step.
+fn round(data: Data, gibibytes: u64, has_floor: bool) -> Option<Vec<(Measured, Option<Measured>)>> {
     let sites = Sites::start(None, None)?;
-    let machine = sites.paused_with(VM, |machine| disks::make(machine, GIB, Some(0..GIB), data));
-    let other = Backups::new(&sites);
+    let disk_bytes = gibibytes * GIB;
+    let machine = sites.paused_with(VM, |machine| disks::make(machine, disk_bytes, Some(0..disk_bytes), data));
+    let other = has_floor.then(|| Backups::new(&sites));
+    let back_up = |level: &str| other.as_ref().map(|other| other.take(&["-d", VM, "-l", level]));
 
-    let full = other.take(&["-d", VM, "-l", "full"]);
+    let full = back_up("full");
     let (cost, cycle) = sites.first_copy(VM);
+    let first_copy = ((cost, cycle.wire_bytes), full);
+    if gibibytes > 1 {
+        return Some(vec![first_copy]);
+    }
     let change = |bytes: u64, write: &dyn Fn()| {
         let mut increment = None;
         let (cost, cycle) = sites.change(&machine, || {
             write();
             flush(&machine);
-            increment = Some(other.take(&["-d", VM, "-l", "inc"]));
+            increment = back_up("inc");
         });
         assert_eq!(cycle.sent_bytes, bytes, "a change set is what was changed");
-        [(cost, cycle.wire_bytes), increment.expect("a backup")]
+        ((cost, cycle.wire_bytes), increment)
     };
-    Some([
-        [(cost, cycle.wire_bytes), full],
+    Some(vec![
+        first_copy,
         change(WRITES * 4096, &|| drop(scatter(&machine, GIB, 0))),
         change(IN_A_ROW, &|| disks::write(&machine, &[IN_A_ROW], IN_A_ROW, data)),
-        [(sites.fail_over(VM), 0), (other.restore(), 0)],
+        ((sites.fail_over(VM), 0), other.as_ref().map(|other| (other.restore(), 0))),
     ])
 }
 

@@ -12,9 +12,17 @@ use crate::product::journal::cycles;
 use crate::product::{Sample, setting};
 
 const VM: &str = "db";
-const ROUNDS: usize = 3;
 /// A little more than the frequency, so that each round has a cycle.
 const ROUND: Duration = Duration::from_secs(31);
+
+/// How the guest writes.
+#[derive(Clone, Copy)]
+pub enum Load {
+    /// With a pause after each write.
+    Light,
+    /// Without pauses.
+    Busy,
+}
 
 #[derive(Default)]
 struct Writes {
@@ -35,11 +43,15 @@ fn watch(machine: &Machine<'_>, rounds: usize) -> Writes {
 }
 
 /// The medians at a frequency of 30 s, with those of the unprotected guest as the floor.
-pub fn rows() -> Vec<Row> {
+pub fn rows(load: Load) -> Vec<Row> {
     let Some(sites) = Sites::start(None, None) else { return Vec::new() };
-    let rounds = setting("LANDFALL_ROUNDS", ROUNDS).max(1);
+    let (guest, kernel_arguments, rounds) = match load {
+        Load::Light => ("a guest", "", 3_usize),
+        Load::Busy => ("a busy guest", "WRITER_BUSY=1", 1),
+    };
+    let rounds = setting("LANDFALL_ROUNDS", rounds).max(1);
     let machine = sites.machine(VM);
-    machine.boot(&sites.system, &[Disk::of("vda", &machine.image("vda", "1G"))], "", "");
+    machine.boot(&sites.system, &[Disk::of("vda", &machine.image("vda", "1G"))], "", kernel_arguments);
     let alone = watch(&machine, rounds);
     sites.enable(VM, "30");
     cycle(sites.p.first(), VM, 0);
@@ -47,12 +59,16 @@ pub fn rows() -> Vec<Row> {
     assert!(cycles(sites.p.first(), VM).len() > rounds, "each round has had a cycle");
     vec![
         Row::figure(
-            "a guest's synchronous writes, protected at 30 s (floor: unprotected)",
+            &format!("{guest}'s synchronous writes, protected at 30 s (floor: unprotected)"),
             Unit::PerSecond,
             protected.per_second.p50(),
         )
         .over(alone.per_second.p50()),
-        Row::figure("its longest write in 30 s (floor: unprotected)", Unit::Micros, protected.longest.p50())
-            .over(alone.longest.p50()),
+        Row::figure(
+            &format!("{guest}'s longest write in 30 s (floor: unprotected)"),
+            Unit::Micros,
+            protected.longest.p50(),
+        )
+        .over(alone.longest.p50()),
     ]
 }
