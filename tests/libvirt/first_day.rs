@@ -7,6 +7,7 @@ use std::path::Path;
 use landfall_kit::process::{eventually, pair};
 use serde_json::Value;
 
+use crate::job::Job;
 use crate::life::small_vm;
 use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::MIB;
@@ -84,7 +85,10 @@ fn a_vm_with_a_long_chain_outlives_a_restart_of_libvirt() {
     let Some(site) = site("a long chain outlives a restart of libvirt", &["p1", "r1"]) else { return };
     let (home, (r, p)) = (&site.hosts()[0], clusters(&site));
     let machine = Machine::at(&site, home, MAIL);
-    let top = (1..24).fold(machine.image("0", "8M"), |below, number| {
+    // QEMU's description of a bitmap is nested as deeply as three more files.
+    let base = machine.image("0", "8M");
+    image(&["bitmap", "--add", path(&base), "backup"]);
+    let top = (1..21).fold(base, |below, number| {
         let file = machine.folder.join(format!("{number}.qcow2"));
         image(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", path(&below), path(&file)]);
         file
@@ -101,11 +105,15 @@ fn a_vm_with_a_long_chain_outlives_a_restart_of_libvirt() {
     assert_eq!(home.domains(&["--name"]), [MAIL]);
     goes_on(r.first());
 
-    let above = format!("vda,file={}", path(&machine.folder.join("24.qcow2")));
+    let above = format!("vda,file={}", path(&machine.folder.join("21.qcow2")));
     let snapshot = ["snapshot-create-as", MAIL, "more", "--disk-only", "--no-metadata", "--diskspec", &above];
     paused(p.first(), || home.virsh(&snapshot));
     if is_at_least_10_8(home) {
-        shows(p.first(), "the refusal", |shown| shown["fault"].to_string().contains("has a backing chain of 25 files"));
+        shows(p.first(), "the refusal", |shown| shown["fault"].to_string().contains("has a backing chain of 22 files"));
+        // The refusal is needed: the same disk does not survive a restart during a job.
+        machine.begin(&Job::of(&["vda"]));
+        home.restart_daemon();
+        eventually(LONG, "libvirt to kill the VM", || home.domains(&["--name"]).is_empty());
     } else {
         goes_on(r.first());
     }

@@ -8,6 +8,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
+use super::disks::graph_depth::BlockGraph;
 use super::replicas::addresses;
 use super::replicas::definition::host_devices::HostDevice;
 use super::replicas::role::Role;
@@ -34,6 +35,8 @@ pub(super) struct Domain {
     pub role: VmRole,
     /// The disks, excluding CD-ROMs and floppies, ordered by target.
     pub disks: Vec<Disk>,
+    /// The block graph of each disk, by target. Complete only while the VM runs.
+    pub graphs: BTreeMap<String, BlockGraph>,
     /// The network adapters.
     pub adapters: Vec<Adapter>,
     /// Human-readable descriptions of the devices that tie the VM to this host.
@@ -97,6 +100,7 @@ impl Domain {
             run: root.attribute("id").and_then(|id| id.parse().ok()),
             role,
             disks: domain_disks::parse_disks(root),
+            graphs: BlockGraph::parse_all(of_kind("disk")),
             adapters: of_kind("interface")
                 .enumerate()
                 .map(|(number, node)| parse_adapter(number, node, &assigned))

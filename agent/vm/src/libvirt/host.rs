@@ -188,18 +188,24 @@ impl Host {
         token: Option<Arc<()>>,
     ) -> Vec<Result<DiskImage, Refusal>> {
         let version = *self.version.lock();
-        let checked = |disk: DiskImage| match domain.run {
-            Some(_) => image::check_chain_length(&disk, version).map(|()| disk),
-            None => Ok(disk),
+        let graphs = domain.run.map(|_| domain.graphs.clone()).unwrap_or_default();
+        let check = move |disk: &DiskImage| {
+            graphs.get(disk.image.target.as_str()).map_or(Ok(()), |graph| graph.check_room_for_job(disk, version))
         };
-        self.inspect_unchecked(domain, token).await.into_iter().map(|disk| disk.and_then(checked)).collect()
+        self.inspect_with(domain, token, check).await
     }
 
-    /// Like [`Host::inspect_checked`], but accepts disks whose backing chain is too long for a backup job.
-    pub(super) async fn inspect_unchecked(
+    /// Like [`Host::inspect_images`], but accepts disks whose backing chain is too long for a backup job.
+    pub(super) async fn inspect_unchecked(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
+        self.inspect_with(domain, None, |_| Ok(())).await
+    }
+
+    /// Inspects the images, and applies `check`, which may block, under the same timeout.
+    async fn inspect_with(
         self: &Arc<Self>,
         domain: &Domain,
         token: Option<Arc<()>>,
+        check: impl Fn(&DiskImage) -> Result<(), Refusal> + Send + 'static,
     ) -> Vec<Result<DiskImage, Refusal>> {
         let mut disks = Vec::new();
         for disk in &domain.disks {
@@ -211,7 +217,8 @@ impl Host {
                 Some(bytes) => image::describe_qemu_only_disk(&disk, bytes?),
                 None => Ok(image::inspect(&disk, &image::path(&disk)?)?.choose_tracking(uses_monitor, &marks)),
             };
-            let images = disks.into_iter().map(inspect_disk).collect();
+            let checked = |disk: DiskImage| check(&disk).map(|()| disk);
+            let images = disks.into_iter().map(inspect_disk).map(|disk| disk.and_then(checked)).collect();
             drop(token);
             images
         };

@@ -29,10 +29,6 @@ pub(super) const MAX_UNTRACKED_BYTES: u64 = 8 << 30;
 /// price is a full read after each start.
 pub(in crate::libvirt) const MAX_REVERTIBLE_BYTES: u64 = 256 << 30;
 
-/// The longest backing chain that libvirt can read back from QEMU, in the versions that parse with json-c.
-const MAX_CHAIN_LENGTH: usize = 25;
-const CHAIN_LIMIT_SINCE: (u32, u32) = (10, 8);
-
 /// The sector size in bytes.
 const SECTOR_BYTES: u64 = 512;
 /// The length of the header that qcow2 versions 2 and 3 have in common.
@@ -242,22 +238,6 @@ pub(in crate::libvirt) fn path(disk: &Disk) -> Result<PathBuf, Refusal> {
     }
 }
 
-/// Fails if a backup job would extend a running VM's backing chain beyond what libvirt `version` can read back. A
-/// daemon restart during the job would then kill the VM. A daemon that runs a longer chain has no such limit.
-pub(in crate::libvirt) fn check_chain_length(disk: &DiskImage, version: Option<(u32, u32)>) -> Result<(), Refusal> {
-    if disk.layers.len() != MAX_CHAIN_LENGTH || version.is_some_and(|version| version < CHAIN_LIMIT_SINCE) {
-        return Ok(());
-    }
-    let target = &disk.image.target;
-    let message = format!(
-        "disk '{target}' has a backing chain of {MAX_CHAIN_LENGTH} files. Landfall does not read it, because a \
-         libvirt restart during the read would kill the VM"
-    );
-    Err(Refusal::new(Class::Refused, codes::CHAIN_TOO_LONG, message)
-        .field(&format!("disk.{target}"))
-        .remedy(format!("shorten the chain by deleting a snapshot, or run `virsh blockpull VM {target} --wait`")))
-}
-
 /// Returns the reason why `domain` cannot be replicated, if any, given the inspection results of its disks.
 pub(in crate::libvirt) fn replication_error(
     domain: &Domain,
@@ -432,19 +412,6 @@ mod tests {
         let without_snapshots = DiskImage { snapshots: 0, ..found.clone() };
         assert!(found.clone().choose_tracking(true, &[]).in_memory && found.choose_tracking(false, &[]).tracked);
         assert!(on_volume.choose_tracking(true, &[]).tracked && without_snapshots.choose_tracking(true, &[]).tracked);
-    }
-
-    #[test]
-    fn a_chain_at_the_limit_of_its_daemon_gets_no_job() {
-        let is_refused = |files, version| {
-            let found = DiskImage {
-                layers: vec![Layer::default(); files],
-                ..describe_qemu_only_disk(&disk(|_| {}), 1).unwrap()
-            };
-            check_chain_length(&found, version).is_err()
-        };
-        assert!(is_refused(25, Some((11, 3))) && is_refused(25, None));
-        assert!(!is_refused(24, Some((11, 3))) && !is_refused(26, Some((11, 3))) && !is_refused(25, Some((9, 0))));
     }
 
     #[test]

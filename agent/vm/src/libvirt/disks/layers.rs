@@ -72,21 +72,32 @@ fn file_id(path: &Path) -> String {
 
 /// Fills in `layer` from its qcow2 header. Returns the backing file, and whether it is declared as qcow2.
 fn read_header(layer: &mut Layer) -> Option<(PathBuf, bool)> {
-    let file = File::open(&layer.path).ok()?;
-    let header = read_bytes_at(&file, 0, MAX_HEADER_BYTES).filter(|header| header.starts_with(&MAGIC))?;
+    let (file, header) = open_qcow2(&layer.path)?;
     layer.bytes = read_be_uint(&header, 24, 8)?;
-    let is_v3 = read_be_uint(&header, 4, 4)? >= 3;
-    let start = if is_v3 { read_be_uint(&header, 100, 4)? as usize } else { 72 };
-    // A program without bitmap support clears this autoclear bit when it writes the image.
-    if is_v3 && read_be_uint(&header, 88, 8)? & 1 == 1 {
-        layer.bitmaps = find_extension(&header, start, EXT_BITMAPS)
-            .and_then(|extension| read_bitmaps(&file, extension))
-            .unwrap_or_default();
-    }
+    let start = extensions_offset(&header)?;
+    let bitmaps = read_bitmaps(&file, &header).unwrap_or_default().into_iter();
+    let own_bitmaps = bitmaps.filter(|(name, _)| name.starts_with(BITMAP_PREFIX));
+    layer.bitmaps = own_bitmaps.map(|(name, flags)| (name, flags == USABLE_BITMAP_FLAGS)).collect();
     let at = read_be_uint(&header, 8, 8).filter(|at| *at > 0)? as usize;
     let name = header.get(at..)?.get(..read_be_uint(&header, 16, 4)? as usize)?;
     let backing_file = layer.path.parent()?.join(std::ffi::OsStr::from_bytes(name));
     Some((backing_file, find_extension(&header, start, EXT_BACKING_FORMAT) == Some(b"qcow2")))
+}
+
+/// Returns the flags of every program's bitmaps in the qcow2 image at `path`, or `None` if it is unreadable.
+pub(super) fn bitmap_flags(path: &Path) -> Option<Vec<u64>> {
+    let (file, header) = open_qcow2(path)?;
+    Some(read_bitmaps(&file, &header).into_iter().flatten().map(|(_, flags)| flags).collect())
+}
+
+fn open_qcow2(path: &Path) -> Option<(File, Vec<u8>)> {
+    let file = File::open(path).ok()?;
+    let header = read_bytes_at(&file, 0, MAX_HEADER_BYTES).filter(|header| header.starts_with(&MAGIC))?;
+    Some((file, header))
+}
+
+fn extensions_offset(header: &[u8]) -> Option<usize> {
+    Some(if read_be_uint(header, 4, 4)? >= 3 { read_be_uint(header, 100, 4)? as usize } else { 72 })
 }
 
 fn find_extension(header: &[u8], mut at: usize, wanted_kind: u64) -> Option<&[u8]> {
@@ -100,7 +111,13 @@ fn find_extension(header: &[u8], mut at: usize, wanted_kind: u64) -> Option<&[u8
     }
 }
 
-fn read_bitmaps(file: &File, extension: &[u8]) -> Option<Vec<(String, bool)>> {
+/// Returns the name and flags of each bitmap, or `None` if the image has no valid bitmap directory.
+fn read_bitmaps(file: &File, header: &[u8]) -> Option<Vec<(String, u64)>> {
+    // A program without bitmap support clears this autoclear bit when it writes the image.
+    if read_be_uint(header, 4, 4)? < 3 || read_be_uint(header, 88, 8)? & 1 == 0 {
+        return None;
+    }
+    let extension = find_extension(header, extensions_offset(header)?, EXT_BITMAPS)?;
     let directory = read_bytes_at(
         file,
         read_be_uint(extension, 16, 8)?,
@@ -113,9 +130,9 @@ fn read_bitmaps(file: &File, extension: &[u8]) -> Option<Vec<(String, bool)>> {
             (read_be_uint(entry, 12, 4)?, read_be_uint(entry, 18, 2)?, read_be_uint(entry, 20, 4)?);
         let name = entry.get(24 + extra as usize..)?.get(..length as usize)?;
         at += (24 + extra + length).next_multiple_of(8) as usize;
-        Some((String::from_utf8_lossy(name).into_owned(), flags == USABLE_BITMAP_FLAGS))
+        Some((String::from_utf8_lossy(name).into_owned(), flags))
     });
-    Some(entries.filter(|(name, _)| name.starts_with(BITMAP_PREFIX)).collect())
+    Some(entries.collect())
 }
 
 fn read_bytes_at(file: &File, at: u64, max_bytes: usize) -> Option<Vec<u8>> {

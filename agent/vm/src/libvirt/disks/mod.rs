@@ -2,6 +2,7 @@
 
 pub(super) mod counters;
 pub(super) mod disk_server;
+pub(super) mod graph_depth;
 pub(super) mod image;
 pub mod layers;
 pub(super) mod open_files;

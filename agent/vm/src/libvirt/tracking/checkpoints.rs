@@ -215,7 +215,7 @@ async fn revert_blocking_bitmaps(host: &Host, vm: VmId, disks: &[DiskImage]) -> 
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let vm_state = host.query(vm).await?;
-    let disks: Vec<DiskImage> = host.inspect_unchecked(&vm_state.domain, None).await.into_iter().flatten().collect();
+    let disks: Vec<DiskImage> = host.inspect_unchecked(&vm_state.domain).await.into_iter().flatten().collect();
     let is_running = vm_state.domain.run.is_some();
     host.last_writes.forget(vm);
     if is_running {
