@@ -180,6 +180,12 @@ impl Virsh {
         Self { program: "virsh".into(), uri: uri.into(), held_fd: None, shells: None, agent_locks: Arc::default() }
     }
 
+    /// Creates a client that runs `program` in place of `virsh`.
+    #[cfg(test)]
+    pub(in crate::libvirt) fn with_program(program: &str) -> Self {
+        Self { program: program.into(), ..Self::new(URI) }
+    }
+
     /// Makes the client reuse `virsh` processes between calls.
     pub(in crate::libvirt) fn with_shells(self) -> Self {
         Self { shells: Some(Arc::default()), ..self }
@@ -402,7 +408,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_virsh_is_named_with_its_package() {
-        let virsh = Virsh { program: "/nowhere/virsh".into(), ..Virsh::new(URI).with_shells() };
+        let virsh = Virsh::with_program("/nowhere/virsh").with_shells();
         let failure = virsh.run(ASK, &["list"]).await.unwrap_err();
         assert_eq!(failure.trouble, Trouble::Missing);
         let refusal = Refusal::from(failure);

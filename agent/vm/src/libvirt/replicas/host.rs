@@ -87,8 +87,12 @@ pub(super) struct HostExtras {
     pub(super) inactive_networks: BTreeSet<String>,
 }
 
-/// Lists the inactive networks. They only improve a message, so a failed query counts as none.
-pub(super) async fn list_inactive_networks(virsh: &Virsh) -> BTreeSet<String> {
+/// Lists the inactive networks, if `domain` has an adapter. They only improve a message, so a failed query counts as
+/// none.
+pub(super) async fn list_inactive_networks(virsh: &Virsh, domain: &Element) -> BTreeSet<String> {
+    if domain.all("devices/interface").is_empty() {
+        return BTreeSet::new();
+    }
     let lists: [&[&str]; 1] = [&["net-list", "--name", "--inactive"]];
     let answers = virsh.each_undiagnosed(ASK, &lists).await.map(|(answers, _)| answers).unwrap_or_default();
     answers
@@ -373,5 +377,15 @@ pub(super) mod tests {
             parse("<capabilities/>", "<domainCapabilities><os><enum name='firmware'/></os></domainCapabilities>");
         assert!(!bare.as_ref().unwrap().uefi && bare.unwrap().kind() == "qemu");
         assert!(parse("", DOMAINS).unwrap_err().remedy.unwrap().contains("virsh capabilities"));
+    }
+
+    #[tokio::test]
+    async fn inactive_networks_are_listed_only_for_a_vm_with_an_adapter() {
+        // `echo` answers with the command, so any query gives one row.
+        let virsh = Virsh::with_program("echo");
+        for (devices, rows) in [("", 0), ("<interface type='network'/>", 1)] {
+            let domain = Element::domain(&format!("<domain><devices>{devices}</devices></domain>")).unwrap();
+            assert_eq!(list_inactive_networks(&virsh, &domain).await.len(), rows, "{devices}");
+        }
     }
 }

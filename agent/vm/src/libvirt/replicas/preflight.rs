@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::definition::tree::Element;
 use super::definition::{self, Layer, Wanted};
-use super::host::Host;
+use super::host::{Host, HostExtras};
 use super::machine_disk::{self, Machine};
 use super::role::Role;
 use super::trial::{self, Outcome, Trial};
@@ -135,8 +135,9 @@ impl Replicas {
             ))
         })
         .await?;
-        let host = self.query_host(&machine, &candidate.terms).await?;
-        let (derived, machine) = self.derive_on(host.clone(), machine, &candidate.terms, wanted.clone()).await?;
+        let (host, extras) = self.query_host(&machine, &candidate.terms).await?;
+        let (derived, machine) =
+            self.derive_on((host.clone(), extras.clone()), machine, &candidate.terms, wanted.clone()).await?;
         let domain = Element::domain(&derived.xml)?;
         let mut verdict = Verdict::default();
         verdict.demand = definition::memory_demand(&domain, self.default_page_kib);
@@ -147,7 +148,7 @@ impl Replicas {
         if verdict.obstacle.is_some() {
             return Ok(verdict);
         }
-        let trial = self.prepare_trial(&domain, &host, machine, candidate, wanted).await?;
+        let trial = self.prepare_trial(&domain, (&host, extras), machine, candidate, wanted).await?;
         let remedy = trial.inaccessible_dir.as_ref().map(|folder| run_files::access_remedy(folder, host.user));
         let remedy = remedy.or_else(|| (!trial.tpm.is_empty()).then(|| tpm_remedy(vm)));
         // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
@@ -174,7 +175,7 @@ impl Replicas {
     async fn prepare_trial(
         &self,
         domain: &Element,
-        host: &Host,
+        (host, extras): (&Host, HostExtras),
         machine: Machine,
         candidate: &Candidate,
         wanted: Wanted,
@@ -192,7 +193,7 @@ impl Replicas {
             files: Default::default(),
             ..wanted
         };
-        let (test, machine) = self.derive_on(host.clone(), machine, &candidate.terms, wanted).await?;
+        let (test, machine) = self.derive_on((host.clone(), extras), machine, &candidate.terms, wanted).await?;
         let replica = candidate.folder.clone();
         let user = host.user;
         Ok(Trial {

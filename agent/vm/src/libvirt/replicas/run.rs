@@ -108,33 +108,33 @@ impl Replicas {
             Some(_) => Some(self.huge_pages.allocation_lock.lock().await),
             None => None,
         };
-        let mut host = self.query_host(&machine, terms).await?;
+        let (mut host, extras) = self.query_host(&machine, terms).await?;
         self.huge_pages.subtract_claims(vm, &mut host.offers.free_huge_pages);
-        let (derived, machine) = self.derive_on(host, machine, terms, wanted).await?;
+        let (derived, machine) = self.derive_on((host, extras), machine, terms, wanted).await?;
         self.huge_pages.claim(vm, memory_demand(&Element::domain(&derived.xml)?, self.default_page_kib));
         Ok((derived, machine))
     }
 
     /// Queries the host's current capabilities for the VM in `machine`.
-    pub(super) async fn query_host(&self, machine: &Machine, terms: &Terms) -> Result<Host, Refusal> {
+    pub(super) async fn query_host(&self, machine: &Machine, terms: &Terms) -> Result<(Host, HostExtras), Refusal> {
         let mut domain = Element::domain(&machine.xml)?;
         if let Some(retired) = &terms.retired {
             let retired = Element::domain(retired)?;
             domain.ensure("devices").children.extend(retired.all("devices/interface").into_iter().cloned());
         }
-        Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await
+        let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
+        let inactive_networks = list_inactive_networks(&self.domains.virsh, &domain).await;
+        Ok((host, HostExtras { default_page_kib: self.default_page_kib, inactive_networks }))
     }
 
     pub(super) async fn derive_on(
         &self,
-        host: Host,
+        (host, extras): (Host, HostExtras),
         machine: Machine,
         terms: &Terms,
         wanted: Wanted,
     ) -> Result<(Derived, Machine), Refusal> {
         let root = self.root.clone();
-        let inactive_networks = list_inactive_networks(&self.domains.virsh).await;
-        let extras = HostExtras { default_page_kib: self.default_page_kib, inactive_networks };
         let terms = Terms { was_pacemakers: pacemaker::was_managed(&self.folder, wanted.id), ..terms.clone() };
         blocking(move || {
             let size = |path: &str| fs::metadata(under_root(&root, Path::new(path))).ok().map(|file| file.len());
