@@ -3,7 +3,7 @@
 //! The service reports once a second, and within half a second of a change. A report is valid for [`STATUS_LIFETIME`].
 //! After that, the service counts as stopped and its VM list as unknown.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,6 +101,8 @@ pub struct VmSide {
     pub trail_notes: Arc<Mutex<Vec<Note>>>,
     /// Notes on how each replica's VM would be altered if it started on this host.
     pub forecast_notes: Arc<Mutex<Vec<Note>>>,
+    /// The VMs that have passed a drill without the CPU features that this host lacks.
+    pub(crate) cpu_proven: Arc<Mutex<BTreeSet<VmId>>>,
     /// The directory of the operator's hook scripts.
     pub hooks_dir: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
@@ -121,6 +123,7 @@ impl VmSide {
             own_point_notes: Arc::default(),
             trail_notes: Arc::default(),
             forecast_notes: Arc::default(),
+            cpu_proven: Arc::default(),
             hooks_dir: None,
             abilities: Arc::default(),
         }
@@ -167,8 +170,13 @@ impl VmSide {
                 .concat();
         let trails = self.trail_notes.lock().clone();
         let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
-        let forecasts = self.forecast_notes.lock().clone();
-        let notes = notes.chain(if vm.is_none() { merge_cpu_notes(forecasts) } else { forecasts });
+        let mut forecasts = self.forecast_notes.lock().clone();
+        if vm.is_none() {
+            let proven = self.cpu_proven.lock();
+            forecasts.retain(|note| note.code != codes::CPU_FEATURES || !proven.contains(&note.vm));
+            forecasts = merge_cpu_notes(forecasts);
+        }
+        let notes = notes.chain(forecasts);
         let is_finding = |note: &Note| note.is_finding() || is_loss(note) || note.code == codes::REPLICA_NOT_STARTABLE;
         let mut bytes = 0;
         let fits = |note: &Note| {

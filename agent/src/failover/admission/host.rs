@@ -20,6 +20,7 @@ use super::Start;
 use crate::codes;
 use crate::decide::failover::admission::reserve_memory;
 use crate::decide::site::capacity;
+use crate::decide::site::run::cpu_proof;
 use crate::failover::SERVICE_DEADLINE;
 use crate::failover::admission::Admissions;
 use crate::failover::failed_over::runs::service_timeout_error;
@@ -141,6 +142,7 @@ impl Admissions {
             notes.extend(admission::forecast(verdict));
             true
         });
+        *self.node.vms.cpu_proven.lock() = cpu_proof::proven_vms(state.site.runs.values(), &notes);
         *self.node.vms.forecast_notes.lock() = notes;
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
+use landfall_proto::message::reading::Note;
 use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
@@ -18,7 +19,7 @@ use super::screenshots;
 use crate::codes;
 use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::paused_error;
-use crate::decide::site::run::node_to_query;
+use crate::decide::site::run::{cpu_proof, node_to_query};
 use crate::failover::test_vm_id;
 use crate::node::monitoring::BootingGuest;
 use crate::node::{Node, vm_locations};
@@ -172,9 +173,8 @@ pub(in crate::site) async fn watch_booting_vms(context: &AgentContext) {
 }
 
 /// Returns a note if the VM has an unconnected adapter. The boot probe misses this, as a guest agent needs no network.
-async fn find_unplugged_adapter(node: &Node, vm: VmId) -> Option<String> {
-    let notes = timeout(NOTES_DEADLINE, node.vms.notes(Some(vm))).await.ok()?;
-    let note = notes.into_iter().find(|note| note.code == codes::ADAPTER_UNCONNECTED)?;
+fn find_unplugged_adapter(notes: &[Note]) -> Option<String> {
+    let note = notes.iter().find(|note| note.code == codes::ADAPTER_UNCONNECTED)?;
     Some(format!("{}; run `landfall doctor` for the fix", note.message))
 }
 
@@ -190,14 +190,19 @@ async fn monitor_boot(context: &AgentContext, id: PromotionId, vm: VmId) {
             |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
         let Some((run, row)) = state.site.run_of(vm).filter(is_booting) else { return };
         if let Some(signs) = probe_guest(context, &state, (run, row), &mut open_since, has_answered).await {
-            let (signs, address_error) = assign_addresses(context, running_vm(run, row), signs, &mut open_since).await;
+            let (mut signs, address_error) =
+                assign_addresses(context, running_vm(run, row), signs, &mut open_since).await;
             has_answered = matches!(signs, GuestSigns::Answers(_));
             // Take the screenshot before reporting the boot, because the run may then stop the VM.
             if has_answered || screenshot_at.is_none_or(|at| at.elapsed() >= minutes(node, 1) / 2) {
                 screenshots::capture(node, run.token, vm, running_vm(run, row)).await;
                 screenshot_at = Some(Instant::now());
             }
-            let adapter_warning = find_unplugged_adapter(node, vm).await;
+            let notes = timeout(NOTES_DEADLINE, node.vms.notes(Some(vm))).await.unwrap_or_default();
+            if let (Goal::Drill, GuestSigns::Answers(proof)) = (run.goal, &mut signs) {
+                proof.extend(cpu_proof::proof_endings(&notes).remove(&vm));
+            }
+            let adapter_warning = find_unplugged_adapter(&notes);
             context.monitor.lock().guests.insert(id, BootingGuest { signs, address_error, adapter_warning });
         }
         sleep(PROBE_INTERVAL).await;

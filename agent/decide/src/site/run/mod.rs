@@ -5,6 +5,7 @@
 //! which both sites take part.
 
 mod cancellation;
+pub mod cpu_proof;
 pub mod move_in;
 pub mod obstacles;
 mod planned_move;

@@ -59,6 +59,33 @@ fn orders(state: &State, run: &SiteRun, other: &PeerRun, guest: &GuestSigns, min
 }
 
 #[test]
+fn a_passed_drill_covers_lost_cpu_features_until_they_change() {
+    let mut drill = run(Goal::Drill, vec![row(1, 1, RunStep::Done), row(2, 1, RunStep::Done)]);
+    let [web, mail] = [0, 1].map(|index| drill.vms[index].vm);
+    let notes = |features: &str| {
+        [web, mail].map(|vm| landfall_proto::message::reading::Note {
+            vm,
+            code: codes::CPU_FEATURES.to_owned(),
+            message: format!("after a failover to this host: the VM loses CPU features: {features}"),
+            remedy: String::new(),
+        })
+    };
+    let proven = |run: &SiteRun, features: &str| cpu_proof::proven_vms([run].into_iter(), &notes(features));
+    assert!(proven(&drill, "avx, avx2").is_empty(), "no guest has answered");
+
+    let proof = format!("guest agent{}", cpu_proof::proof_endings(&notes("avx, avx2"))[&web]);
+    assert_eq!(proof, "guest agent, without the CPU features avx, avx2");
+    drill.vms[0].progress.proof = Some((UnixMillis(1), proof));
+    drill.vms[1].progress.proof = Some((UnixMillis(1), "guest agent".to_owned()));
+    assert_eq!(proven(&drill, "avx, avx2"), BTreeSet::from([web]));
+    for changed in ["avx", "avx2", "aes, avx, avx2", "avx, avx2, vmx"] {
+        assert!(proven(&drill, changed).is_empty(), "{changed}");
+    }
+    drill.vms[0].progress.fault = Some(Refusal::not_found("point", "1"));
+    assert!(proven(&drill, "avx, avx2").is_empty(), "the VM has failed the drill");
+}
+
+#[test]
 fn an_order_waits_for_the_one_before_it_but_only_for_five_minutes() {
     let run =
         run(Goal::Drill, vec![row(1, 1, RunStep::Booting), row(2, 2, RunStep::Waiting), row(3, 3, RunStep::Waiting)]);

@@ -90,7 +90,7 @@ pub(in crate::libvirt) fn guest_features(root: &Path, domain: &Element) -> Optio
     Some(features.join(" "))
 }
 
-/// Returns a note if the VM in `machine` had CPU features that this host lacks.
+/// Returns a note if the VM in `machine` had CPU features that this host lacks. Drills record the list at its end.
 pub(super) fn lost_features_note(root: &Path, vm: VmId, machine: &Machine) -> Option<Note> {
     let original = str::from_utf8(machine.files.get(FEATURES_FILE)?).ok()?;
     let available = host_features(root)?;
@@ -100,8 +100,8 @@ pub(super) fn lost_features_note(root: &Path, vm: VmId, machine: &Machine) -> Op
         code: codes::CPU_FEATURES.to_owned(),
         message: format!("the VM loses CPU features that this host lacks: {}", lacking.join(", ")),
         remedy: format!(
-            "run `landfall failover test {vm}` to check that the guest works without them, then use `virsh edit \
-             {vm}` to set a CPU model that both sites support"
+            "run `landfall site drill` to check that the guest boots without them, or use `virsh edit {vm}` to set \
+             a CPU model that both sites support"
         ),
     })
 }
