@@ -6,6 +6,7 @@ use crate::debian::{self, Purpose};
 use crate::machine::{Disk, Machine, path, xml};
 use crate::site;
 use crate::stage::{LONG, MAIL, R_CAP, clusters, goes_on, listed, now, paused, replicated};
+use crate::trap::Trap;
 
 /// Types a restore, and returns the command that undoes it.
 #[track_caller]
@@ -80,19 +81,50 @@ fn a_restore_needs_room_and_gives_the_vm_a_new_generation() {
     assert_ne!(generation(), before);
 }
 
+/// Returns a script that covers `folder` with a mount that hangs, until the process in the file `holders` is killed.
+fn hang_script(folder: &str) -> String {
+    // Nobody reads the FUSE device, so each access waits as on a hard NFS mount without its server.
+    format!(
+        "exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none {folder}; \
+         sleep 300 >/dev/null 2>&1 & echo $! >>holders"
+    )
+}
+
+#[test]
+fn a_mount_that_hangs_while_bitmaps_are_removed_does_not_keep_the_vm_locked() {
+    let Some(site) = site("a mount that hangs while bitmaps are removed", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let pool = "/var/lib/libvirt/images";
+    let shell = |script: &str| host.run("sh", &["-ec", &format!("mkdir -p {pool}; cd {pool}; {script}")]);
+    shell("for name in old new; do mkdir $name; qemu-img create -q -f qcow2 $name/vda 8M; done");
+    shell("qemu-img bitmap --add old/vda landfall-p1-1");
+    // The removal first looks for other users of the image, and lists the pools if a volume is missing.
+    let volume = "<disk type='volume'><source pool='none' volume='none'/><target dev='vda' bus='virtio'/></disk>";
+    Machine::at(&site, host, "other").define(&[], volume);
+    let trap = Trap::set(host, "pool-list");
+    let machine = Machine::at(&site, host, MAIL);
+    machine.define(&[Disk::of("vda", format!("{pool}/old/vda").as_ref())], "");
+    let during_removal = trap.sprung();
+    shell(&hang_script("old"));
+    drop(during_removal);
+
+    let moved = host.virsh(&["dumpxml", MAIL]).replace("/old/vda", "/new/vda");
+    host.virsh(&["define", path(&machine.file("moved.xml", &moved))]);
+    let enable = ["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "24"];
+    eventually(LONG, "the new image to be accepted", || {
+        p.first().try_cli(enable).map_err(|failure| failure.to_string())
+    });
+    goes_on(r.first());
+    shell("kill $(cat holders)");
+}
+
 #[test]
 fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_own() {
     let Some(site) = site("a restore beside a mount that hangs", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (p1, pool) = (p.first(), "/var/lib/libvirt/images");
     let shell = |script: &str| host.run("sh", &["-ec", &format!("mkdir -p {pool}; cd {pool}; {script}")]);
-    // Nobody reads the FUSE device, so each access waits as on a hard NFS mount without its server.
-    let hang = |folder: &str| {
-        shell(&format!(
-            "exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none {folder}; \
-             sleep 300 >/dev/null 2>&1 & echo $! >>holders"
-        ))
-    };
+    let hang = |folder: &str| shell(&hang_script(folder));
     let define = |name: &str| {
         shell(&format!(
             "mkdir {name}; qemu-img create -q -f qcow2 {name}/vda 8M; qemu-io -c 'write -P 7 0 1M' {name}/vda"

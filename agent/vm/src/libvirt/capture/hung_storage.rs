@@ -19,12 +19,12 @@ use crate::libvirt::disks::image::DiskImage;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the paths of `disks` and of their backing files.
-pub(super) fn image_paths<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Vec<PathBuf> {
+pub(in crate::libvirt) fn image_paths<'a>(disks: impl Iterator<Item = &'a DiskImage>) -> Vec<PathBuf> {
     disks.flat_map(|disk| disk.layers.iter().map(|layer| &layer.path).chain([&disk.image.path])).cloned().collect()
 }
 
 /// Runs `work`, unless one of `paths` hangs while `vm` is off. A running VM may have a backup job, which must be ended.
-pub(super) async fn unless_storage_hangs<T>(
+pub(in crate::libvirt) async fn unless_storage_hangs<T>(
     catalog: &Catalog,
     vm: VmId,
     paths: Vec<PathBuf>,

@@ -1,5 +1,6 @@
 //! Manages the open instants (point-in-time views), one per VM. The agent closes each, or it expires.
 
+mod bitmaps;
 mod shutdown;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,6 @@ use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::disks::shared_storage;
 use crate::libvirt::guests::fs_freeze::FrozenGuest;
 use crate::libvirt::host::{DomainState, Host};
-use crate::libvirt::tracking::bitmap_relocation;
 use crate::libvirt::tracking::last_writes::ShutdownJob;
 use crate::libvirt::tracking::offline_writes::OfflineMarks;
 use crate::service::{FreezeId, FreezeMethod, Frozen, HOLD_MAX, Thawed, VmRole};
@@ -108,9 +108,19 @@ impl Instants {
 
     async fn create(self: Arc<Self>, vm: VmId, hold: Duration, request: Option<Asked>) -> Result<Instant, Refusal> {
         let id = FreezeId(self.host.numbers.next()?);
+        self.run_locked(id, vm, hold, Box::pin(self.open_disks(id, vm, request))).await
+    }
+
+    /// Takes the VM's lock, runs `work`, and returns the lock too. Gives both up if the stopped VM's storage hangs.
+    async fn with_lock<T>(
+        &self,
+        vm: VmId,
+        max_wait: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<(T, VmGuard), Refusal> {
+        let lock = self.vm_locks.acquire(vm, max_wait).await?;
         let paths = self.catalog.get(vm).map(|entry| image_paths(entry.images.iter().flatten())).unwrap_or_default();
-        let opening = unless_storage_hangs(&self.catalog, vm, paths, Box::pin(self.open_disks(id, vm, request)));
-        self.run_locked(id, vm, hold, async { opening.await? }).await
+        Ok((unless_storage_hangs(&self.catalog, vm, paths, Box::pin(work)).await?, lock))
     }
 
     /// Runs `begin` under the VM's lock. The view expires after `hold`, or below the free bytes that `begin` returns.
@@ -123,9 +133,9 @@ impl Instants {
     ) -> Result<T, Refusal> {
         self.register(id, vm)?;
         let opening = async {
-            let lock = self.vm_locks.acquire(vm, LOCK_TIMEOUT).await;
-            let lock = lock.map_err(|refusal| if self.is_shutting_down(vm) { shutdown_error(vm) } else { refusal })?;
-            let (source, instant, min_free) = begin.await?;
+            let explain = |refusal| if self.is_shutting_down(vm) { shutdown_error(vm) } else { refusal };
+            let (begun, lock) = self.with_lock(vm, LOCK_TIMEOUT, begin).await.map_err(explain)?;
+            let (source, instant, min_free) = begun?;
             Ok(((source, lock), instant, min_free))
         };
         let (source, instant, min_free) = match opening.await {
@@ -285,49 +295,6 @@ impl Instants {
         let LiveInstant { running, views, images } = job_result?;
         (instant.views, instant.frozen.images) = (views, images);
         Ok((running, instant))
-    }
-
-    /// Moves the bitmaps of `vm` between its images and memory. Returns false if the VM is busy or unreadable.
-    pub(in crate::libvirt) async fn relocate_bitmaps(&self, vm: VmId) -> bool {
-        let Ok(_lock) = self.vm_locks.acquire(vm, Duration::ZERO).await else { return false };
-        let Ok(vm_state) = self.host.query(vm).await else { return false };
-        let Ok(disks) = self.host.readable_disks(&vm_state.domain).await else { return false };
-        self.relocate_locked(&vm_state, &disks).await;
-        // The catalog's marks may have been outdated.
-        self.catalog.invalidate(vm);
-        true
-    }
-
-    /// Relocates bitmaps while the caller holds the VM's lock. Returns true if anything may have changed.
-    async fn relocate_locked(&self, vm_state: &DomainState, disks: &[DiskImage]) -> bool {
-        let has_changed = bitmap_relocation::relocate_bitmaps(&self.host, vm_state, disks).await.unwrap_or_else(|refusal| {
-            tracing::warn!(vm = %vm_state.domain.name, %refusal, "cannot adjust the dirty bitmaps after a change to the VM's internal snapshots");
-            true
-        });
-        if has_changed {
-            self.catalog.invalidate(vm_state.domain.id);
-        }
-        has_changed
-    }
-
-    /// Deletes a VM's marks and bitmaps. Fails if the VM is being read; new views wait until it is done.
-    pub(in crate::libvirt) async fn forget_marks(self: &Arc<Self>, vm: VmId) -> Result<(), Refusal> {
-        self.untouched.forget(vm);
-        let entry = self.catalog.get(vm)?;
-        if entry.domain.marks.is_empty() && entry.images.iter().flatten().all(|disk| disk.stored_bitmaps().is_empty()) {
-            return Ok(());
-        }
-        let (id, this) = (FreezeId(self.host.numbers.next()?), self.clone());
-        let lock = self.vm_locks.acquire(vm, Duration::ZERO).await?;
-        self.register(id, vm)?;
-        let result = tokio::spawn(async move {
-            let result = crate::libvirt::tracking::checkpoints::forget_marks(&this.host, vm).await;
-            this.open.lock().remove(&id);
-            this.catalog.invalidate(vm);
-            drop(lock);
-            result
-        });
-        result.await.unwrap_or(Ok(()))
     }
 
     /// Renews the job's lease, and aborts the view at `until` or when scratch space falls below `min_free` bytes.

@@ -1,7 +1,7 @@
 //! Captures *instants*: consistent point-in-time views of all disks of a running or stopped VM.
 
 pub(super) mod direct;
-mod hung_storage;
+pub(super) mod hung_storage;
 pub(super) mod idle;
 pub(super) mod incidents;
 pub(super) mod instants;

@@ -29,6 +29,7 @@ use super::memory::{MemoryBitmaps, WITNESS_PREFIX, cancel_witness_jobs};
 use super::offline_writes::Stamps;
 use crate::aside::blocking;
 use crate::instant::Mark;
+use crate::libvirt::capture::hung_storage::{image_paths, unless_storage_hangs};
 use crate::libvirt::capture::sockets::domain_socket;
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::{self, Cleanup};
@@ -221,7 +222,9 @@ impl ShutdownJob {
             // Poll first, because the stop event may still change the VM's run number.
             catalog.invalidate(self.vm);
             drop(catalog.poll(host).await);
-            if let Err(refusal) = self.save_bitmaps(host, catalog).await {
+            let saving = Box::pin(self.save_bitmaps(host, catalog));
+            let saved = unless_storage_hangs(catalog, self.vm, image_paths(self.disks.iter()), saving).await;
+            if let Err(refusal) | Ok(Err(refusal)) = saved {
                 tracing::warn!(vm = %self.vm, %refusal, "the VM's last writes before shutdown were not tracked; its disks will be resynced automatically");
             }
         }
