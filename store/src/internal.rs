@@ -1,6 +1,7 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
 pub use crate::state::consent::has_consent;
+pub use crate::state::disks::append_excluded_disks;
 pub use crate::state::downtime::downtime_seconds;
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::restore::check_restore;

@@ -58,6 +58,11 @@ impl Destination {
         !self.is_peer() || self.level(state) >= feature::DISK_IDENTITIES
     }
 
+    /// Returns true if the destination keeps the identity of a disk while it is excluded.
+    pub(super) fn records_excluded_disks(&self, state: &State) -> bool {
+        self.is_peer() && self.level(state) >= feature::DISK_EXCLUSION
+    }
+
     /// Returns true if a resync may have to wait for the `auto_resync` window, which protects the link between sites.
     pub(super) fn has_resync_window(&self) -> bool {
         self.is_peer()

@@ -1,14 +1,34 @@
 //! Tracks the identity of a VM's disks across recovery points. A row applies from its point up to the next row.
 //!
 //! A disk keeps its identity if its image is attached under another target name, or if its target gets a new image with
-//! the same data. The identity ends at the first point without the disk.
+//! the same data. The identity ends at the first point without the disk. A disk that is attached but excluded from
+//! replication stays in the rows under a placeholder name, so it keeps its identity until it is included again.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Position, VmId};
-use landfall_proto::model::{DiskId, KnownDisk, SeenDisk};
+use landfall_proto::model::{DiskId, ImageName, KnownDisk, SeenDisk};
 
 use super::{Entry, SiteState, State};
 use crate::limits;
+
+/// The start of the placeholder names. No point has a disk of such a name, so a restore never matches one.
+const EXCLUDED_PREFIX: &str = "landfall-excluded-";
+
+/// Appends the `images` that the VM has attached but does not replicate. Only the same image continues such a disk,
+/// because nothing is known about its data.
+pub fn append_excluded_disks(seen: &mut Vec<SeenDisk>, images: impl IntoIterator<Item = ImageName>) {
+    let placeholder = |(number, image): (usize, ImageName)| {
+        let target = format!("{EXCLUDED_PREFIX}{number}").parse().ok()?;
+        Some(SeenDisk { target, image: Some(image), keeps_data: false })
+    };
+    let room = limits::DISKS.saturating_sub(seen.len());
+    seen.extend(images.into_iter().take(room).enumerate().filter_map(placeholder));
+}
+
+/// Returns true if `disk` was recorded by [`append_excluded_disks`].
+pub(super) fn is_excluded(disk: &KnownDisk) -> bool {
+    disk.target.as_str().starts_with(EXCLUDED_PREFIX)
+}
 
 /// The disks shared by a range of recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskId, ImageName, SeenDisk, SiteChange};
 
-use super::State;
+use super::{State, append_excluded_disks};
 use crate::limits;
 use crate::state::fixture::{Bench, name};
 use crate::state::reversal_tests::{it, replica};
@@ -48,6 +48,24 @@ fn a_disk_ends_with_its_detach_and_when_another_takes_its_name() {
     assert_eq!(identity(&site, 4, "vdb"), None);
     assert_ne!(identity(&site, 5, "vdb"), identity(&site, 2, "vdb"));
     assert_ne!(identity(&site, 5, "vda"), identity(&site, 4, "vda"));
+}
+
+#[test]
+fn an_excluded_disk_stays_the_same_only_while_its_image_stays_attached() {
+    let is_same_after = |excluded: &[Option<&str>], included: &str| {
+        let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
+        for (point, image) in (2..).zip(excluded) {
+            let mut disks = vec![seen("vda", "a", true)];
+            append_excluded_disks(&mut disks, image.map(|image| ImageName::of(image.as_ref(), 9)));
+            site.ok(announces(point, &disks));
+        }
+        site.ok(announces(9, &[seen("vda", "a", true), seen("vdb", included, true)]));
+        identity(&site, 9, "vdb") == identity(&site, 1, "vdb")
+    };
+    assert!(is_same_after(&[Some("b")], "b"));
+    assert!(!is_same_after(&[Some("b"), None, Some("b")], "b"), "deleted, and created again at the same path");
+    assert!(!is_same_after(&[Some("b"), Some("c")], "c"), "replaced while it was excluded");
+    assert!(!is_same_after(&[Some("b")], "c"), "replaced as it was included");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, KnownDisk, PromotionId, SeenDisk, TakenIn};
 use serde::{Deserialize, Serialize};
 
+use super::disks::is_excluded;
 use super::{Entry, SiteState, State};
 use crate::limits;
 
@@ -146,7 +147,9 @@ impl State {
         if let Some(row) = self.site.disks_at(vm, from).filter(|row| !row.disks.is_empty()) {
             let as_unchanged =
                 |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
-            let seen: Vec<SeenDisk> = row.disks.iter().map(as_unchanged).collect();
+            // An excluded disk does not go back to `from`, and may have been replaced since.
+            let is_inherited = |disk: &&KnownDisk| self.level < feature::DISK_EXCLUSION || !is_excluded(disk);
+            let seen: Vec<SeenDisk> = row.disks.iter().filter(is_inherited).map(as_unchanged).collect();
             self.site.record_disks(entry, vm, number, from, &seen);
         }
     }

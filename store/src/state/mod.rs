@@ -19,7 +19,7 @@ mod ca;
 mod cluster;
 pub(crate) mod consent;
 mod disable_notices;
-mod disks;
+pub(crate) mod disks;
 pub(crate) mod downtime;
 mod ended_runs;
 mod failback_inbound;

@@ -111,6 +111,12 @@ fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
                 history.expect(HOME, &format!("vm set db {wrong}"), 2).await;
             }
             history.expect(AWAY, "vm set db --exclude vdb", 3).await;
+            let vdb_identity = |history: &History| {
+                let state = history.world.state(AWAY).unwrap();
+                let row = state.site.disk_rows(history.id(DB)).next_back().unwrap();
+                row.disks.iter().find(|disk| disk.target.as_str() == "vdb").unwrap().id
+            };
+            let before = vdb_identity(history);
             for (option, is_replicated) in [("--exclude", false), ("--include", true)] {
                 history.expect(HOME, &format!("vm set db {option} vdb"), 0).await;
                 history.pass(MINUTE).await;
@@ -119,6 +125,7 @@ fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
                 assert_eq!(disks.iter().any(|disk| disk.target.as_str() == "vdb"), is_replicated);
                 assert_eq!(history.world.read(HOME, "vm show db").await["health"], "normal");
             }
+            assert_eq!(vdb_identity(history), before, "a restore would skip the disk");
             history.lose(HOME).await;
             history.pass(2 * MINUTE).await;
             history.expect(AWAY, "site failover home.example.com --yes", 0).await;

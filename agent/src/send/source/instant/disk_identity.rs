@@ -6,6 +6,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
+use landfall_store::internal::append_excluded_disks;
 use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
@@ -17,7 +18,7 @@ use crate::send::source::SourceReader;
 /// The disk identities to report to the destination.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskAnnouncement {
-    /// The guest's disks. Each is assumed to keep its data unless a scan shows that it was replaced.
+    /// The guest's disks. Each replicated one is assumed to keep its data unless a scan shows that it was replaced.
     disks: Vec<SeenDisk>,
     /// Whether a disk was added or removed since the last announcement.
     has_changed_targets: bool,
@@ -31,10 +32,8 @@ impl SourceReader {
             return None;
         }
         let last = &mut self.announcement;
-        let images = match instant.originals.is_empty() {
-            true => self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default(),
-            false => instant.originals.clone(),
-        };
+        let attached = self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default();
+        let images = if instant.originals.is_empty() { &attached } else { &instant.originals };
         let identify = |target: &DiskTarget| {
             let image = images
                 .iter()
@@ -43,7 +42,16 @@ impl SourceReader {
             SeenDisk { target: target.clone(), image, keeps_data: true }
         };
         let targets = self.primary.vm.disks.iter().map(|disk| &disk.target);
-        let disks: Vec<SeenDisk> = targets.filter(|target| is_disk_of_guest(target.as_str())).map(identify).collect();
+        let mut disks: Vec<SeenDisk> =
+            targets.filter(|target| is_disk_of_guest(target.as_str())).map(identify).collect();
+        if self.destination.records_excluded_disks(&self.node.state()) {
+            // `Primary::excluded` would miss a disk that was just included, and is not in the specification yet.
+            let excluded = attached.iter().filter(|image| {
+                is_disk_of_guest(image.target.as_str())
+                    && self.primary.vm.disks.iter().all(|disk| disk.target != image.target)
+            });
+            append_excluded_disks(&mut disks, excluded.map(|image| ImageName::of(&image.path, image.bytes)));
+        }
         if last.as_ref().is_none_or(|last| last.disks != disks) {
             let has_changed_targets = last.as_ref().is_some_and(|last| {
                 let is_pending = last.has_changed_targets && !last.is_sent;
@@ -65,10 +73,11 @@ impl DiskAnnouncement {
         sequence: u64,
         replaced: &[DiskTarget],
     ) -> Result<(), Refusal> {
+        let is_replaced = |disk: &SeenDisk| replaced.contains(&disk.target);
         let with_scan_result =
-            |disk: &SeenDisk| SeenDisk { keeps_data: !replaced.contains(&disk.target), ..disk.clone() };
+            |disk: &SeenDisk| SeenDisk { keeps_data: disk.keeps_data && !is_replaced(disk), ..disk.clone() };
         let disks: Vec<SeenDisk> = self.disks.iter().map(with_scan_result).collect();
-        let is_needed = self.has_changed_targets || disks.iter().any(|disk| !disk.keeps_data);
+        let is_needed = self.has_changed_targets || disks.iter().any(is_replaced);
         match announce_disks(node, primary, sequence, disks).await {
             Ok(()) => self.is_sent = true,
             Err(refusal) if is_needed => return Err(refusal),
