@@ -7,7 +7,8 @@ use landfall_kit::power::{Medium, PowerCuts, Unsynced, Workload};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, Fingerprint, SenderEpoch, VmId};
 use landfall_proto::message::part::next_number;
-use landfall_replica::folder::{Begun, Epochs, ReplicaStore};
+use landfall_replica::folder::{Begun, Epochs, Offer, ReplicaStore};
+use landfall_replica::image::{LEAF_BYTES, tree};
 use rand_chacha::ChaCha12Rng;
 
 use crate::content;
@@ -141,10 +142,24 @@ impl Workload for Holder {
             if found != content::at_point(point) {
                 return Err(format!("point {point} is listed and not what was sent"));
             }
+            check_leaf_hashes(&store, point, &found).map_err(|why| format!("point {point} is listed, but {why}"))?;
             self.compared += 1;
         }
         Ok(())
     }
+}
+
+/// An export does without the leaf hashes, but a failback or a restore needs them.
+fn check_leaf_hashes(store: &ReplicaStore, point: u64, content: &[Vec<u8>]) -> Result<(), String> {
+    let offer = Offer::new(store.pin(Some(point)).unwrap());
+    for (disk, data) in content::disks().iter().zip(content) {
+        let leaves = (0..).step_by(LEAF_BYTES as usize).zip(data.chunks(LEAF_BYTES as usize));
+        let expected: Vec<_> = leaves.map(|(at, leaf)| tree::data_hash(disk.bytes, at, leaf)).collect();
+        if offer.hashes(&disk.target, LEAF_BYTES, 0).map_err(|refusal| refusal.message)? != expected {
+            return Err(format!("the leaf hashes of {} are wrong", disk.target));
+        }
+    }
+    Ok(())
 }
 
 const SEED: u64 = 20_261_132;
@@ -199,7 +214,7 @@ const ROUNDS_MAX: u64 = 12;
 #[test]
 fn each_sync_that_is_left_out_costs_a_point() {
     let file = |part: &str| Unsynced::Files(part.to_owned());
-    for unsynced in [file("staged.log"), file(".qcow2"), file("manifest"), Unsynced::Folders] {
+    for unsynced in [file("staged.log"), file(".qcow2"), file(".hashlog"), file("manifest"), Unsynced::Folders] {
         let found = (SEED..SEED + ROUNDS_MAX).find_map(|seed| {
             let cuts = under_cuts(seed, unsynced.clone());
             match cuts.run("each_sync_that_is_left_out_costs_a_point", &mut Holder::new()) {

@@ -19,6 +19,8 @@ mod agreed_tests;
 #[cfg(test)]
 mod fill_tests;
 #[cfg(test)]
+mod hash_log_tests;
+#[cfg(test)]
 mod head_tests;
 #[cfg(test)]
 mod rehash_tests;
