@@ -169,6 +169,7 @@ impl ReplicaStore {
         self.runs = run::load_runs(&self.shared)?;
         self.branches = branch::load_branches(&self.shared)?;
         self.reconcile_journal();
+        Staging::resume_commit(&layout, &self.manifest)?;
         self.recover_rewrite()?;
         self.load_parts();
         // Check for external changes before applying anything on top of the files.

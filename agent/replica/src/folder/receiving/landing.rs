@@ -3,13 +3,14 @@
 //! 1. Rename the log from `staged.log` to `applying.log`.
 //! 2. Write each changed disk's overlay or first base, several disks in parallel. A file gets its final name only when
 //!    it is complete.
-//! 3. Sync the folder and add the point to the manifest.
-//! 4. Update the indexes.
+//! 3. Sync the folder if there are new files, and add the point to the manifest.
+//! 4. Update the indexes, unless a hash log has their changes.
 //! 5. Link the log into the rewind journal and remove `applying.log`.
 //! 6. Apply retention.
 //!
 //! Every step is idempotent, and [`ReplicaStore::open`] repeats them after a crash. If the previous point is not
-//! needed, its base images are overwritten in place instead (see `rewrite.rs`).
+//! needed, its base images are overwritten in place instead (see `rewrite.rs`). Each sync costs a hard disk several
+//! seeks, so a step is synced only if a later one depends on it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -71,7 +72,6 @@ impl ReplicaStore {
                 return Err(refusal);
             }
             self.applying = Some(staging.set);
-            durable::sync_folder(layout.folder())?;
         }
         let result = self.complete_commit();
         self.set_fault(result.as_ref().err().filter(|_| self.applying.is_some()).cloned());
@@ -115,9 +115,8 @@ impl ReplicaStore {
             self.record_rewind_point(&set, predecessor, digest.data_bytes);
         }
         self.remove_finished_parts()?;
-        let layout = self.layout().clone();
-        durable::remove(&layout.path(APPLYING))?;
-        durable::sync_folder(layout.folder())?;
+        // No sync: if a power failure brings the log back, it is recognized as applied.
+        durable::remove(&self.layout().path(APPLYING))?;
         self.applying = None;
         match self.top_entry() {
             Some(point) => Ok(point.point()),
@@ -127,7 +126,9 @@ impl ReplicaStore {
 
     fn write_and_list_point(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let disks = self.write_disks(set, digest)?;
-        durable::sync_folder(self.layout().folder())?;
+        if disks.iter().any(|disk| disk.file == point_name(&disk.target, set.tip.sequence)) {
+            durable::sync_folder(self.layout().folder())?;
+        }
         let changed_bytes = match self.manifest.points.is_empty() && !set.tip.is_part() {
             // Initial replication data arrives before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
@@ -173,6 +174,10 @@ impl ReplicaStore {
         let prepared =
             (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk, digest)).collect::<Result<Vec<_>, _>>()?;
         let (layout, filling) = (self.layout(), &self.filling);
+        if prepared.iter().any(|plan| matches!(plan.destination, WriteTarget::OldBase { .. } | WriteTarget::Base)) {
+            // Once a base is overwritten, a restart must find the log under the name that forbids dropping it.
+            durable::sync_folder(layout.folder())?;
+        }
         run_parallel(self.disks_at_once, &prepared, |plan| plan.write(layout, digest, filling))?;
         Ok(prepared.into_iter().map(|plan| plan.entry).collect())
     }

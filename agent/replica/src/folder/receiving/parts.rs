@@ -61,7 +61,7 @@ impl ReplicaStore {
         if std::mem::take(&mut self.manifest.filling).is_empty() { Ok(()) } else { self.save_manifest() }
     }
 
-    /// Removes the `parts` file once a point has completed the transfer. The caller must sync the folder.
+    /// Removes the `parts` file once a point has completed the transfer. If the file returns, it is obsolete.
     pub(super) fn remove_finished_parts(&mut self) -> Result<(), Refusal> {
         if self.parts.is_some() && self.last_part().is_none() {
             durable::remove(&self.layout().path(PARTS))?;

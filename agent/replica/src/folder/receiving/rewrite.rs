@@ -35,7 +35,8 @@ fn overwrites_in_place(folder: &Path) -> bool {
 }
 
 impl ReplicaStore {
-    /// Decides whether `set` overwrites the bases in place, and records that durably. A started rewrite continues.
+    /// Decides whether `set` overwrites the bases in place, and records that. A started rewrite continues. The
+    /// caller must sync the folder before it writes to a base.
     pub(super) fn begin_rewrite(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let marker = self.layout().path(REWRITING);
         if !self.rewriting {
@@ -50,10 +51,10 @@ impl ReplicaStore {
             }
             self.rewriting = true;
         }
-        durable::sync_folder(self.layout().folder())
+        Ok(())
     }
 
-    /// Ends a rewrite once its point is listed. The caller must sync the folder.
+    /// Ends a rewrite once its point is listed. Staging the next change set makes that durable.
     pub(super) fn end_rewrite(&mut self) -> Result<(), Refusal> {
         self.rewriting = false;
         durable::remove(&self.layout().path(REWRITING))

@@ -16,8 +16,8 @@ use super::fill::DiskContent;
 use super::parts::follows_part;
 use crate::codes;
 use crate::folder::chain;
-use crate::folder::layout::{Layout, STAGED, point_name};
-use crate::folder::manifest::Manifest;
+use crate::folder::layout::{APPLYING, Layout, STAGED, point_name};
+use crate::folder::manifest::{Manifest, PointEntry};
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
 use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
@@ -60,6 +60,15 @@ impl Staging {
 
     pub(in crate::folder) fn is_complete(&self) -> bool {
         self.is_complete
+    }
+
+    /// Repeats the rename that starts a commit, if a power failure undid it although the point was listed. The rest of
+    /// the commit then records the rewind point.
+    pub(in crate::folder) fn resume_commit(layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
+        let path = layout.path(STAGED);
+        let tip = ChangeSetReader::open(&path).ok().and_then(|log| Some(log.change_set()?.tip));
+        let is_listed = tip.is_some() && tip == manifest.newest().map(PointEntry::tip);
+        if is_listed { durable::rename(&path, &layout.path(APPLYING)) } else { Ok(()) }
     }
 
     /// Recovers the change set that an earlier process left staged. Removes an unreadable or outdated log.
