@@ -173,7 +173,7 @@ impl ReplicaStore {
         self.recover_rewrite()?;
         self.load_parts();
         // Check for external changes before applying anything on top of the files.
-        if let Err(refusal) = self.detect_external_changes() {
+        if let Err(refusal) = self.accept_interrupted_work().and_then(|()| self.detect_external_changes()) {
             self.fault = Some(refusal);
         }
         let applying = layout.path(APPLYING);

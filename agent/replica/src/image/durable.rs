@@ -207,6 +207,11 @@ pub fn replace_lightly(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
     replace_atomically(path, bytes, AfterPowerCut::Anything)
 }
 
+/// Replaces a file without syncing its directory. A power failure leaves the old content or the new.
+pub(crate) fn replace_whole(path: &Path, bytes: &[u8]) -> Result<(), Refusal> {
+    replace_atomically(path, bytes, AfterPowerCut::OldOrNew)
+}
+
 /// Makes the file read-only, or writable by its owner.
 pub fn set_read_only(path: &Path, read_only: bool) -> Result<(), Refusal> {
     let mode = if read_only { READ_ONLY_MODE } else { WRITABLE_MODE };

@@ -4,7 +4,7 @@
 //! The state describes these particular files, so it is stored separately and never copied to another node. Losing it
 //! loses no point: the files are simply verified again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use landfall_proto::Refusal;
@@ -75,9 +75,10 @@ impl Proofs {
         durable::replace(&layout.path(PROOFS), &self.to_json())
     }
 
-    /// Saves the state without syncing. If a power failure loses the new stamps, the files are verified again.
+    /// Saves the state without syncing the folder. If a power failure brings back the old stamps, the files are verified
+    /// again in the background.
     pub fn save_lightly(&self, layout: &Layout) -> Result<(), Refusal> {
-        durable::replace_lightly(&layout.path(PROOFS), &self.to_json())
+        durable::replace_whole(&layout.path(PROOFS), &self.to_json())
     }
 
     fn to_json(&self) -> Vec<u8> {
@@ -118,6 +119,28 @@ impl Proofs {
         changed
     }
 
+    /// Records the stamps of the files that the store may have written just before a crash, and returns their names.
+    ///
+    /// The store creates and renames files, but modifies none in place except `written_bases`. Returns nothing if all
+    /// files are new, as in a folder that was restored from a backup.
+    pub(in crate::folder) fn accept_own_writes(
+        &mut self,
+        layout: &Layout,
+        manifest: &Manifest,
+        written_bases: &[String],
+    ) -> Result<Vec<String>, Refusal> {
+        let mut current = self.clone();
+        let mut files = current.stamp(layout, manifest)?;
+        let inodes: BTreeSet<u64> = self.stamps.values().map(|stamp| stamp.inode).collect();
+        let is_same_folder = current.stamps.values().any(|stamp| inodes.contains(&stamp.inode));
+        let inode = |proofs: &Self, name: &String| proofs.stamps.get(name).map(|stamp| stamp.inode);
+        files.retain(|name| {
+            is_same_folder && (inode(self, name) != inode(&current, name) || written_bases.contains(name))
+        });
+        self.stamps.extend(current.stamps.into_iter().filter(|(name, _)| files.contains(name)));
+        Ok(files)
+    }
+
     /// Records the current stamps of all files of the listed points. Returns the files that are changed or new.
     pub fn stamp(&mut self, layout: &Layout, manifest: &Manifest) -> Result<Vec<String>, Refusal> {
         let (mut current, mut changed) = (BTreeMap::new(), Vec::new());
@@ -127,7 +150,8 @@ impl Proofs {
                     continue;
                 }
                 let Some(stamp) = FileStamp::of(&layout.path(&name))? else { continue };
-                if self.stamps.get(&name) != Some(&stamp) {
+                // A file system can get another device number whenever it is mounted.
+                if self.stamps.get(&name).is_none_or(|old| *old != FileStamp { device: old.device, ..stamp }) {
                     changed.push(name.clone());
                 }
                 current.insert(name, stamp);
