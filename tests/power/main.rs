@@ -10,6 +10,7 @@
 
 mod content;
 mod copying;
+mod full_disk;
 mod growth;
 mod matrix;
 mod own_disks;

@@ -28,6 +28,10 @@ pub fn vm() -> VmId {
     "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap()
 }
 
+pub fn epochs() -> Epochs {
+    Epochs { assignment: Epoch::from_number(7), cluster: Fingerprint([1; 32]), sender: SenderEpoch::from_number(3) }
+}
+
 /// The newest points that the store has spoken of.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Said {
@@ -68,11 +72,7 @@ impl Holder {
     }
 
     pub fn receive_into(&mut self, store: &mut ReplicaStore, last: u64, said: &mut Said) -> Result<(), Refusal> {
-        let epochs = Epochs {
-            assignment: Epoch::from_number(7),
-            cluster: Fingerprint([1; 32]),
-            sender: SenderEpoch::from_number(3),
-        };
+        let epochs = epochs();
         store.set_recovery_points(self.keep)?;
         loop {
             if store.state().staged_whole {

@@ -68,22 +68,29 @@ impl ReplicaStore {
         self.ensure_not_frozen()?;
         self.detect_external_changes()?;
         self.is_session_stale = true;
+        if durable::free_bytes(self.folder())? < MANIFEST_SPACE_BYTES {
+            self.make_space_for_manifest()?;
+        }
         let number = self.fork_number()?;
         let surplus = self.surplus(own_points)?;
         let is_kept = |point: &PointEntry| !surplus.points.contains(&point.sequence);
-        let Some(newest) = self.manifest.newest().filter(|newest| !is_kept(newest)).cloned() else {
+        if self.manifest.newest().is_none_or(is_kept) {
             self.change_points(|points| points.retain(is_kept))?;
             self.remove_unused_files()?;
             return self.apply_retention().map(|()| surplus);
-        };
-        // On a full disk, delete the indexes to make space for the new manifest. They are rebuilt on demand.
-        let is_full = durable::free_bytes(self.folder())? < MANIFEST_SPACE_BYTES;
-        for disk in newest.disks.iter().filter(|_| is_full) {
-            self.trusted_indexes.remove(&disk.target);
-            durable::remove(&self.layout().index(&disk.target))?;
         }
         let last = self.manifest.points.iter().rfind(|point| point.sequence >= own_points.fork && is_kept(point));
         let from = last.map_or(own_points.start, |point| PointName { sequence: point.sequence, root: point.root });
         self.fork_without(from, number, &surplus.points).map(|()| surplus)
+    }
+
+    /// Deletes the indexes, which are rebuilt on demand, and any pending change set, whose data the VM's images have too.
+    /// On a full disk, that change set could never be applied, and would block the pruning.
+    fn make_space_for_manifest(&mut self) -> Result<(), Refusal> {
+        self.trusted_indexes.clear();
+        for disk in self.manifest.newest().iter().flat_map(|newest| &newest.disks) {
+            durable::remove(&self.layout().index(&disk.target))?;
+        }
+        if self.rewriting { Ok(()) } else { self.drop_unlisted_data() }
     }
 }

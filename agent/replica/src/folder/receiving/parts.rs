@@ -162,6 +162,11 @@ impl ReplicaStore {
         if !is_part && (self.last_part().is_none() || self.state().staged_whole) {
             return Ok(());
         }
+        self.drop_unlisted_data()
+    }
+
+    /// Drops all parts and any pending change set, which must not have modified a file of a listed point.
+    pub(in crate::folder) fn drop_unlisted_data(&mut self) -> Result<(), Refusal> {
         self.drop_staged()?;
         // Remove the `parts` file first, so that a partly overwritten base never counts as complete.
         durable::remove(&self.layout().path(PARTS))?;
