@@ -6,6 +6,7 @@
 mod costs;
 mod guests;
 mod huge;
+mod requests;
 
 use std::fs;
 

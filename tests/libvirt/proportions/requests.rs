@@ -1,0 +1,88 @@
+//! R20 on hard disks, where a cycle costs write requests and syncs rather than bytes.
+
+use std::fs;
+
+use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::volume::Volume;
+use landfall_replica::folder::Manifest;
+
+use crate::machine::{Disk, Machine, image, path, uuid};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
+
+const TEST: &str = "a cycle takes few write requests";
+const VM: &str = "db";
+const CYCLES: u64 = 6;
+/// What one of 50 VMs that change 100 GiB a day writes in 30 s, in pieces of 16 KiB.
+const WRITES: u64 = 45;
+const DISK_PIECES: u64 = (1 << 30) / (16 << 10);
+
+/// Returns how many write requests and cache flushes `device` has completed. The kernel counts a flush as a write too.
+fn requests(device: &str) -> [u64; 2] {
+    let counts = fs::read_to_string(format!("/sys/block/{}/stat", device.trim_start_matches("/dev/"))).unwrap();
+    let counts: Vec<u64> = counts.split_whitespace().map(|count| count.parse().unwrap()).collect();
+    [counts[4], counts[15]]
+}
+
+#[test]
+fn a_cycle_takes_few_write_requests_and_syncs_at_the_replica_host() {
+    let Some(site) = crate::site(TEST, &["p1", "r1"]) else { return };
+    let Some(volume) = Volume::new(TEST, 8 << 30) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
+    let [p, r] = [(home, P_CAP), (away, R_CAP)].map(|(host, cap)| {
+        let mut spec = node(&site, host);
+        // With the real intervals, a cycle runs when the test resumes replication, and its point does not stay.
+        spec.config.remove("testing");
+        Cluster::of(program.clone(), host.name(), cap).spec(spec).create()
+    });
+    let storage = r.first().storage_path();
+    fs::create_dir_all(&storage).unwrap();
+    away.run("mkfs.ext4", &["-q", "-E", "lazy_journal_init=1,nodiscard", &volume.device]);
+    away.run("mount", &["-o", "noinit_itable", &volume.device, path(&storage)]);
+    for cluster in [&p, &r] {
+        cluster.start_agents();
+        cluster.form();
+    }
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let machine = Machine::at(&site, home, VM);
+    let file = machine.folder.join("vda.qcow2");
+    image(&["create", "-f", "qcow2", path(&file), "1G"]);
+    machine.define(&[Disk::of("vda", &file)], "");
+    machine.start();
+    let enable = ["vm", "enable", VM, "--to", R_CAP, "--frequency", "300", "--recovery-points", "12"];
+    eventually(LONG, "protection", || p.first().try_cli(enable));
+
+    let folder = away.root().join(storage.strip_prefix("/").unwrap()).join(uuid(VM));
+    let newest = || Manifest::load(&folder.join("manifest")).unwrap().and_then(|mut manifest| manifest.points.pop());
+    eventually(LONG, "the first point", || newest().is_some());
+    let mut written = 0;
+    // Returns what the replica host has spent from the start of a cycle until its point is listed and on disk.
+    let mut cycle = |writes: u64| {
+        p.first().cli(["vm", "pause", VM]);
+        eventually(LONG, "the pause", || p.first().cli(["vm", "show", VM])["activity"] == "paused");
+        for _ in 0..writes {
+            written += 1;
+            machine.io("vda", &format!("write -q -P 7 {} 16k", (written * 40_503 % DISK_PIECES) << 14));
+        }
+        away.run("sync", &["-f", path(&storage)]);
+        let (point, before) = (newest().unwrap(), requests(&volume.device));
+        p.first().cli(["vm", "resume", VM]);
+        let is_next =
+            || newest().is_some_and(|new| new.sequence > point.sequence && (new.root == point.root) == (writes == 0));
+        eventually(LONG, "the next point", is_next);
+        // The store answers only once the commit has ended.
+        r.first().cli(["point", "list", VM]);
+        away.run("sync", &["-f", path(&storage)]);
+        let after = requests(&volume.device);
+        [after[0] - before[0], after[1] - before[1]]
+    };
+    cycle(WRITES);
+    for (writes, limits) in [(WRITES, [60, 30]), (0, [30, 15])] {
+        let spent: Vec<[u64; 2]> = (0..CYCLES).map(|_| cycle(writes)).collect();
+        println!("{writes} writes take these write requests and flushes: {spent:?}");
+        // The storage probe writes every second, so the quickest cycle is the most accurate.
+        let least = [0, 1].map(|kind| spent.iter().map(|counts| counts[kind]).min().unwrap());
+        assert!(least[0] <= limits[0] && least[1] <= limits[1], "{writes} writes: {spent:?}");
+    }
+}
