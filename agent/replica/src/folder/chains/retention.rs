@@ -147,23 +147,18 @@ impl ReplicaStore {
         expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
 
-    /// Unlists the points without `stays` that are neither the newest nor pinned, and passes their byte counts and
-    /// their need for verification to the next listed point. The caller must save the manifest.
+    /// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
+    /// next listed point. The caller must save the manifest.
     pub(in crate::folder) fn unlist_transient_points(&mut self) {
         let mut points = std::mem::take(&mut self.manifest.points);
         let newest = points.last().map(|point| point.sequence);
         let mut unlisted_bytes = 0;
-        let mut is_suspect = false;
         points.retain_mut(|point| {
             let stays_listed = point.stays || Some(point.sequence) == newest || self.shared.is_pinned(point.sequence);
             if stays_listed {
                 point.bytes += std::mem::take(&mut unlisted_bytes);
-                if std::mem::take(&mut is_suspect) {
-                    self.proofs.of_mut(point).suspect = true;
-                }
             } else {
                 unlisted_bytes += point.bytes;
-                is_suspect |= self.proofs.of(point).is_some_and(|proof| proof.suspect);
             }
             stays_listed
         });

@@ -12,7 +12,7 @@ use landfall_proto::Refusal;
 
 use super::proofs::Proof;
 use crate::folder::chains::chain;
-use crate::folder::layout::APPLYING;
+use crate::folder::layout::LOGS;
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 
@@ -49,7 +49,7 @@ impl ReplicaStore {
             point.disks.iter().filter_map(|disk| chain::chain(&layout, &disk.file).ok()).collect()
         };
         // A merge writes to the base below the oldest point's overlays, and a commit may reserve space in a base.
-        let is_applying = layout.path(APPLYING).exists();
+        let is_applying = LOGS.iter().any(|log| layout.path(log).exists());
         let oldest = self.manifest.points.first().map(chains).unwrap_or_default();
         let written = oldest.into_iter().filter(|names| names.len() > 1 || is_applying);
         let bases: Vec<String> = written.filter_map(|mut names| names.pop()).collect();
@@ -195,5 +195,9 @@ mod tests {
         assert_eq!((has_read, store.suspects()), (false, vec![2]), "replaced, as by a fold");
         primary.replicate(&mut store).unwrap();
         assert_eq!(store.suspects(), [3], "the point that has absorbed it");
+        store.set_recovery_points(0).unwrap();
+        primary.disks[0].1[0] ^= 1;
+        primary.replicate(&mut store).unwrap();
+        assert_eq!(store.suspects(), [4], "the point that has overwritten it");
     }
 }

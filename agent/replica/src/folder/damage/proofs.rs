@@ -100,8 +100,15 @@ impl Proofs {
         proof
     }
 
-    /// Drops the results of points that are no longer in `manifest`.
+    /// Drops the results of points that are no longer in `manifest`. If one was suspect, the next point becomes suspect,
+    /// because it is built on the same data.
     pub fn trim(&mut self, manifest: &Manifest) {
+        let suspects = self.points.iter().filter(|(_, proof)| proof.suspect).map(|(sequence, _)| *sequence);
+        for unlisted in suspects.filter(|sequence| manifest.point(*sequence).is_none()).collect::<Vec<_>>() {
+            if let Some(next) = manifest.points.iter().find(|point| point.sequence > unlisted) {
+                self.of_mut(next).suspect = true;
+            }
+        }
         self.points.retain(|sequence, _| manifest.point(*sequence).is_some());
     }
 
