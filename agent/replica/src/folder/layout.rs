@@ -9,8 +9,8 @@ use landfall_proto::id::DiskTarget;
 use crate::image::qcow2::InspectionCache;
 use crate::image::{durable, hash_log};
 
-/// Maximum expected number of files in a folder: two for each of 256 disks in 25 points, plus a margin.
-pub const FILES_MAX: usize = 16_384;
+/// Maximum expected number of files in a folder: three for each of 256 disks in 25 points, plus a margin.
+pub const FILES_MAX: usize = 24_576;
 
 /// The file that lists the recovery points.
 pub const MANIFEST: &str = "manifest";

@@ -147,12 +147,14 @@ impl Import {
         let listed: BTreeSet<&(String, u64)> = files.iter().collect();
         let (mut kept, mut any_removed) = (BTreeSet::new(), false);
         for file in self.files.iter().filter(|(name, _)| name != MANIFEST) {
-            if listed.contains(file) {
+            // A new record can overwrite a torn one, so a hash log of the same size may have changed.
+            let is_hash_log = file.0.ends_with(hash_log::SUFFIX);
+            if listed.contains(file) && !is_hash_log {
                 kept.insert(file.0.clone());
             } else {
                 durable::remove(&self.layout.path(&file.0))?;
                 // These two only grow, which leaves the verified points as they were.
-                any_removed |= !is_journal_metadata(&file.0) && !file.0.ends_with(hash_log::SUFFIX);
+                any_removed |= !is_journal_metadata(&file.0) && !is_hash_log;
             }
         }
         if any_removed {

@@ -68,6 +68,10 @@ impl Replica {
             }
             assert!(import.check().unwrap().is_empty());
         };
+        // As after a crash during an append: the next record fits into the log without enlarging it.
+        if let Ok(log) = fs::OpenOptions::new().write(true).open(self.log()) {
+            log.set_len(log.metadata().unwrap().len() + 50_000).unwrap();
+        }
         let mut first = self.store.copy_source(false).unwrap();
         let mut import = Import::begin(&to, VM, first.listing().clone()).unwrap();
         fetch(&mut import, &mut first);
