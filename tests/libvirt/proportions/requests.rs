@@ -1,26 +1,37 @@
 //! R20 on hard disks, where a cycle costs write requests and syncs rather than bytes.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use landfall_kit::process::{Cluster, eventually, pair};
 use landfall_kit::volume::Volume;
-use landfall_replica::folder::Manifest;
+use landfall_replica::folder::{Manifest, PointEntry};
 
 use crate::machine::{Disk, Machine, image, path, uuid};
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
 
 const TEST: &str = "a cycle takes few write requests";
 const VM: &str = "db";
-const CYCLES: u64 = 6;
+const CYCLES: u32 = 8;
 /// What one of 50 VMs that change 100 GiB a day writes in 30 s, in pieces of 16 KiB.
 const WRITES: u64 = 45;
 const DISK_PIECES: u64 = (1 << 30) / (16 << 10);
 
-/// Returns how many write requests and cache flushes `device` has completed. The kernel counts a flush as a write too.
-fn requests(device: &str) -> [u64; 2] {
+/// Returns how many write requests and cache flushes `device` has completed.
+fn requests(device: &str) -> [f64; 2] {
     let counts = fs::read_to_string(format!("/sys/block/{}/stat", device.trim_start_matches("/dev/"))).unwrap();
-    let counts: Vec<u64> = counts.split_whitespace().map(|count| count.parse().unwrap()).collect();
+    let counts: Vec<f64> = counts.split_whitespace().map(|count| count.parse().unwrap()).collect();
     [counts[4], counts[15]]
+}
+
+/// Returns the [`requests`] of `work`, including those for data that it leaves in the page cache, and its seconds.
+fn measure(device: &str, sync: &dyn Fn(), work: impl FnOnce()) -> ([f64; 2], f64) {
+    sync();
+    let (before, start) = (requests(device), Instant::now());
+    work();
+    sync();
+    let after = requests(device);
+    ([after[0] - before[0], after[1] - before[1]], start.elapsed().as_secs_f64())
 }
 
 #[test]
@@ -57,7 +68,6 @@ fn a_cycle_takes_few_write_requests_and_syncs_at_the_replica_host() {
     let newest = || Manifest::load(&folder.join("manifest")).unwrap().and_then(|mut manifest| manifest.points.pop());
     eventually(LONG, "the first point", || newest().is_some());
     let mut written = 0;
-    // Returns what the replica host has spent from the start of a cycle until its point is listed and on disk.
     let mut cycle = |writes: u64| {
         p.first().cli(["vm", "pause", VM]);
         eventually(LONG, "the pause", || p.first().cli(["vm", "show", VM])["activity"] == "paused");
@@ -65,24 +75,19 @@ fn a_cycle_takes_few_write_requests_and_syncs_at_the_replica_host() {
             written += 1;
             machine.io("vda", &format!("write -q -P 7 {} 16k", (written * 40_503 % DISK_PIECES) << 14));
         }
-        away.run("sync", &["-f", path(&storage)]);
-        let (point, before) = (newest().unwrap(), requests(&volume.device));
+        let point = newest().unwrap();
         p.first().cli(["vm", "resume", VM]);
-        let is_next =
-            || newest().is_some_and(|new| new.sequence > point.sequence && (new.root == point.root) == (writes == 0));
-        eventually(LONG, "the next point", is_next);
-        // The store answers only once the commit has ended.
-        r.first().cli(["point", "list", VM]);
-        away.run("sync", &["-f", path(&storage)]);
-        let after = requests(&volume.device);
-        [after[0] - before[0], after[1] - before[1]]
+        let is_next = |new: PointEntry| new.sequence > point.sequence && (new.root == point.root) == (writes == 0);
+        eventually(LONG, "the next point", || newest().is_some_and(is_next));
     };
     cycle(WRITES);
-    for (writes, limits) in [(WRITES, [60, 30]), (0, [30, 15])] {
-        let spent: Vec<[u64; 2]> = (0..CYCLES).map(|_| cycle(writes)).collect();
-        println!("{writes} writes take these write requests and flushes: {spent:?}");
-        // The storage probe writes every second, so the quickest cycle is the most accurate.
-        let least = [0, 1].map(|kind| spent.iter().map(|counts| counts[kind]).min().unwrap());
-        assert!(least[0] <= limits[0] && least[1] <= limits[1], "{writes} writes: {spent:?}");
+    let sync = || drop(away.run("sync", &["-f", path(&storage)]));
+    // The agent probes its storage every second, with or without VMs.
+    let (probes, probed_for) = measure(&volume.device, &sync, || std::thread::sleep(Duration::from_secs(8)));
+    for (writes, limits) in [(WRITES, [60.0, 22.0]), (0, [16.0, 10.0])] {
+        let (spent, seconds) = measure(&volume.device, &sync, || (0..CYCLES).for_each(|_| cycle(writes)));
+        let each = [0, 1].map(|kind| (spent[kind] - probes[kind] * seconds / probed_for) / f64::from(CYCLES));
+        println!("a cycle of {writes} writes takes {:.0} write requests and {:.0} cache flushes", each[0], each[1]);
+        assert!(each[0] <= limits[0] && each[1] <= limits[1], "{writes} writes: {each:?}");
     }
 }

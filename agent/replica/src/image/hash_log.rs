@@ -29,7 +29,7 @@ use super::tree::Hash;
 
 /// What is appended to the name of a leaf hash file to get the name of its log.
 pub const SUFFIX: &str = ".hashlog";
-/// Maximum size of a log, which every reader loads. It holds about 15,000 scattered writes.
+/// Maximum size of a log, which every reader loads. It holds about 15,000 scattered overwrites.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of changed blocks in a record (32 MiB). More are mostly adjacent, and so are cheap to write in place.
 pub const RECORD_BLOCKS_MAX: u64 = 8192;
