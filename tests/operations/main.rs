@@ -102,15 +102,25 @@ fn can_boot_boxes() -> bool {
 
 #[test]
 fn hosts_with_their_own_kernels_live_through_a_disaster_under_apparmor() {
-    disaster_under("apparmor");
+    run_on_emulated_hosts("story", "apparmor");
 }
 
 #[test]
 fn hosts_with_their_own_kernels_live_through_a_disaster_under_selinux() {
-    disaster_under("selinux");
+    run_on_emulated_hosts("story", "selinux");
 }
 
-fn disaster_under(security: &str) {
+#[test]
+fn hosts_with_different_processors_keep_the_writes_of_a_guest_under_kvm() {
+    let guest = format!("{FETCHED}/libvirt/packages");
+    if !Path::new(&guest).exists() {
+        return say_skipped("a guest under KVM", "it needs a kernel, which ./test --all fetches");
+    }
+    run_on_emulated_hosts("kvm", &guest);
+}
+
+/// Packages the program, and runs a script of `tests/operations/hosts` with `argument` as its last one.
+fn run_on_emulated_hosts(script: &str, argument: &str) {
     let image = format!("{FETCHED}/operations/hosts");
     if !rustix::process::geteuid().is_root() || !Path::new(&image).join("root.raw").exists() {
         return say_skipped("hosts with their own kernels", "they need root, and the image that ./test --slow makes");
@@ -120,8 +130,8 @@ fn disaster_under(security: &str) {
     assert!(built.status.success(), "{built:?}");
     let packages = String::from_utf8(built.stdout).unwrap();
     let mut story = Command::new("unshare");
-    story.args(["--net", "tests/operations/hosts/story", &image]).arg(work.path());
-    succeeds(story.args([packages.lines().next().unwrap(), security]));
+    story.args(["--net", &format!("tests/operations/hosts/{script}"), &image]).arg(work.path());
+    succeeds(story.args([packages.lines().next().unwrap(), argument]));
 }
 
 #[test]
