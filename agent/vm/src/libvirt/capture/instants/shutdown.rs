@@ -28,7 +28,7 @@ impl Instants {
             let job = if in_memory { self.track_shutdown(id, vm).await.inspect_err(warn_resync).ok() } else { None };
             Ok((Source::Shutdown(job.map(Box::new)), id, 0))
         };
-        self.run_locked(id, vm, hold, begin).await.inspect_err(warn_resync).ok()
+        self.run_locked(id, vm, hold, Box::pin(begin)).await.inspect_err(warn_resync).ok()
     }
 
     async fn track_shutdown(&self, id: FreezeId, vm: VmId) -> Result<ShutdownJob, Refusal> {
