@@ -5,15 +5,13 @@
 //! as *doubted*, and the next change set must be a resync. Older points are marked as suspect, to be verified
 //! soon.
 //!
-//! A crash can lose the stamps of the store's own last writes. Reading terabytes then would delay a failover by hours,
-//! so changes that the store may have made itself only mark the points as suspect.
+//! A crash can lose the stamps of the store's own last writes. Reading terabytes then would delay a failover by hours.
+//! The store therefore announces each change to an existing file, and takes a file without a stamp for one of its own.
 
 use landfall_proto::Refusal;
 
 use super::proofs::Proof;
 use crate::folder::chains::chain;
-use crate::folder::layout::LOGS;
-use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;
 
 impl ReplicaStore {
@@ -38,31 +36,23 @@ impl ReplicaStore {
         self.verify_changed_files().inspect_err(|_| self.proofs = before)
     }
 
-    /// Marks the points as suspect whose files an interrupted commit, fold or merge may have changed, and accepts those
-    /// changes. Call when the store is opened. Reads no disk data.
+    /// Records that this store is about to write or replace the file `name` of a point.
+    pub(in crate::folder) fn announce_write(&mut self, name: &str) {
+        // A full disk must not stop the merge that frees space. Without the record, a crash only costs a verification.
+        if self.proofs.announce_write(name)
+            && let Err(refusal) = self.proofs.save_lightly(self.layout())
+        {
+            tracing::debug!(vm = %self.manifest.vm, %refusal, "failed to save the verification state before a write");
+        }
+    }
+
+    /// Accepts the changes of a commit, fold or merge that a crash has interrupted. Call when the store is opened.
     pub(in crate::folder) fn accept_interrupted_work(&mut self) -> Result<(), Refusal> {
-        if self.rewriting {
-            return Ok(());
-        }
         let layout = self.layout().clone();
-        let chains = |point: &PointEntry| -> Vec<Vec<String>> {
-            point.disks.iter().filter_map(|disk| chain::chain(&layout, &disk.file).ok()).collect()
-        };
-        // A merge writes to the base below the oldest point's overlays, and a commit may reserve space in a base.
-        let is_applying = LOGS.iter().any(|log| layout.path(log).exists());
-        let oldest = self.manifest.points.first().map(chains).unwrap_or_default();
-        let written = oldest.into_iter().filter(|names| names.len() > 1 || is_applying);
-        let bases: Vec<String> = written.filter_map(|mut names| names.pop()).collect();
-        let accepted = self.proofs.accept_own_writes(&layout, &self.manifest, &bases)?;
-        if accepted.is_empty() {
-            return Ok(());
+        if !self.rewriting && self.proofs.accept_own_writes(&layout, &self.manifest)? {
+            self.proofs.save_lightly(&layout)?;
         }
-        for point in &self.manifest.points {
-            if chains(point).iter().flatten().any(|name| accepted.contains(name)) {
-                self.proofs.of_mut(point).suspect = true;
-            }
-        }
-        self.proofs.save_lightly(&layout)
+        Ok(())
     }
 
     /// Accepts metadata-only changes while a test, failover or branch uses the files. libvirt changes the SELinux label
@@ -165,7 +155,8 @@ mod tests {
                 let is_done = store.commit().is_ok() && store.fault().is_none();
                 let has_read;
                 (store, has_read) = reopen(store);
-                assert!(!has_read, "keeping {keep}, step {step}");
+                let newest = store.manifest().newest().unwrap().sequence;
+                assert!(!has_read && !store.is_touched(newest), "keeping {keep}, step {step}");
                 if store.state().staged_whole {
                     store.commit().unwrap();
                 }
@@ -178,26 +169,27 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_changed_while_the_store_was_closed_is_verified_at_once_or_soon() {
-        let (_folder, mut primary, store) = setup(&[200_000], 1);
+    fn a_file_that_another_program_changed_while_the_store_was_closed_is_verified() {
+        let (_folder, _, store) = setup(&[200_000], 1);
         let base = store.folder().join(&store.manifest().points[0].disks[0].file);
         File::open(&base).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let (mut store, has_read) = reopen(store);
+        let (store, has_read) = reopen(store);
         assert!(has_read, "modified in place");
+        fs::copy(&base, base.with_extension("copy")).unwrap();
+        fs::rename(base.with_extension("copy"), &base).unwrap();
+        let (store, has_read) = reopen(store);
+        assert!(has_read, "replaced");
+        assert!(!reopen(store).1);
+    }
 
-        primary.stays_every = u64::MAX;
-        primary.disks[0].1[0] ^= 1;
-        primary.replicate(&mut store).unwrap();
-        let overlay = store.folder().join(&store.manifest().points[1].disks[0].file);
-        fs::copy(&overlay, base.with_extension("copy")).unwrap();
-        fs::rename(base.with_extension("copy"), overlay).unwrap();
-        let (mut store, has_read) = reopen(store);
-        assert_eq!((has_read, store.suspects()), (false, vec![2]), "replaced, as by a fold");
-        primary.replicate(&mut store).unwrap();
-        assert_eq!(store.suspects(), [3], "the point that has absorbed it");
+    #[test]
+    fn a_suspect_point_passes_its_mark_to_the_point_that_replaces_it() {
+        let (_folder, mut primary, mut store) = setup(&[200_000], 1);
         store.set_recovery_points(0).unwrap();
+        let first = store.manifest().points[0].clone();
+        store.proofs.of_mut(&first).suspect = true;
         primary.disks[0].1[0] ^= 1;
         primary.replicate(&mut store).unwrap();
-        assert_eq!(store.suspects(), [4], "the point that has overwritten it");
+        assert_eq!(store.suspects(), [2]);
     }
 }

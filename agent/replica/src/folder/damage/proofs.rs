@@ -4,7 +4,7 @@
 //! The state describes these particular files, so it is stored separately and never copied to another node. Losing it
 //! loses no point: the files are simply verified again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use landfall_proto::Refusal;
@@ -20,6 +20,9 @@ use crate::image::skip::FileStamp;
 /// Maximum damaged ranges recorded per point: enough for a diagnosis, and to repair a bad sector's damage.
 /// Beyond it, each disk gets one range that covers the rest of its damage.
 pub const RANGES_MAX: usize = 256;
+
+/// The stamp of a file that the store itself is changing. No real file has it.
+const BEING_WRITTEN: FileStamp = FileStamp { size: 0, device: 0, inode: 0, mtime_nanos: 0, ctime_nanos: 0 };
 
 /// The verification state of a replica's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +78,7 @@ impl Proofs {
         durable::replace(&layout.path(PROOFS), &self.to_json())
     }
 
-    /// Saves the state without syncing the folder. If a power failure brings back the old stamps, the files are verified
-    /// again in the background.
+    /// Saves the state without syncing the folder. A power failure may bring back the previous state.
     pub fn save_lightly(&self, layout: &Layout) -> Result<(), Refusal> {
         durable::replace_whole(&layout.path(PROOFS), &self.to_json())
     }
@@ -126,26 +128,27 @@ impl Proofs {
         changed
     }
 
-    /// Records the stamps of the files that the store may have written just before a crash, and returns their names.
-    ///
-    /// The store creates and renames files, but modifies none in place except `written_bases`. Returns nothing if all
-    /// files are new, as in a folder that was restored from a backup.
+    /// Notes that the store is about to write or replace the file `name`. Returns false if that is known already.
+    pub(in crate::folder) fn announce_write(&mut self, name: &str) -> bool {
+        self.stamps.insert(name.to_owned(), BEING_WRITTEN) != Some(BEING_WRITTEN)
+    }
+
+    /// Records the stamps that a crash has lost: those of new files, and of files whose write was announced. Returns true
+    /// if there were any. Without any earlier stamp, nothing is known about the files, and none is accepted.
     pub(in crate::folder) fn accept_own_writes(
         &mut self,
         layout: &Layout,
         manifest: &Manifest,
-        written_bases: &[String],
-    ) -> Result<Vec<String>, Refusal> {
-        let mut current = self.clone();
-        let mut files = current.stamp(layout, manifest)?;
-        let inodes: BTreeSet<u64> = self.stamps.values().map(|stamp| stamp.inode).collect();
-        let is_same_folder = current.stamps.values().any(|stamp| inodes.contains(&stamp.inode));
-        let inode = |proofs: &Self, name: &String| proofs.stamps.get(name).map(|stamp| stamp.inode);
-        files.retain(|name| {
-            is_same_folder && (inode(self, name) != inode(&current, name) || written_bases.contains(name))
-        });
-        self.stamps.extend(current.stamps.into_iter().filter(|(name, _)| files.contains(name)));
-        Ok(files)
+    ) -> Result<bool, Refusal> {
+        if self.stamps.is_empty() {
+            return Ok(false);
+        }
+        let mut own = self.clone();
+        own.stamp(layout, manifest)?;
+        own.stamps.retain(|name, _| self.stamps.get(name).is_none_or(|stamp| *stamp == BEING_WRITTEN));
+        let has_any = !own.stamps.is_empty();
+        self.stamps.append(&mut own.stamps);
+        Ok(has_any)
     }
 
     /// Records the current stamps of all files of the listed points. Returns the files that are changed or new.
