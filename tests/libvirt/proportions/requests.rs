@@ -42,8 +42,8 @@ fn a_cycle_takes_few_write_requests_and_syncs_at_the_replica_host() {
     let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
     let [p, r] = [(home, P_CAP), (away, R_CAP)].map(|(host, cap)| {
         let mut spec = node(&site, host);
-        // With the real intervals, a cycle runs when the test resumes replication, and its point does not stay.
-        spec.config.insert("testing".to_owned(), "point_interval_ms = 3600000".parse::<toml::Table>().unwrap().into());
+        // With long intervals, a cycle runs when the test resumes replication, and its point does not stay.
+        spec.config.insert("testing".to_owned(), "point_interval_ms = 900000".parse::<toml::Table>().unwrap().into());
         Cluster::of(program.clone(), host.name(), cap).spec(spec).create()
     });
     let storage = r.first().storage_path();
