@@ -8,7 +8,7 @@
 //! A crash can lose the stamps of the store's own last writes. Reading terabytes then would delay a failover by hours.
 //! The store therefore announces each change to an existing file, and takes a file without a stamp for one of its own.
 
-use landfall_proto::Refusal;
+use landfall_proto::{Code, Refusal};
 
 use super::proofs::Proof;
 use crate::folder::chains::chain;
@@ -37,12 +37,14 @@ impl ReplicaStore {
     }
 
     /// Records that this store is about to write or replace the file `name` of a point.
-    pub(in crate::folder) fn announce_write(&mut self, name: &str) {
-        // A full disk must not stop the merge that frees space. Without the record, a crash only costs a verification.
-        if self.proofs.announce_write(name)
-            && let Err(refusal) = self.proofs.save_lightly(self.layout())
-        {
-            tracing::debug!(vm = %self.manifest.vm, %refusal, "failed to save the verification state before a write");
+    pub(in crate::folder) fn announce_write(&mut self, name: &str) -> Result<(), Refusal> {
+        if !self.proofs.announce_write(name) {
+            return Ok(());
+        }
+        match self.proofs.save_lightly(self.layout()) {
+            // This must not stop the merge that frees space. Without the record, a crash only costs a verification.
+            Err(refusal) if Code::of(&refusal) == Some(Code::DiskFull) => Ok(()),
+            saved => saved,
         }
     }
 

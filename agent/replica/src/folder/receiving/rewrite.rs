@@ -41,7 +41,7 @@ impl ReplicaStore {
         let marker = self.layout().path(REWRITING);
         if !self.rewriting {
             let Some(bases) = self.bases_to_rewrite(set, digest)? else { return Ok(()) };
-            bases.iter().for_each(|(_, entry)| self.announce_write(&entry.file));
+            bases.iter().try_for_each(|(_, entry)| self.announce_write(&entry.file))?;
             if let Err(refusal) = bases.iter().try_for_each(|(disk, entry)| self.reserve_in_base(*disk, entry, digest))
             {
                 tracing::debug!(vm = %self.manifest.vm, %refusal, "the change set is stored as an overlay");
