@@ -256,17 +256,29 @@ pub(crate) async fn dropped_data_warnings(
     let current_disks =
         reported.or_else(|| Some(context.node.state().sending(vm)?.vm)).map(|spec| spec.disks).unwrap_or_default();
     let snapshots = notes::snapshot_loss_warning(&context.node, vm).await;
-    let is_dropped =
-        |disk: &DiskTarget| is_disk_of_guest(disk.as_str()) && point_disks.iter().all(|(kept, _)| kept.target != *disk);
-    let dropped = current_disks.into_iter().map(|disk| disk.target).filter(is_dropped);
-    Ok(dropped
-        .map(|disk| {
-            format!(
+    let state = context.node.state();
+    let warning = |disk: DiskTarget| {
+        if point_disks.iter().all(|(kept, _)| kept.target != disk) {
+            return Some(format!(
                 "the VM will start without disk {disk}, which is not in that recovery point; the disk's image is kept"
+            ));
+        }
+        was_another_disk(&state, vm, &disk, number).then(|| {
+            format!(
+                "the VM will start with a different disk as {disk}, which had that name in the recovery point; the \
+                 present disk's image is kept"
             )
         })
-        .chain(snapshots)
-        .collect())
+    };
+    let guest_disks = current_disks.into_iter().map(|disk| disk.target).filter(|disk| is_disk_of_guest(disk.as_str()));
+    Ok(guest_disks.filter_map(warning).chain(snapshots).collect())
+}
+
+/// Returns true if `target` is known to have named a different disk of `vm` at point `number` than it does now.
+fn was_another_disk(state: &State, vm: VmId, target: &DiskTarget, number: u64) -> bool {
+    let [then, now] = [state.site.disks_at(vm, number), state.site.disk_rows(vm).next_back()]
+        .map(|row| Some(row?.disks.iter().find(|disk| disk.target == *target)?.id));
+    then.zip(now).is_some_and(|(then, now)| then != now)
 }
 
 /// Returns why each of a VM's recovery points is retained, both at this site and at its replica site.
