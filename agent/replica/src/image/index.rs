@@ -16,7 +16,7 @@
 //! An index is either written sequentially and renamed into place ([`IndexWriter`]), or patched in place
 //! ([`HashIndex::patch`]), in which case the caller clears or sets the root. An index is used only if it has the
 //! expected root, or a hash log leads there (`hash_log.rs`). Readers and writers need one buffer of [`BUFFER_BYTES`] for
-//! any disk size. All functions perform blocking I/O.
+//! any disk size, plus the changes from that log. All functions perform blocking I/O.
 
 use std::fs::File;
 use std::io;
