@@ -57,7 +57,8 @@ impl ReplicaStore {
     }
 
     /// Durably renames the completed file `draft` over the chain file named `layer`.
-    pub(in crate::folder) fn replace_layer(&self, layer: &str, draft: &Path) -> Result<(), Refusal> {
+    pub(in crate::folder) fn replace_layer(&mut self, layer: &str, draft: &Path) -> Result<(), Refusal> {
+        self.announce_write(layer)?;
         let _rename_guard = self.shared.lock_for_rename();
         durable::rename(draft, &self.layout().path(layer))?;
         durable::sync_folder(self.layout().folder())

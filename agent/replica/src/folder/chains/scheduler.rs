@@ -102,7 +102,6 @@ impl ReplicaStore {
         let mut bytes_left = FAILOVER_FOLD_BYTES_MAX;
         while let Some(mut job) = self.next_fold(&self.survey_chains(FoldPurpose::Room)?, bytes_left)? {
             let Outcome::Complete(file) = job.advance(&mut Budget(u64::MAX))? else { break };
-            self.announce_write(&job.layers[0])?;
             self.replace_layer(&job.layers[0], &file)?;
             bytes_left = bytes_left.saturating_sub(job.bytes);
             self.remove_unused_files()?;
@@ -140,7 +139,6 @@ impl ReplicaStore {
                     self.merge_queue.jobs.insert(index, job);
                 }
                 Outcome::Complete(file) => {
-                    self.announce_write(&job.layers[0])?;
                     self.replace_layer(&job.layers[0], &file)?;
                     survey = self.survey_chains(FoldPurpose::Routine)?;
                     let mut unused = job.layers.iter().filter(|name| !survey.contains(name));

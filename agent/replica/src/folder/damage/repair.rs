@@ -302,6 +302,7 @@ impl ReplicaStore {
         let layout = self.layout();
         let path = layout.path(&names[0]);
         let Some(below) = names.get(1) else {
+            self.announce_write(&names[0])?;
             durable::set_read_only(&path, false)?;
             let written = Base::open(&path, bytes).and_then(|base| {
                 base.write(patch.offset, &patch.data)?;

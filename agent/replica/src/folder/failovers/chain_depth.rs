@@ -52,8 +52,8 @@ impl ReplicaStore {
         self.merge_queue.abandon();
         self.shared.merge_later();
         let min_free = room::available(self.folder())? / 2;
-        let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free_space(min_free));
         let shortened = long_chains.iter().try_for_each(|names| {
+            let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free_space(min_free));
             let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
             let draft = self.fold_to_temporary(folded, &below[0], &mut progress)?;
             self.shared.abort_running_copies();
