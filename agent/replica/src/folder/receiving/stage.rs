@@ -66,7 +66,7 @@ impl Staging {
     /// the commit then records the rewind point.
     pub(in crate::folder) fn resume_commit(layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
         let path = layout.path(STAGED);
-        let tip = ChangeSetReader::open(&path).ok().and_then(|log| Some(log.change_set()?.tip));
+        let tip = logged_set(&path).map(|set| set.tip);
         let is_listed = tip.is_some() && tip == manifest.newest().map(PointEntry::tip);
         if is_listed { durable::rename(&path, &layout.path(APPLYING)) } else { Ok(()) }
     }
@@ -78,8 +78,7 @@ impl Staging {
             return Ok(None);
         }
         let newest = manifest.newest().map_or(0, |point| point.sequence);
-        let logged_set = ChangeSetReader::open(&path).ok().and_then(|log| log.change_set().cloned());
-        let Some(set) = logged_set.filter(|set| set.tip.point_number() > newest) else {
+        let Some(set) = logged_set(&path).filter(|set| set.tip.point_number() > newest) else {
             durable::remove(&path)?;
             return Ok(None);
         };
@@ -93,6 +92,11 @@ impl Staging {
             padding: 0,
         }))
     }
+}
+
+/// Returns the change set in the header of the log at `path`, or `None` if the log is missing or unreadable.
+fn logged_set(path: &Path) -> Option<ChangeSet> {
+    ChangeSetReader::open(path).ok()?.change_set().cloned()
 }
 
 /// Returns true if two change sets are equal apart from their resume position.
