@@ -37,15 +37,19 @@ impl PointTimers {
     }
 
     fn time_since_retained(&self, vm: VmId, manifest: &Manifest, interval: Duration, now: Time) -> Option<Duration> {
-        let last = manifest.points.iter().rev().find(|point| point.stays)?;
         let newest = manifest.newest()?;
-        let mut timer = self.0.lock();
-        let timer = timer.entry(vm).or_insert(LastRetained { sequence: 0, at: now, credited: Duration::ZERO });
-        if timer.sequence != last.sequence {
-            let credited = points::estimated_age(newest.taken_at, last.taken_at, interval);
-            *timer = LastRetained { sequence: last.sequence, at: now, credited };
+        let mut timers = self.0.lock();
+        match manifest.points.iter().rev().find(|point| point.stays) {
+            // Without older recovery points, a retained point expires in the next cycle, but its interval goes on.
+            _ if manifest.recovery_points == 0 && timers.contains_key(&vm) => {}
+            Some(last) if timers.get(&vm).is_none_or(|timer| timer.sequence != last.sequence) => {
+                let credited = points::estimated_age(newest.taken_at, last.taken_at, interval);
+                timers.insert(vm, LastRetained { sequence: last.sequence, at: now, credited });
+            }
+            Some(_) => {}
+            None => return None,
         }
-        Some(now.since(timer.at) + timer.credited)
+        timers.get(&vm).map(|timer| now.since(timer.at) + timer.credited)
     }
 
     /// Restarts the interval if the newest point in `manifest`, which was just committed, is retained.
@@ -60,5 +64,37 @@ impl PointTimers {
     /// Drops the timer of a replica that was closed.
     pub fn forget(&self, vm: VmId) {
         self.0.lock().remove(&vm);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::{Root, UnixMillis};
+    use landfall_proto::message::control::Consistency;
+    use landfall_replica::folder::PointEntry;
+
+    use super::*;
+
+    #[test]
+    fn the_interval_outlasts_its_point_only_if_no_older_points_are_wanted() {
+        let vm = VmId(uuid::Uuid::from_u128(1));
+        let timers = PointTimers::default();
+        let age = |recovery_points, sequence, stays| {
+            let newest = PointEntry {
+                sequence,
+                root: Root([0; 32]),
+                taken_at: UnixMillis(0),
+                consistency: Consistency::Crash,
+                bytes: 0,
+                stays,
+                disks: Vec::new(),
+            };
+            let manifest = Manifest { recovery_points, points: vec![newest], ..Manifest::empty(vm) };
+            let now = Time::default().after(Duration::from_secs(30 * sequence));
+            timers.time_since_retained(vm, &manifest, Duration::from_secs(3600), now).map(|age| age.as_secs())
+        };
+        assert_eq!(age(0, 1, true), Some(0));
+        assert_eq!(age(0, 2, false), Some(30));
+        assert_eq!(age(12, 3, false), None);
     }
 }
