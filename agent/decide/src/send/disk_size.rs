@@ -59,7 +59,8 @@ pub(crate) fn stall_advice(name: &str, disks: &[DiskSpec], frequency: Frequency)
 
 /// Returns true if a sender's error persists until an operator fixes it.
 pub fn needs_operator(fault: &Refusal) -> bool {
-    [codes::DISK_RESIZED, codes::SHRUNK, codes::DISK_SIZE, codes::FORMAT_UNCLEAR].contains(&fault.code.as_str())
+    [codes::DISK_RESIZED, codes::SHRUNK, codes::DISK_SIZE, codes::FORMAT_UNCLEAR, codes::CHAIN_TOO_LONG]
+        .contains(&fault.code.as_str())
 }
 
 /// Fails if the disk `target` differs in size from its replica.
