@@ -285,6 +285,7 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
     let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
     let (booted, unproven, failed) =
         (count(&[RunResult::Booted]), count(&[RunResult::Unproven]), count(&[RunResult::Failed]));
+    let started = run.taking_part().filter(|row| row.progress.started_at.is_some()).count();
     let succeeded = run.taking_part().count().saturating_sub(failed);
     let report = format!("`landfall site report {} > {operation}.html`", status.id.unwrap_or_default());
     let all_stay_here = run.goal == Goal::Failback && run.arrives && run.taking_part().all(|row| stays_here(run, row));
@@ -299,10 +300,8 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         (RunState::Running, ..) if run.cancelled => format!("The {operation} is being cancelled."),
         (RunState::Running, ..) => format!("The {operation} of {vm_count} is under way."),
         (RunState::Cancelled, ..) => format!("The {operation} was cancelled."),
-        (_, Goal::Move | Goal::Failback, Some(fault))
-            if fault.code == codes::DISK_FULL && run.taking_part().all(|row| row.progress.started_at.is_some()) =>
-        {
-            format!("{vm_count} started at {to}, but replication from there has not resumed: {}.", fault.message)
+        (_, Goal::Move | Goal::Failback, Some(fault)) if started > 0 => {
+            format!("{started} of {vm_count} started at {to}, but a later step failed: {}.", fault.message)
         }
         (_, _, Some(fault)) => format!("The {operation} was aborted: {}.", fault.message),
         (_, Goal::Drill, _) => {

@@ -5,6 +5,7 @@
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
 use landfall_proto::message::site::Signs;
 use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
@@ -41,6 +42,21 @@ fn redefined_images_error(half: &SiteRun) -> Option<Refusal> {
 
 fn all_reached(run: &SiteRun, step: RunStep) -> bool {
     run.taking_part().all(|row| (step..RunStep::Done).contains(&row.progress.step))
+}
+
+/// Returns the other site's progress with its times converted to this site's clock, by which the downtime began.
+///
+/// The clocks may differ by any amount. However, the VM has started between the last step recorded in `local` and `now`.
+fn mirror(local: &Progress, remote: &Progress, now: UnixMillis) -> Progress {
+    let mut mirrored = Progress { since: now, branch: None, ..remote.clone() };
+    if let Some(remote_start) = remote.started_at {
+        let start = local.started_at.unwrap_or(remote_start.max(local.since).min(now));
+        mirrored.started_at = Some(start);
+        if let Some((at, _)) = &mut mirrored.proof {
+            *at = UnixMillis(start.0.saturating_add(at.0.saturating_sub(remote_start.0)));
+        }
+    }
+    mirrored
 }
 
 impl RunContext<'_> {
@@ -233,7 +249,7 @@ impl RunContext<'_> {
             );
         }
         if let Some(remote) = self.peer_progress(row).filter(|remote| remote.step > row.progress.step) {
-            return advance(row, Progress { since: self.now, branch: None, ..remote.clone() }, None);
+            return advance(row, mirror(&row.progress, remote, self.now), None);
         }
         // Time out quickly, so that this run does not block a failover from the site that just received the VMs.
         let minutes = if vm.replica.is_some() { ERROR_TIMEOUT_MINUTES } else { UNREACHABLE_MINUTES };

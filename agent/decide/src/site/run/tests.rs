@@ -184,6 +184,40 @@ fn a_failback_from_a_full_site_succeeds_and_says_that_the_vm_is_not_protected() 
 }
 
 #[test]
+fn a_move_that_fails_after_its_vms_have_started_says_where_they_are() {
+    let mut failed = run(Goal::Move, vec![row(1, 5, RunStep::Failed), row(2, 5, RunStep::Failed)]);
+    failed.ended_at = Some(UnixMillis(MINUTE));
+    failed.fault = Some(run_error(codes::PEER_SILENT, "the link is down", "repair it"));
+    failed.arrives = false;
+    let summary = |run: &SiteRun| run_status(&State::default(), Some(1), run, None).summary;
+    assert!(summary(&failed).ends_with("was aborted: the link is down."), "{}", summary(&failed));
+    failed.vms[0].progress.started_at = Some(UnixMillis(1));
+    assert_eq!(summary(&failed), "1 of 2 VMs started at home.test, but a later step failed: the link is down.");
+}
+
+#[test]
+fn the_site_that_a_vm_has_left_records_its_start_by_its_own_clock() {
+    // The VM is released at minute 100, starts within the next minute, and takes two minutes to boot.
+    for (remote_start, local_start) in [(40.5, 100.0), (100.5, 100.5), (160.5, 101.0)] {
+        let at = |minutes: f64| UnixMillis((minutes * MINUTE as f64) as u64);
+        let mut leaving = SiteRun { arrives: false, ..run(Goal::Move, vec![row(1, 5, RunStep::Released)]) };
+        leaving.vms[0].progress.since = at(100.0);
+        let proof = |start| Some((at(start + 2.0), "guest agent".to_owned()));
+        for (step, proof, now) in [(RunStep::Booting, None, 101), (RunStep::Booted, proof(remote_start), 103)] {
+            let mut arriving = run(Goal::Move, vec![row(1, 5, step)]);
+            arriving.vms[0].progress.started_at = Some(at(remote_start));
+            arriving.vms[0].progress.proof = proof;
+            let peer = PeerRun::Half(Box::new(arriving));
+            let actions = orders(&State::default(), &leaving, &peer, &GuestSigns::Unknown, now);
+            let [RunAction::Advance(_, progress, None)] = &actions[..] else { panic!("{actions:?}") };
+            leaving.vms[0].progress = Progress::clone(progress);
+        }
+        assert_eq!(leaving.vms[0].progress.started_at, Some(at(local_start)));
+        assert_eq!(leaving.vms[0].progress.proof, proof(local_start));
+    }
+}
+
+#[test]
 fn a_drill_that_is_kept_ends_after_a_day() {
     let mut run = run(Goal::Drill, vec![row(1, 5, RunStep::Done)]);
     run.options.keep = true;
