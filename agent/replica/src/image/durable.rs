@@ -139,6 +139,17 @@ pub fn sync(file: &File, path: &Path) -> Result<(), Refusal> {
     step_of("sync", path).and_then(|()| file.sync_all()).map_err(|error| fault("sync", path, &error))
 }
 
+/// The length of sequential writes at which writeback is started.
+pub(crate) const WRITE_BACK_BYTES: u64 = 8 << 20;
+
+/// Starts writeback of the dirty pages in `range`, without evicting them. This is only a hint, so failure is harmless.
+pub(crate) fn start_write_back(file: &File, range: &Range<u64>) {
+    // Without a length, the hint would cover the rest of the file.
+    if let length @ Some(_) = NonZeroU64::new(range.end - range.start) {
+        _ = fadvise(file, range.start, length, Advice::DontNeed);
+    }
+}
+
 /// Starts kernel writeback early for long sequential writes, so that the final sync has little left to do.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
@@ -148,16 +159,12 @@ pub(crate) struct WriteBack {
 }
 
 impl WriteBack {
-    /// The length of sequential writes at which writeback is started.
-    const THRESHOLD_BYTES: u64 = 8 << 20;
-
     /// Records a write of `length` bytes at `offset`, and starts writeback if enough has accumulated.
     pub(crate) fn record_write(&self, file: &File, offset: u64, length: u64) {
         let mut run = self.sequential.lock();
         *run = if run.end == offset { run.start } else { offset }..offset + length;
-        if run.end - run.start >= Self::THRESHOLD_BYTES {
-            // This hint starts writeback of dirty pages without evicting them. Failure is harmless.
-            _ = fadvise(file, run.start, NonZeroU64::new(run.end - run.start), Advice::DontNeed);
+        if run.end - run.start >= WRITE_BACK_BYTES {
+            start_write_back(file, &run);
             let mut bulk = self.written_back.lock();
             *bulk = Some(bulk.as_ref().map_or(run.clone(), |bulk| bulk.start.min(run.start)..bulk.end.max(run.end)));
             run.start = run.end;

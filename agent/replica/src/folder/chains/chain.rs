@@ -5,6 +5,7 @@
 //! Backing file names have no directory component, so the folder can be moved. All functions perform blocking I/O.
 
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -24,7 +25,7 @@ use super::job::{Job, Outcome};
 use crate::folder::layout::{Layout, is_plain};
 use crate::image::block_on::block_on;
 use crate::image::clusters::{ClusterMap, Mapping};
-use crate::image::durable::{self, fault};
+use crate::image::durable::{self, WRITE_BACK_BYTES, fault};
 use crate::image::extent;
 use crate::image::qcow2;
 use crate::image::source::{Layers, Readable, Stretch};
@@ -135,6 +136,10 @@ pub struct Overlay {
     backing: Option<Layers>,
     /// The clusters already allocated in this overlay.
     allocated: Mutex<RoaringBitmap>,
+    /// The same file, for what the image library does not offer.
+    file: File,
+    /// The part of the file whose writeback is started next.
+    unwritten: Mutex<Range<u64>>,
 }
 
 impl Overlay {
@@ -160,6 +165,8 @@ impl Overlay {
             cluster_bytes,
             backing: backing_chain,
             allocated: Mutex::default(),
+            file: File::open(&temporary).map_err(|error| fault("open", &temporary, &error))?,
+            unwritten: Mutex::default(),
         })
     }
 
@@ -199,7 +206,22 @@ impl Overlay {
     fn write_image(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
         durable::step("write overlay")
             .and_then(|()| block_on(Box::pin(self.image.write(data, offset))))
+            .and_then(|()| self.write_back())
             .map_err(|error| fault("write", &durable::temporary(&self.path), &error))
+    }
+
+    /// Starts writeback while a large overlay is written, so that the final sync has little left to do.
+    ///
+    /// It stays one step behind the end of the file, where tables are still changing and would be written twice.
+    fn write_back(&self) -> io::Result<()> {
+        let mut unwritten = self.unwritten.lock();
+        let length = self.file.metadata()?.len();
+        if length >= unwritten.end + WRITE_BACK_BYTES {
+            block_on(Box::pin(self.image.flush()))?;
+            durable::start_write_back(&self.file, &unwritten);
+            *unwritten = unwritten.end..length;
+        }
+        Ok(())
     }
 
     /// Zeroes `length` bytes at the disk `offset`, rounding the end up to a sector boundary.
