@@ -117,9 +117,6 @@ impl RecoveryStep {
 /// The sequence number for content that was read directly from a VM's disks and is in no recovery point.
 pub const UNSTORED: u64 = 0;
 
-/// The size of a frame's prefix, which is the big-endian length of the rest.
-pub const FRAME_PREFIX_BYTES: usize = frame::PREFIX_LEN;
-
 /// Like [`frame::receive_sized`], but reads the frame into `buffer`, which a stream of frames can reuse.
 pub async fn receive_reusing<T: DeserializeOwned, R: AsyncRead + Unpin>(
     stream: &mut R,
@@ -127,7 +124,7 @@ pub async fn receive_reusing<T: DeserializeOwned, R: AsyncRead + Unpin>(
     max: usize,
 ) -> Result<Option<(T, u64)>, FrameError> {
     match frame::read(stream, buffer, max).await {
-        Ok(()) => Ok(Some((codec::decode(buffer)?, (FRAME_PREFIX_BYTES + buffer.len()) as u64))),
+        Ok(()) => Ok(Some((codec::decode(buffer)?, (frame::PREFIX_LEN + buffer.len()) as u64))),
         Err(FrameError::Ended) => Ok(None),
         Err(error) => Err(error),
     }

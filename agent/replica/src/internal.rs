@@ -4,7 +4,6 @@ use std::path::Path;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
-use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::{PointName, PromotionId};
 
 pub use crate::folder::fold_counter::{FoldCounter, count_folds};
@@ -12,12 +11,11 @@ pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
+use crate::image::ChangeSetWriter;
 pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::{may_be_shared, shared_bytes};
 pub use crate::image::hung_mounts::{check_responds, start_probes};
-use crate::image::{ChangeSetReader, ChangeSetWriter};
-use crate::pack::Carried;
 
 /// Returns true if a replica's `folder` has files of the test failover `id`, including files being created or deleted.
 pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
@@ -43,21 +41,8 @@ pub fn resume_branch(run: &crate::folder::run::RunFolder, branch: PromotionId) -
     run.resume(branch)
 }
 
-/// Like [`ChangeSetWriter::seal`], but without syncing. A power failure may lose any page of the file, which
+/// Creates a spool that is not synced when it is sealed. A power failure may lose any page of the file, which
 /// [`inspect`](crate::image::inspect) then reports as incomplete. Performs blocking I/O.
-pub fn seal_unsynced(mut writer: ChangeSetWriter, change_set: &ChangeSet) -> Result<(), Refusal> {
-    writer.write_trailer_and_header(Some(change_set))
-}
-
-/// Reads the next extent of `spool` into a buffer of the caller's making. `begin` gets the extent with an empty payload
-/// and the payload's length. It returns the buffer, to which the payload is appended, and a value to pass through.
-/// Performs blocking I/O.
-pub fn read_extent_into<T>(
-    spool: &mut ChangeSetReader,
-    begin: impl FnOnce(Carried, usize) -> Result<(Vec<u8>, T), Refusal>,
-) -> Result<Option<(Vec<u8>, T)>, Refusal> {
-    let Some((extent, payload_bytes)) = spool.next_without_payload()? else { return Ok(None) };
-    let (mut buffer, value) = begin(extent, payload_bytes)?;
-    spool.append_payload(payload_bytes, &mut buffer)?;
-    Ok(Some((buffer, value)))
+pub fn create_unsynced(path: &Path) -> Result<ChangeSetWriter, Refusal> {
+    ChangeSetWriter::create(path, None).map(ChangeSetWriter::unsynced)
 }

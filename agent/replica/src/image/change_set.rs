@@ -172,7 +172,8 @@ pub struct ChangeSetWriter {
     end: u64,
     sealed: bool,
     space: SpaceGuard,
-    write_back: WriteBack,
+    /// `None` if the file will not be synced, so that it may be deleted before it reaches the disk.
+    write_back: Option<WriteBack>,
 }
 
 impl ChangeSetWriter {
@@ -196,7 +197,7 @@ impl ChangeSetWriter {
             end,
             sealed: false,
             space: SpaceGuard::default(),
-            write_back: WriteBack::default(),
+            write_back: Some(WriteBack::default()),
         })
     }
 
@@ -208,6 +209,11 @@ impl ChangeSetWriter {
     pub fn leaving(mut self, bytes: u64) -> Self {
         self.space = SpaceGuard::new(bytes, self.end);
         self
+    }
+
+    /// See [`create_unsynced`](crate::internal::create_unsynced).
+    pub(crate) fn unsynced(self) -> Self {
+        Self { write_back: None, ..self }
     }
 
     /// If space ran out, returns the free space that the file needs, excluding the margin to be left free.
@@ -293,7 +299,9 @@ impl ChangeSetWriter {
                 .and_then(|()| self.file.write_all(&bytes))
                 .and_then(|()| self.file.write_all(payload))
                 .map_err(|error| fault("write", &self.path, &error))?;
-            self.write_back.record_write(self.file.get_ref(), self.end, (RECORD_HEADER_BYTES + payload.len()) as u64);
+            if let Some(write_back) = &self.write_back {
+                write_back.record_write(self.file.get_ref(), self.end, (RECORD_HEADER_BYTES + payload.len()) as u64);
+            }
         }
         self.counts.extents += 1;
         self.counts.bytes += header.length;
@@ -309,7 +317,7 @@ impl ChangeSetWriter {
     /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory.
     pub fn seal(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
         self.write_trailer_and_header(change_set)?;
-        if !planted::is(Bug::StagedNotSynced) {
+        if self.write_back.is_some() && !planted::is(Bug::StagedNotSynced) {
             durable::sync(self.file.get_ref(), &self.path)?;
             durable::sync_folder(durable::folder_of(&self.path))?;
         }
@@ -319,7 +327,7 @@ impl ChangeSetWriter {
     }
 
     /// Makes the file complete for readers, without syncing it.
-    pub(crate) fn write_trailer_and_header(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
+    fn write_trailer_and_header(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
         self.space.check_space(&self.path, self.end)?;
         if !self.sealed {
             let Counts { extents, bytes } = self.counts;

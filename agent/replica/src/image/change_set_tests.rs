@@ -169,14 +169,14 @@ fn a_spool_gives_back_what_travels_and_either_proof_finds_damage() {
 fn an_unsynced_spool_is_complete_only_if_no_page_was_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("spool");
-    let mut writer = ChangeSetWriter::create(&path, None).unwrap();
+    let mut writer = crate::internal::create_unsynced(&path).unwrap();
     let mut packer = Packer::new(Compression::Auto);
     let half_zeroes = random_bytes(65_536, 2).chunks(64).flat_map(|chunk| [chunk, &[0; 64]].concat()).collect();
     for (offset, data) in [(0, random_bytes(65_536, 1)), (1 << 19, half_zeroes)] {
         let hash = *blake3::hash(&data).as_bytes();
         writer.append_carried(&packer.pack(Extent { disk: 0, offset, content: Content::Data(data, hash) })).unwrap();
     }
-    crate::internal::seal_unsynced(writer, &change_set()).unwrap();
+    writer.seal(Some(&change_set())).unwrap();
     let is_sendable = || inspect(&path).is_ok_and(|spool| spool.complete && spool.change_set == Some(change_set()));
     assert!(is_sendable());
     let whole = std::fs::read(&path).unwrap();

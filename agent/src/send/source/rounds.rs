@@ -16,8 +16,8 @@ use landfall_proto::message::part;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
-use landfall_replica::image::{Budget, ChangeSetWriter, Proven, durable, extent, scan_part};
-use landfall_replica::internal::seal_unsynced;
+use landfall_replica::image::{Budget, Proven, durable, extent, scan_part};
+use landfall_replica::internal::create_unsynced;
 use landfall_replica::pack::Packer;
 use landfall_vm::service::Image;
 
@@ -239,7 +239,9 @@ impl PartReader<'_> {
         let mut packer = Packer::new(self.encoding.compression);
         let mut budget = Budget::new(reservation.bytes(), CYCLE_BYTES_MAX);
         let indexes = self.folder.indexes()?;
-        let mut writer = ChangeSetWriter::create(self.path, None)?;
+        // A part needs no sync. It ends no dirty bitmap, and if it is lost, its blocks either are still in the
+        // backlog or return to it when the indexes are aligned.
+        let mut writer = create_unsynced(self.path)?;
         let mut coverage = PartCoverage { ends: vec![0; backlog.disks.len()], ..PartCoverage::default() };
         let mut disks: Vec<_> = backlog.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
         for (position, source) in self.sources.iter().enumerate() {
@@ -277,9 +279,7 @@ impl PartReader<'_> {
             resume_at: 0,
         };
         if writer.counts().extents > 0 {
-            // A part needs no sync. It ends no dirty bitmap, and if it is lost, its blocks either are still in the
-            // backlog or return to it when the indexes are aligned.
-            return seal_unsynced(writer, &part).map(|()| Some(Part { change_set: part, coverage }));
+            return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, coverage }));
         }
         remove_spool(self.path)?;
         backlog.advance(&part, &coverage);

@@ -90,8 +90,10 @@ fn read_spool(
             // No need to verify here: the replica host checks each extent's hash, and a mismatch causes a new capture.
             let mut reader = ChangeSetReader::open(&spool)?;
             reader.skip_to(first)?;
+            // A part is not synced, so evicting it would write data to disk that is about to be deleted.
+            let is_part = reader.change_set().is_some_and(|change_set| change_set.tip.is_part());
             for number in 0_u64.. {
-                if number.is_multiple_of(EVICT_AFTER_EXTENTS) {
+                if !is_part && number.is_multiple_of(EVICT_AFTER_EXTENTS) {
                     reader.uncache();
                 }
                 let Some(encoded) = encoder.encode_next(&mut reader)? else { break };

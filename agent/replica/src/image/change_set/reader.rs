@@ -125,21 +125,6 @@ impl ChangeSetReader {
         Ok(self.read_payload(&head)?.inspect(|_| self.next_number += 1))
     }
 
-    /// Returns the next extent with an empty payload, and the payload's length. [`Self::append_payload`] must follow.
-    pub(crate) fn next_without_payload(&mut self) -> Result<Option<(Carried, usize)>, Refusal> {
-        let head = self.read_header()?.filter(|head| head.kind != KIND_TRAILER);
-        Ok(head.map(|head| (head.carrying(Vec::new()), head.payload_len as usize)))
-    }
-
-    /// Appends the current extent's payload of `length` bytes to `buffer`, without verifying it.
-    pub(crate) fn append_payload(&mut self, length: usize, buffer: &mut Vec<u8>) -> Result<(), Refusal> {
-        let start = buffer.len();
-        buffer.resize(start + length, 0);
-        self.file.read_exact(&mut buffer[start..]).map_err(|error| fault("read", &self.path, &error))?;
-        self.next_number += 1;
-        Ok(())
-    }
-
     /// Recycles the buffer of `extent` for the next read.
     pub fn reuse(&mut self, extent: Extent) {
         if let Content::Data(data, _) = extent.content {
@@ -173,8 +158,9 @@ impl ChangeSetReader {
     }
 
     fn read_payload(&mut self, head: &RecordHeader) -> Result<Option<Carried>, Refusal> {
+        let RecordHeader { disk, offset, length, hash, .. } = *head;
         if head.kind == KIND_ZERO {
-            return Ok(Some(head.carrying(Vec::new())));
+            return Ok(Some(Carried::Plain(Extent { disk, offset, content: Content::Zero(length) })));
         }
         let mut data = std::mem::take(&mut self.buffer);
         data.resize(head.payload_len as usize, 0);
@@ -183,7 +169,10 @@ impl ChangeSetReader {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.handle_bad_record(),
             Err(error) => return Err(fault("read", &self.path, &error)),
         }
-        Ok(Some(head.carrying(data)))
+        Ok(Some(match head.kind {
+            KIND_COMPRESSED => Carried::Packed(Packed { disk, offset, length: length as u32, hash, frame: data }),
+            _ => Carried::Plain(Extent { disk, offset, content: Content::Data(data, hash) }),
+        }))
     }
 
     fn read_extent(&mut self, head: &RecordHeader) -> Result<Option<Extent>, Refusal> {
@@ -197,17 +186,6 @@ impl ChangeSetReader {
         };
         self.next_number += 1;
         Ok(Some(extent))
-    }
-}
-
-impl RecordHeader {
-    fn carrying(&self, payload: Vec<u8>) -> Carried {
-        let Self { disk, offset, length, hash, .. } = *self;
-        match self.kind {
-            KIND_ZERO => Carried::Plain(Extent { disk, offset, content: Content::Zero(length) }),
-            KIND_COMPRESSED => Carried::Packed(Packed { disk, offset, length: length as u32, hash, frame: payload }),
-            _ => Carried::Plain(Extent { disk, offset, content: Content::Data(payload, hash) }),
-        }
     }
 }
 
