@@ -3,6 +3,7 @@
 //! Performs blocking I/O.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root};
@@ -12,10 +13,11 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::Bug;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Code, Refusal, planted};
-use landfall_replica::image::room::{Reservation, reserve};
+use landfall_replica::image::extent::Proof;
+use landfall_replica::image::room::{Reservation, available, reserve};
 use landfall_replica::image::{
-    Baseline, Blocks, Budget, ChangeSetWriter, HashIndex, LastScan, Proven, Source, cut_end_outside, extent, may_skip,
-    scan, scan_part, search_range,
+    Baseline, Blocks, Budget, ChangeSetWriter, ExtentSink, HashIndex, LastScan, Proven, Source, cut_end_outside,
+    extent, may_skip, scan, scan_part, search_range,
 };
 use landfall_replica::pack::Packer;
 use landfall_vm::instant::Instant;
@@ -96,6 +98,34 @@ struct SpoolWriter {
 }
 
 impl SpoolWriter {
+    /// Reserves space for an index in `folder`, if necessary out of the spool's reservation.
+    ///
+    /// That reservation is for the worst case, and can be nearly all free space. A spool that turns out too small falls
+    /// back to parts, whereas an index without space would fail in every attempt.
+    fn reserve_for_index(
+        &mut self,
+        folder: &Path,
+        reserve_index: impl Fn() -> Result<Reservation, Refusal>,
+    ) -> Result<Reservation, Refusal> {
+        reserve_index().or_else(|refusal| {
+            let Some(own) = &mut self.reservation else { return Err(refusal) };
+            let wanted = own.bytes();
+            own.resize(0, 0)?;
+            let index = reserve_index()?;
+            own.resize(wanted.min(available(folder)?), 0)?;
+            Ok(index)
+        })
+    }
+
+    /// Returns a sink that appends extents, and adds their blocks to `differing`.
+    fn sink(&mut self, proof: Proof, differing: &mut Blocks) -> impl ExtentSink {
+        let take = |extent: Extent| {
+            differing.insert(extent_range(&extent));
+            self.append(extent)
+        };
+        Proven { proof, take }
+    }
+
     fn append(&mut self, extent: Extent) -> Result<(), Refusal> {
         let bytes = extent::data_length(&extent);
         self.is_full = self.reservation.as_ref().is_some_and(|reservation| reservation.bytes() < bytes);
@@ -219,15 +249,12 @@ impl ScanJob {
             let folder = &self.sender_folder;
             let indexes = self.sender_folder.indexes()?;
             let index = self.sender_folder.open_index(disk.backlog)?;
-            let on_extent = |extent: Extent| {
-                differing.insert(extent_range(&extent));
-                spool.append(extent)
-            };
-            let mut sink = Proven { proof: self.encoding.proof, take: on_extent };
             if let Some(to_read) = &disk.to_read {
                 read_bytes = to_read.bytes_in(index.node_bytes()).min(spec.bytes);
-                let _reservation =
-                    folder.reserve_index(target, read_bytes).or_else(|_| folder.reserve_full_index(target, source))?;
+                let _reservation = spool.reserve_for_index(&folder.path, || {
+                    folder.reserve_index(target, read_bytes).or_else(|_| folder.reserve_full_index(target, source))
+                })?;
+                let mut sink = spool.sink(self.encoding.proof, &mut differing);
                 let mut update = indexes.begin_update(target, &index)?;
                 scan_part(source, number, to_read, &mut update, &mut Budget::new(u64::MAX, u64::MAX), &mut sink)?;
 
@@ -235,10 +262,13 @@ impl ScanJob {
                 root = indexes.keep_update(target, update)?;
             } else if is_disk_of_guest(target.as_str()) || differs_from_index(source, &index)? {
                 // Internal disks are small and rarely change, so comparing first saves a new index in most cycles.
-                let _reservation = folder.reserve_full_index(target, source)?;
+                let _reservation =
+                    spool.reserve_for_index(&folder.path, || folder.reserve_full_index(target, source))?;
+                let mut sink = spool.sink(self.encoding.proof, &mut differing);
                 let index_writer = indexes.begin(target, spec.bytes)?;
                 root =
                     scan(source, number, Baseline::Index(&index), index_writer, self.clock.as_ref(), &mut sink)?.root;
+                drop(sink);
                 indexes.keep(target, &root)?;
                 is_replaced |=
                     self.detects_replaced && self.backlog.base.is_some() && !index.keeps_data_outside(&differing)?;
