@@ -58,6 +58,12 @@ fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String
     }
 }
 
+/// Adds `alternative` to the remedy of `error`.
+fn add_remedy(error: Refusal, alternative: &str) -> Refusal {
+    let first = error.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
+    error.remedy(format!("{first}{alternative}"))
+}
+
 impl Restores {
     /// Checks that the restore can start, and returns the damaged disks.
     async fn check_restorable(
@@ -250,10 +256,7 @@ impl Restores {
             new_point = self.until_cancelled(restore, self.senders.create_point(vm, false)) => new_point,
             never = explain => never,
         };
-        let new_point = new_point.map_err(|why| {
-            let first = why.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
-            why.remedy(format!("{first}{skip_hint}"))
-        })?;
+        let new_point = new_point.map_err(|why| add_remedy(why, &skip_hint))?;
         self.tasks.set_error(vm, Task::Restore, None);
         Ok(new_point)
     }
@@ -269,7 +272,10 @@ impl Restores {
                 .await?;
             return self.save_job(restore, record).await.map(drop);
         }
-        let (report, new_point) = self.take_final_point(restore).await?;
+        let (report, new_point) = self.take_final_point(restore).await.map_err(|why| match why.code.as_str() {
+            codes::NOT_SENT => add_remedy(why, "to skip the undo point, repeat the restore with --no-undo"),
+            _ => why,
+        })?;
         let mut record = self.build_record(restore, &target, &report, Some(&new_point), damaged).await?;
         self.label_undo_point(restore, &new_point).await?;
         record.undo = Some(new_point.point.sequence);
