@@ -147,3 +147,29 @@ fn a_file_system_that_is_really_full_costs_no_point_and_replication_goes_on_once
     assert_eq!(listed(&store).len(), 3);
     check_points(&store, &primary.history);
 }
+
+#[test]
+fn an_overlay_that_does_not_fit_frees_its_space_and_is_written_later() {
+    let Some(small) = Small::mount(128) else {
+        eprintln!("NOT TESTED: a full file system, because this process may not mount one");
+        return;
+    };
+    let scratch = tempfile::tempdir().unwrap();
+    let ballast = small.0.path().join("ballast");
+    let free_bytes = || crate::image::durable::free_bytes(small.0.path()).unwrap();
+    // Large enough for the overlay's writeback to start before the end.
+    let mut primary = Primary::new(scratch.path(), &[20 << 20], 12);
+    let mut store = ReplicaStore::open(&small.0.path().join("r"), VM).unwrap();
+    store.set_recovery_points(2).unwrap();
+    primary.replicate(&mut store).unwrap();
+    primary.disks[0].1 = landfall_kit::content::random_bytes(20 << 20, 99);
+    let (set, extents) = primary.next_set(store.state().newest);
+    test_primary::stage(&mut store, &set, &extents).unwrap();
+
+    std::fs::write(&ballast, vec![1; free_bytes() as usize - (10 << 20)]).unwrap();
+    assert_eq!(store.commit().unwrap_err().code, "disk_full");
+    assert!(free_bytes() > 9 << 20, "{} bytes are free", free_bytes());
+    std::fs::remove_file(&ballast).unwrap();
+    assert_eq!(store.commit().unwrap().sequence, set.tip.sequence);
+    check_points(&store, &primary.history);
+}
