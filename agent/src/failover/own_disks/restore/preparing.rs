@@ -8,6 +8,7 @@ use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::{DiskSpec, Primary};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::restore::RestoredDisk;
+use landfall_replica::image::{IndexForm, room};
 use landfall_replica::internal::Recovering;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
@@ -27,6 +28,7 @@ use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
 use crate::node::rewind::BuiltPoint;
+use crate::replica_host::replicas::inventory::files::allocated_bytes;
 use crate::send::schedule::demand::RequestedPoint;
 
 /// How long the upload rate is sampled. A recovery point that takes longer is reported as pending.
@@ -58,10 +60,19 @@ fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String
     }
 }
 
-/// Adds `alternative` to the remedy of `error`.
-fn add_remedy(error: Refusal, alternative: &str) -> Refusal {
+/// Returns the commands that repeat `restore` without an undo point.
+fn skip_hint(restore: &Restore) -> String {
+    format!(
+        "to skip the undo point, run `landfall site cancel {}` and then `landfall vm restore {} --point {} --no-undo`",
+        restore.number,
+        restore.vm(),
+        restore.progress.point.map_or(0, |point| point.sequence)
+    )
+}
+
+fn with_skip_hint(error: Refusal, restore: &Restore) -> Refusal {
     let first = error.remedy.clone().map(|remedy| remedy + "; ").unwrap_or_default();
-    error.remedy(format!("{first}{alternative}"))
+    error.remedy(first + &skip_hint(restore))
 }
 
 impl Restores {
@@ -106,8 +117,28 @@ impl Restores {
         }
         if !choices.no_undo {
             self.senders.ensure_not_paused(vm)?;
+        } else if report.state == VmState::Running {
+            self.check_index_space(primary, report).await?;
         }
         self.local.obstacle_to_stop(&primary.vm).await?.map_or(Ok(damaged), Err)
+    }
+
+    /// Fails if the indexes of the VM's images would not fit. Without an undo point, they are built only after the
+    /// shutdown, so the VM would be stopped in vain.
+    async fn check_index_space(&self, primary: &Primary, report: &VmReport) -> Result<(), Refusal> {
+        let folder = self.senders.sender_folder(primary.vm.id).path;
+        let mut images = report.images.clone();
+        images.retain(|image| primary.vm.disks.iter().any(|disk| disk.target == image.target));
+        blocking(move || {
+            // This estimate must not block a restore that would fit, so an unknown allocation counts as none.
+            let index_bytes = images.iter().map(|image| {
+                IndexForm::Leaves.bytes(image.bytes, allocated_bytes(image).unwrap_or(0).min(image.bytes))
+            });
+            room::reserve(&folder, "indexing the VM's disks", index_bytes.sum())
+                .map(drop)
+                .map_err(|why| why.remedy("free space on that file system or enlarge it, then repeat the restore"))
+        })
+        .await
     }
 
     /// Takes a recovery point of `vm` for the plan to compare against. If that takes too long, returns an explanation.
@@ -235,11 +266,6 @@ impl Restores {
     /// Waits for a recovery point of the running VM, so that the undo point is quick to take once the VM is off.
     async fn upload_current_state(&self, restore: &Restore) -> Result<RequestedPoint, Refusal> {
         let vm = restore.vm();
-        let skip_hint = format!(
-            "to skip the undo point, run `landfall site cancel {}` and then `landfall vm restore {vm} --point {} --no-undo`",
-            restore.number,
-            restore.progress.point.map_or(0, |point| point.sequence)
-        );
         let explain = async {
             loop {
                 let before = self.senders.peer_sender_status(vm).unwrap_or_default();
@@ -248,7 +274,7 @@ impl Restores {
                 if after.fault.is_none() {
                     let pending =
                         Refusal::new(Class::Unreachable, codes::UNDO_PENDING, pending_undo_message(&before, &after));
-                    self.tasks.set_error(vm, Task::Restore, Some(pending.remedy(&skip_hint)));
+                    self.tasks.set_error(vm, Task::Restore, Some(pending.remedy(skip_hint(restore))));
                 }
             }
         };
@@ -256,7 +282,7 @@ impl Restores {
             new_point = self.until_cancelled(restore, self.senders.create_point(vm, false)) => new_point,
             never = explain => never,
         };
-        let new_point = new_point.map_err(|why| add_remedy(why, &skip_hint))?;
+        let new_point = new_point.map_err(|why| with_skip_hint(why, restore))?;
         self.tasks.set_error(vm, Task::Restore, None);
         Ok(new_point)
     }
@@ -273,7 +299,7 @@ impl Restores {
             return self.save_job(restore, record).await.map(drop);
         }
         let (report, new_point) = self.take_final_point(restore).await.map_err(|why| match why.code.as_str() {
-            codes::NOT_SENT => add_remedy(why, "to skip the undo point, repeat the restore with --no-undo"),
+            codes::NOT_SENT => with_skip_hint(why, restore),
             _ => why,
         })?;
         let mut record = self.build_record(restore, &target, &report, Some(&new_point), damaged).await?;
