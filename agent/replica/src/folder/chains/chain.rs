@@ -127,9 +127,28 @@ pub fn create_writable(layout: &Layout, backing: &str, up: &str, path: &Path, by
     sync_path(path)
 }
 
-/// An overlay that is being written. The file has a temporary name until it is complete.
+/// Deletes an incomplete file when dropped. On full storage, it would keep the last free space from a failover.
+struct PartialFile(Option<PathBuf>);
+
+impl PartialFile {
+    fn keep(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        if let Some(path) = &self.0 {
+            // If this fails, the file is removed the next time the folder is opened.
+            _ = durable::remove(path);
+        }
+    }
+}
+
+/// An overlay that is being written. The file has a temporary name, and is deleted unless it is completed.
 pub struct Overlay {
     image: FormatAccess<ImagoFile>,
+    partial: PartialFile,
     path: PathBuf,
     pub(in crate::folder) cluster_bytes: u64,
     /// The backing chain, opened only if clusters are larger than a block.
@@ -149,6 +168,7 @@ impl Overlay {
         chain(layout, backing)?;
         let temporary = durable::temporary(&path);
         let file = create_file(&temporary)?;
+        let partial = PartialFile(Some(temporary.clone()));
         let builder = Qcow2::<ImagoFile>::create_builder(file)
             .size(image_bytes(bytes))
             .cluster_size(overlay_cluster_bytes(bytes) as usize)
@@ -161,6 +181,7 @@ impl Overlay {
         let backing_chain = (cluster_bytes > BLOCK_BYTES).then(|| Layers::open(&layout.path(backing))).transpose()?;
         Ok(Self {
             image: FormatAccess::new(image),
+            partial,
             path,
             cluster_bytes,
             backing: backing_chain,
@@ -251,6 +272,7 @@ impl Overlay {
         drop(self.image);
         sync_path(&temporary)?;
         durable::set_read_only(&temporary, true)?;
+        self.partial.keep();
         Ok(temporary)
     }
 }

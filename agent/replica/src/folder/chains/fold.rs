@@ -50,10 +50,7 @@ impl ReplicaStore {
         below: &str,
         progress: Progress<'_>,
     ) -> Result<PathBuf, Refusal> {
-        let layout = self.layout();
-        let folded = write_folded(layout, layers, below, None, progress).and_then(Overlay::complete);
-        // On full storage, the partial file would use up the remaining space.
-        folded.inspect_err(|_| _ = durable::remove(&durable::temporary(&layout.path(&layers[0]))))
+        write_folded(self.layout(), layers, below, None, progress)?.complete()
     }
 
     /// Durably renames the completed file `draft` over the chain file named `layer`.

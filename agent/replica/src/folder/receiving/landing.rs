@@ -178,11 +178,7 @@ impl ReplicaStore {
             // Once a base is overwritten, a restart must find the log under the name that forbids dropping it.
             durable::sync_folder(layout.folder())?;
         }
-        run_parallel(self.disks_at_once, &prepared, |plan| {
-            // On full storage, a partial overlay would keep the last free space from a failover.
-            let partial = durable::temporary(&layout.path(&plan.entry.file));
-            plan.write(layout, digest, filling).inspect_err(|_| _ = durable::remove(&partial))
-        })?;
+        run_parallel(self.disks_at_once, &prepared, |plan| plan.write(layout, digest, filling))?;
         Ok(prepared.into_iter().map(|plan| plan.entry).collect())
     }
 
