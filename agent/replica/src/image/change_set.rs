@@ -172,8 +172,9 @@ pub struct ChangeSetWriter {
     end: u64,
     sealed: bool,
     space: SpaceGuard,
-    /// `None` if the file will not be synced, so that it may be deleted before it reaches the disk.
-    write_back: Option<WriteBack>,
+    /// If false, the file is neither synced nor written back early, so that it may be deleted before it reaches the disk.
+    is_durable: bool,
+    write_back: WriteBack,
 }
 
 impl ChangeSetWriter {
@@ -197,7 +198,8 @@ impl ChangeSetWriter {
             end,
             sealed: false,
             space: SpaceGuard::default(),
-            write_back: Some(WriteBack::default()),
+            is_durable: true,
+            write_back: WriteBack::default(),
         })
     }
 
@@ -213,7 +215,7 @@ impl ChangeSetWriter {
 
     /// See [`create_unsynced`](crate::internal::create_unsynced).
     pub(crate) fn unsynced(self) -> Self {
-        Self { write_back: None, ..self }
+        Self { is_durable: false, ..self }
     }
 
     /// If space ran out, returns the free space that the file needs, excluding the margin to be left free.
@@ -290,6 +292,7 @@ impl ChangeSetWriter {
         }
 
         let bytes = header.encode(self.counts.extents);
+        let record_bytes = (RECORD_HEADER_BYTES + payload.len()) as u64;
 
         if self.space.runs_out_of_space(&self.path, self.end)? {
             self.discard_contents()?;
@@ -299,13 +302,13 @@ impl ChangeSetWriter {
                 .and_then(|()| self.file.write_all(&bytes))
                 .and_then(|()| self.file.write_all(payload))
                 .map_err(|error| fault("write", &self.path, &error))?;
-            if let Some(write_back) = &self.write_back {
-                write_back.record_write(self.file.get_ref(), self.end, (RECORD_HEADER_BYTES + payload.len()) as u64);
+            if self.is_durable {
+                self.write_back.record_write(self.file.get_ref(), self.end, record_bytes);
             }
         }
         self.counts.extents += 1;
         self.counts.bytes += header.length;
-        self.end += (RECORD_HEADER_BYTES + payload.len()) as u64;
+        self.end += record_bytes;
         Ok(())
     }
 
@@ -317,7 +320,7 @@ impl ChangeSetWriter {
     /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory.
     pub fn seal(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
         self.write_trailer_and_header(change_set)?;
-        if self.write_back.is_some() && !planted::is(Bug::StagedNotSynced) {
+        if self.is_durable && !planted::is(Bug::StagedNotSynced) {
             durable::sync(self.file.get_ref(), &self.path)?;
             durable::sync_folder(durable::folder_of(&self.path))?;
         }
