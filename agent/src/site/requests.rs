@@ -97,6 +97,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::CheckStorage(_, vm) => context.failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
         MemberRequest::LastRun(_, vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
         MemberRequest::ImageUsers(_, vm, files) => context.failover.disks.image_users(vm, files).await?,
+        MemberRequest::EstimateImages(_, vm) => MemberAnswer::Images(Form, context.replicas.estimate_images(vm).await?),
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, context.failover.failed_over.has_test_files(vm, id).await?)
         }

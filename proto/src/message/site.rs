@@ -194,6 +194,8 @@ pub enum MemberRequest {
     ImageUsers(Form<8>, VmId, Vec<crate::internal::SharedFile>),
     /// Fails if damaged or full storage prevents a new recovery point of the VM.
     CheckStorage(Form<8>, VmId),
+    /// Asks how much disk space the replica of each of a VM's images would need.
+    EstimateImages(Form<8>, VmId),
 }
 
 /// The progress of a running export or seed operation.
@@ -392,4 +394,6 @@ pub enum MemberAnswer {
     LastRun(Form<8>, bool, Option<UnixMillis>),
     /// The response to `ImageUsers`: for each image, the ID and name of a VM that uses it.
     ImageUsers(Form<8>, Vec<Option<(VmId, String)>>),
+    /// The response to `EstimateImages`: the images as they would be without compression.
+    Images(Form<8>, Vec<super::control::LocalImage>),
 }

@@ -821,7 +821,7 @@ fn local_vm() -> LocalVm {
     LocalVm { vm: spec(), replica: true, running: false, fault: Some(refusal()) }
 }
 
-fn vm_files() -> VmFiles {
+pub fn vm_files() -> VmFiles {
     let (path, format) = ("/vms/web/disk.raw".to_owned(), "raw".parse().unwrap());
     VmFiles {
         images: vec![LocalImage { target: disk().target, path, format, allocated: Some(2 << 30) }],

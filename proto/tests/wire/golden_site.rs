@@ -20,7 +20,7 @@ use landfall_proto::model::{
     SiteRun, StayChange, StayStep, StepFile, StepOutcome, TakenIn, VmPlan,
 };
 
-use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm};
+use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm, vm_files};
 
 const BOOT: Boot = Boot { order: 2, port: Some(5432) };
 const PROVEN: Proven = Proven { at: UnixMillis(30), after_ms: 48_000 };
@@ -315,6 +315,7 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::LastRun(Form, vm()),
         MemberRequest::ImageUsers(Form, vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
         MemberRequest::CheckStorage(Form, vm()),
+        MemberRequest::EstimateImages(Form, vm()),
     ]
 }
 
@@ -367,6 +368,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::HasTestFiles(Form, true),
         MemberAnswer::LastRun(Form, false, Some(UnixMillis(5))),
         MemberAnswer::ImageUsers(Form, vec![None, Some((vm(), "web".into()))]),
+        MemberAnswer::Images(Form, vm_files().images),
     ]
 }
 

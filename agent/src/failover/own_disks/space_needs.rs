@@ -22,7 +22,7 @@ use crate::decide::replica_host::reserve;
 use crate::decide::site::space_check;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::inventory::files;
+use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::send::spool::disk_space::index_form;
 
@@ -46,7 +46,7 @@ fn file_system_number(device: u64) -> u64 {
 
 /// Returns an upper bound on the amount of data in `image`. Performs blocking I/O.
 fn data_bytes(image: &Image) -> u64 {
-    files::allocated_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
+    estimate_data_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
 }
 
 impl OwnImages {
@@ -103,13 +103,13 @@ impl OwnImages {
             let folder = self.replicas.folder(&record.replica?.storage, vm).ok()?;
             let manifest = manifest_of(&folder, vm)?;
             let disk = manifest.point(record.promotion?.point.sequence)?.disk(&image.target)?;
-            files::allocated_bytes(&Image {
+            estimate_data_bytes(&Image {
                 path: folder.join(&disk.file),
                 format: ImageFormat::Qcow2,
                 ..image.clone()
             })
         };
-        let written = match (files::allocated_bytes(image), at_failover()) {
+        let written = match (estimate_data_bytes(image), at_failover()) {
             // After a restart on another host, some of the writes are in the points below the image.
             (Some(current_bytes), Some(bytes_at_failover)) => current_bytes.saturating_sub(bytes_at_failover),
             (Some(_), None) => allocated_bytes(&image.path),

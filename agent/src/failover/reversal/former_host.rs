@@ -34,7 +34,7 @@ use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers, vm_locations};
-use crate::replica_host::replicas::inventory::files::allocated_bytes;
+use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::replica_host::replicas::points::disk_identity::newest_disks;
 use crate::replica_host::transfer::former_points::fetch_kept_points;
 use crate::send::source::instant::capture::find_image;
@@ -142,7 +142,7 @@ impl Failover {
             return Ok(());
         }
         let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
-        let disk_usage = move |disk: &DiskSpec| Ok(allocated_bytes(find_image(&images, disk)?).unwrap_or(disk.bytes));
+        let disk_usage = move |disk: &DiskSpec| Ok(estimate_data_bytes(find_image(&images, disk)?).unwrap_or(disk.bytes));
         let bytes = blocking(move || disks.iter().map(disk_usage).sum()).await?;
         self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
     }

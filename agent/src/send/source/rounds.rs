@@ -26,7 +26,7 @@ use super::disk::selection::DiskSource;
 use super::{SourceKind, SourceReader};
 use crate::decide::send::rounds::{CYCLE_BYTES_MAX, SpoolLimit, can_read_ahead};
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::inventory::files::allocated_bytes;
+use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog, PartCoverage};
 use crate::send::spool::folder::{SenderFolder, remove_spool};
 use crate::send::spool::{Spool, disk_space};
@@ -185,7 +185,7 @@ impl SourceReader {
                 .starting_at(backlog.sent_bytes));
         };
         images.retain(|image| backlog.disks.iter().any(|disk| disk.spec.target == image.target));
-        let allocated = |image: &Image| allocated_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
+        let allocated = |image: &Image| estimate_data_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes));
         let allocated: BTreeMap<_, _> =
             blocking(move || Ok(images.iter().map(|image| (image.target.clone(), allocated(image))).collect())).await?;
         let pending_bytes =

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::{LocalImage, VmFiles};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 
 use super::census::query_live_member;
@@ -26,11 +28,20 @@ pub(crate) async fn fetch_files(context: &AgentContext, member: &Member, vm: VmI
     query_live_member(&context.node, member, &rpc::files(vm), FILES_DEADLINE).await
 }
 
-/// Returns the images that `vm` uses on `node`. Empty if the node cannot report them.
+/// Returns the images that `vm` uses on `node`, with the sizes to plan its replica by. Empty if the node cannot report
+/// them.
 pub(crate) async fn images_on(context: &AgentContext, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
     let state = context.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
-    fetch_files(context, member, vm).await.map(|files| files.images).unwrap_or_default()
+    if member.id == context.node.me {
+        return context.replicas.estimate_images(vm).await.unwrap_or_default();
+    }
+    let question = rpc::member(MemberRequest::EstimateImages(Form, vm));
+    match query_live_member(&context.node, member, &question, FILES_DEADLINE).await {
+        Ok(MemberAnswer::Images(_, images)) => images,
+        // The node is too old or too slow for an estimate. The files' own sizes differ only if they are compressed.
+        _ => fetch_files(context, member, vm).await.map(|files| files.images).unwrap_or_default(),
+    }
 }
 
 /// Adds the locations of the VM's files to `detail`.

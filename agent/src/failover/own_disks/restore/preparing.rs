@@ -28,7 +28,7 @@ use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
 use crate::node::rewind::BuiltPoint;
-use crate::replica_host::replicas::inventory::files::allocated_bytes;
+use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::schedule::demand::RequestedPoint;
 
 /// How long the upload rate is sampled. A recovery point that takes longer is reported as pending.
@@ -132,7 +132,7 @@ impl Restores {
         blocking(move || {
             // This estimate must not block a restore that would fit, so an unknown allocation counts as none.
             let index_bytes = images.iter().map(|image| {
-                IndexForm::Leaves.bytes(image.bytes, allocated_bytes(image).unwrap_or(0).min(image.bytes))
+                IndexForm::Leaves.bytes(image.bytes, estimate_data_bytes(image).unwrap_or(0).min(image.bytes))
             });
             room::reserve(&folder, "indexing the VM's disks", index_bytes.sum())
                 .map(drop)

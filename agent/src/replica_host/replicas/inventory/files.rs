@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,14 +10,13 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
 use landfall_proto::{Refusal, feature};
-use landfall_replica::image::qcow2;
-use landfall_replica::internal::{uncompressed_file_bytes, uncompressed_layer_bytes};
 use landfall_store::State;
 use landfall_vm::retired::retired_images;
-use landfall_vm::service::{Image, ImageFormat, VmReport};
+use landfall_vm::service::{Image, VmReport};
 use serde::Serialize;
 
-use super::stored::{ReplicaFolder, STAT_BLOCK, scan_locations, size_of};
+use super::image_sizes::{allocated_bytes, estimate_data_bytes};
+use super::stored::{ReplicaFolder, scan_locations, size_of};
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::{FileStatus, FileUses, ReplicaFiles};
 use crate::decide::replica_host::placement::is_size_outdated;
@@ -111,7 +109,7 @@ impl Replicas {
             let stale =
                 leftovers.into_iter().filter(|image| !used.contains(image.as_path()) && !unsent.contains(image));
             let stale = stale.map(|image| image.to_string_lossy().into_owned());
-            Ok((images.filter_map(local_image).collect(), stale.collect()))
+            Ok((images.filter_map(|image| local_image(image, allocated_bytes(image))).collect(), stale.collect()))
         });
         let (images, stale) = image_scan.await.unwrap_or_default();
         VmFiles {
@@ -119,6 +117,13 @@ impl Replicas {
             replica: replica.map(|folder| folder.to_string_lossy().into_owned()),
             stale: truncate_to_fit(stale),
         }
+    }
+
+    /// Returns the images of `vm` on this node, each with the disk space that its replica would need.
+    pub(crate) async fn estimate_images(&self, vm: VmId) -> Result<Vec<LocalImage>, Refusal> {
+        let images = self.node.vms.vm(vm).map(|report| report.images).unwrap_or_default();
+        let estimate = |image: &Image| local_image(image, estimate_data_bytes(image));
+        blocking(move || Ok(truncate_to_fit(images.iter().filter_map(estimate).collect()))).await
     }
 }
 
@@ -175,27 +180,10 @@ fn paginate(mut all: Vec<StoredFiles>, after: Option<VmId>) -> (Vec<StoredFiles>
     (all, true)
 }
 
-/// Describes `image`, including its allocated size. Performs blocking I/O.
-fn local_image(image: &Image) -> Option<LocalImage> {
+fn local_image(image: &Image, allocated: Option<u64>) -> Option<LocalImage> {
     let format = image.format.word().parse().ok()?;
     let path = image.path.to_string_lossy().into_owned();
-    Some(LocalImage { target: image.target.clone(), path, format, allocated: allocated_bytes(image) })
-}
-
-/// Estimates the uncompressed bytes in an image and its backing files, if possible. Performs blocking I/O.
-pub(crate) fn allocated_bytes(image: &Image) -> Option<u64> {
-    let (layers, base) = match image.format {
-        ImageFormat::Qcow2 => qcow2::chain(&image.path).ok()?,
-        _ => (Vec::new(), Some(image.path.clone())),
-    };
-    let file_bytes = |file: &Path| {
-        let metadata = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
-        Some(uncompressed_file_bytes(file).unwrap_or(metadata.blocks().saturating_mul(STAT_BLOCK)))
-    };
-    // Guests do not write compressed clusters, so scan only the bottom layer for them.
-    let bottom = layers.last().map(|layer| file_bytes(&layer.path).max(uncompressed_layer_bytes(layer)));
-    let others = layers.iter().rev().skip(1).map(|layer| &layer.path).chain(&base);
-    others.map(|file| file_bytes(file)).chain(bottom).try_fold(0_u64, |sum, bytes| Some(sum.saturating_add(bytes?)))
+    Some(LocalImage { target: image.target.clone(), path, format, allocated })
 }
 
 /// Returns the existing images that archived definitions of `vm` under `path` refer to. Performs blocking I/O.
@@ -296,17 +284,5 @@ mod tests {
         expected.reverse();
         assert!(parts > 1 && seen == expected, "{parts} parts with {} of {}", seen.len(), expected.len());
         assert_eq!(paginate(Vec::new(), None), (Vec::new(), false));
-    }
-
-    #[test]
-    fn an_image_takes_what_its_file_system_keeps_for_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("thin.raw");
-        fs::write(&path, vec![7; 1 << 20]).unwrap();
-        fs::File::options().write(true).open(&path).unwrap().set_len(1 << 40).unwrap();
-        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Raw, bytes: 1 << 40 };
-        let found = allocated_bytes(&image).unwrap();
-        assert!((1 << 20..2 << 20).contains(&found), "{found}");
-        assert_eq!(allocated_bytes(&Image { path: folder.path().join("none"), ..image }), None);
     }
 }

@@ -1,6 +1,7 @@
 //! Tracks the replica folders and VM images stored on this node, and deletes superseded replica files.
 
 pub mod files;
+pub(crate) mod image_sizes;
 pub mod leftovers;
 pub mod stored;
 pub(crate) mod unreplicated_images;
