@@ -52,6 +52,12 @@ pub trait VmService: Send + Sync + 'static {
     /// Returns all VMs on this host, including replicas.
     async fn list(&self) -> Result<Vec<VmReport>, Refusal>;
 
+    /// Returns the entries of [`VmService::list`] for `vm`: none if the VM is not on this host, and more than one if
+    /// several definitions have its ID.
+    async fn list_vm(&self, vm: VmId) -> Result<Vec<VmReport>, Refusal> {
+        Ok(self.list().await?.into_iter().filter(|report| report.vm.id == vm).collect())
+    }
+
     /// Stores and applies a revision of the replication settings.
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal>;
 

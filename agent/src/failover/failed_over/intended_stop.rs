@@ -23,8 +23,8 @@ pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Res
 impl LocalVms {
     /// Asks the VM service whether `vm` is running, because the cached report may predate a stop.
     pub(in crate::failover) async fn is_running_now(&self, vm: VmId) -> Result<bool, Refusal> {
-        let reports = self.node.vms.service()?.list().await?;
-        Ok(reports.iter().any(|report| report.vm.id == vm && report.state == VmState::Running))
+        let reports = self.node.vms.service()?.list_vm(vm).await?;
+        Ok(reports.iter().any(|report| report.state == VmState::Running))
     }
 
     /// Returns true if the VM should not be started, because it arrived off or was stopped on purpose. `boot` is the

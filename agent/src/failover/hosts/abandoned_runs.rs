@@ -68,8 +68,8 @@ impl FailedOverVms {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let Some(ended) = state.ended_run(vm, &self.node.name) else { return Ok(()) };
-        let reports = self.node.vms.service()?.list().await?;
-        let local_vm = reports.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver);
+        let reports = self.node.vms.service()?.list_vm(vm).await?;
+        let local_vm = reports.iter().find(|report| report.role == VmRole::FailedOver);
         if let Some(report) = local_vm
             && !self.is_current_run(&state, report, ended.id).await?
         {
@@ -133,9 +133,9 @@ impl FailedOverVms {
     /// was migrated here, or if the site has a host with an older version.
     pub(in crate::failover) async fn stop_superseded_vm(&self, vm: VmId) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
-        // List the VMs again: the report that triggered this task may predate a cancel that this host has carried out.
-        let reports = service.list().await?;
-        let Some(report) = reports.iter().find(|report| report.vm.id == vm && report.role == VmRole::FailedOver) else {
+        // Query the VM again: the report that triggered this task may predate a cancel that this host has carried out.
+        let reports = service.list_vm(vm).await?;
+        let Some(report) = reports.iter().find(|report| report.role == VmRole::FailedOver) else {
             return Ok(());
         };
         let mut arrival = self.read_arrival(vm).await?;

@@ -35,8 +35,8 @@ impl LocalVms {
         let service = self.node.vms.service()?;
         let poll_until_off = async {
             loop {
-                let reports = service.list().await?;
-                let report = reports.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+                let reports = service.list_vm(vm).await?;
+                let report = reports.into_iter().find(|report| report.role == VmRole::Primary);
                 match report {
                     Some(report) if report.state == VmState::Stopped => return Ok(report),
                     Some(_) => sleep(CHECK_INTERVAL).await,
@@ -59,8 +59,8 @@ impl LocalVms {
     }
 
     pub(in crate::failover) async fn primary_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
-        let mut reports = self.node.vms.service()?.list().await?.into_iter();
-        let report = reports.find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let mut reports = self.node.vms.service()?.list_vm(vm).await?.into_iter();
+        let report = reports.find(|report| report.role == VmRole::Primary);
         report.ok_or_else(|| {
             Refusal::not_found("vm", &vm.to_string())
                 .remedy("the VM is no longer on this host; run `landfall vm list` to find it")

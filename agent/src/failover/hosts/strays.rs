@@ -95,9 +95,9 @@ impl FailedOverVms {
         }
         let service = self.node.vms.service()?;
         let is_stopped_copy = |report: &VmReport| {
-            report.vm.id == vm && report.role == VmRole::Primary && report.state == VmState::Stopped
+            report.role == VmRole::Primary && report.state == VmState::Stopped
         };
-        if !service.list().await?.iter().any(is_stopped_copy) {
+        if !service.list_vm(vm).await?.iter().any(is_stopped_copy) {
             return Ok(());
         }
         // Use a fresh ID. The definition archived under the failover's ID is the one that a failback uses.

@@ -34,8 +34,7 @@ impl Failbacks {
         id: PromotionId,
         point: PointName,
     ) -> Result<(RunFolder, VmReport), Refusal> {
-        let reports = self.node.vms.service()?.list().await?;
-        let report = reports.into_iter().find(|report| report.vm.id == replica.vm.id);
+        let report = self.node.vms.service()?.list_vm(replica.vm.id).await?.into_iter().next();
         let report =
             report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
         // Excluded disks are in no recovery point. They already use the VM's original images.

@@ -114,8 +114,8 @@ impl LocalVms {
             pending_start::starting_host(&state, vm, pending) == self.node.me && pending_start::is_due(&state, vm)
         };
         let Some(pending) = state.site.debts.get(&vm).filter(is_due) else { return Ok(()) };
-        let reports = self.node.vms.service()?.list().await?;
-        let Some(report) = reports.iter().find(|report| report.vm.id == vm) else { return Ok(()) };
+        let reports = self.node.vms.service()?.list_vm(vm).await?;
+        let Some(report) = reports.first() else { return Ok(()) };
         match self.start_action(pending, report) {
             StartAction::Wait => return Ok(()),
             StartAction::Settle => {}

@@ -52,8 +52,8 @@ impl Failover {
         self.local.lock(vm, true).await?;
         self.tasks.set_step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
-        let reports = service.list().await?;
-        let old_copy = reports.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let reports = service.list_vm(vm).await?;
+        let old_copy = reports.into_iter().find(|report| report.role == VmRole::Primary);
         if old_copy.is_some() && self.node.state().rewinds_to(vm).is_none() {
             Box::pin(fetch_kept_points(&self.replicas, &replica)).await?;
         }

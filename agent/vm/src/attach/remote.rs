@@ -83,6 +83,14 @@ impl VmService for Remote {
         Ok(list.vms)
     }
 
+    async fn list_vm(&self, vm: VmId) -> Result<Vec<VmReport>, Refusal> {
+        let route = format!("{}?vm={vm}", wire::VMS);
+        let mut list: wire::VmList = self.socket.call(Method::GET, &route, NO_BODY, QUERY_TIMEOUT).await?;
+        // An older service lists all VMs.
+        list.vms.retain(|report| report.vm.id == vm);
+        Ok(list.vms)
+    }
+
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {
         self.socket.call(Method::PUT, wire::SETTINGS, Some(settings), WRITE_TIMEOUT).await
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, Path as Segment, State};
+use axum::extract::{DefaultBodyLimit, Path as Segment, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
@@ -168,8 +168,12 @@ async fn probe(State(service): Service) -> Reply<()> {
     Reply(service.probe().await)
 }
 
-async fn list(State(service): Service) -> Reply<VmList> {
-    Reply(service.list().await.map(|vms| VmList { vms }))
+async fn list(State(service): Service, RawQuery(query): RawQuery) -> Reply<VmList> {
+    let vms = match query.as_deref().and_then(|query| query.strip_prefix("vm=")) {
+        Some(vm) => async { service.list_vm(vm.parse()?).await }.await,
+        None => service.list().await,
+    };
+    Reply(vms.map(|vms| VmList { vms }))
 }
 
 async fn register(State(service): Service, bytes: Bytes) -> Reply<()> {

@@ -23,7 +23,8 @@ pub const STATUS: &str = "/v1/vm-service/status";
 
 /// Service route: POST checks the service's health. Neither the request nor the response carries data.
 pub const PROBE: &str = "/v1/probe";
-/// Service route: GET returns a [`VmList`], and PUT takes a [`RegisterBody`].
+/// Service route: GET returns a [`VmList`], and PUT takes a [`RegisterBody`]. `?vm=ID` limits the list to one VM, but
+/// older services ignore it.
 pub const VMS: &str = "/v1/vms";
 /// Service route: DELETE unregisters a replica.
 pub const VM: &str = "/v1/vms/{vm}";

@@ -262,6 +262,10 @@ impl VmService for Directory {
         Ok(self.inner.vms().iter().map(|vm| VmReport::clone(&vm.report())).collect())
     }
 
+    async fn list_vm(&self, vm: VmId) -> Result<Vec<VmReport>, Refusal> {
+        Ok(self.inner.vms().iter().filter(|entry| entry.id == vm).map(|vm| VmReport::clone(&vm.report())).collect())
+    }
+
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {
         let (inner, settings) = (self.inner.clone(), settings.clone());
         blocking(move || {

@@ -68,7 +68,7 @@ impl Failbacks {
             refused => refused,
         };
         let service = self.node.vms.service()?;
-        if service.list().await?.iter().any(|report| report.vm.id == vm && report.role == VmRole::FailedOver) {
+        if service.list_vm(vm).await?.iter().any(|report| report.role == VmRole::FailedOver) {
             self.tasks.call_service("register a VM as a primary", service.adopt(vm)).await?;
         }
         if let Some(why) = refused {

@@ -94,8 +94,8 @@ impl Failbacks {
     /// Checks that the VM would start from the written images, and that they are unchanged. Runs before the VM is
     /// redefined, and again before it starts.
     pub(super) async fn check_before_start(&self, failback: &FailbackDisks) -> Result<(), Refusal> {
-        let reports = self.node.vms.service()?.list().await?;
-        let Some(report) = reports.iter().find(|report| report.vm.id == failback.vm && report.role != VmRole::Replica)
+        let reports = self.node.vms.service()?.list_vm(failback.vm).await?;
+        let Some(report) = reports.iter().find(|report| report.role != VmRole::Replica)
         else {
             return Ok(());
         };

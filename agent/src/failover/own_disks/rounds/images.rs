@@ -139,8 +139,8 @@ impl Failbacks {
 
     /// Returns the report of this host's old copy of `vm`, or `None` if its definition is archived or missing.
     pub(super) async fn old_copy_report(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
-        let reports = self.node.vms.service()?.list().await?;
-        Ok(reports.into_iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary))
+        let reports = self.node.vms.service()?.list_vm(vm).await?;
+        Ok(reports.into_iter().find(|report| report.role == VmRole::Primary))
     }
 
     /// Ensures that each disk of the round has an image whose content is hashed and saved at the other site.
