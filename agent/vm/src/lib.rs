@@ -29,6 +29,7 @@ mod processes;
 pub mod qemu_locks;
 pub mod retired;
 pub mod service;
+mod shared_scan;
 pub mod site;
 pub mod standstill;
 pub mod steps;

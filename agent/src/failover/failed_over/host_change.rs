@@ -187,8 +187,7 @@ impl FailedOverVms {
 
     async fn stopped_report(&self, run: &DesiredRun) -> Result<VmReport, Refusal> {
         let reports = self.node.vms.service()?.list_vm(run.replica.vm.id).await?;
-        let report =
-            reports.into_iter().find(|entry| entry.state == VmState::Stopped);
+        let report = reports.into_iter().find(|entry| entry.state == VmState::Stopped);
         report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 

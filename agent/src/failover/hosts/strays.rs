@@ -94,9 +94,7 @@ impl FailedOverVms {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        let is_stopped_copy = |report: &VmReport| {
-            report.role == VmRole::Primary && report.state == VmState::Stopped
-        };
+        let is_stopped_copy = |report: &VmReport| report.role == VmRole::Primary && report.state == VmState::Stopped;
         if !service.list_vm(vm).await?.iter().any(is_stopped_copy) {
             return Ok(());
         }

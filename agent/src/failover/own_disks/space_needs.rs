@@ -103,11 +103,7 @@ impl OwnImages {
             let folder = self.replicas.folder(&record.replica?.storage, vm).ok()?;
             let manifest = manifest_of(&folder, vm)?;
             let disk = manifest.point(record.promotion?.point.sequence)?.disk(&image.target)?;
-            estimate_data_bytes(&Image {
-                path: folder.join(&disk.file),
-                format: ImageFormat::Qcow2,
-                ..image.clone()
-            })
+            estimate_data_bytes(&Image { path: folder.join(&disk.file), format: ImageFormat::Qcow2, ..image.clone() })
         };
         let written = match (estimate_data_bytes(image), at_failover()) {
             // After a restart on another host, some of the writes are in the points below the image.

@@ -142,7 +142,8 @@ impl Failover {
             return Ok(());
         }
         let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
-        let disk_usage = move |disk: &DiskSpec| Ok(estimate_data_bytes(find_image(&images, disk)?).unwrap_or(disk.bytes));
+        let disk_usage =
+            move |disk: &DiskSpec| Ok(estimate_data_bytes(find_image(&images, disk)?).unwrap_or(disk.bytes));
         let bytes = blocking(move || disks.iter().map(disk_usage).sum()).await?;
         self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
     }

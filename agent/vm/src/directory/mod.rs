@@ -33,6 +33,7 @@ pub(crate) mod tests;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -40,6 +41,7 @@ use landfall_proto::id::{NodeName, StorageName, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::Uses;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
@@ -59,6 +61,7 @@ use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole,
     VmService, VmState,
 };
+use crate::shared_scan::SharedScan;
 use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
 use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
 use crate::vm_path::location::{self, Location};
@@ -102,8 +105,10 @@ struct Inner {
     freezes: Freezes,
     catalog: Mutex<BTreeMap<PathBuf, Arc<Vm>>>,
     writers: Mutex<foreign_writers::FileUsers>,
-    /// The number of scans so far. The lock is held during a scan.
-    scan_count: tokio::sync::Mutex<u64>,
+    scans: SharedScan<Result<(), Refusal>>,
+    /// The number of scans so far.
+    scan_count: AtomicU64,
+    uses: SharedScan<Uses>,
     last_scan: Mutex<(Time, Option<Refusal>)>,
     vm_location: Arc<Location>,
     locations: Vec<Arc<Location>>,
@@ -190,7 +195,9 @@ impl Inner {
             freezes: Freezes::default(),
             catalog: Mutex::default(),
             writers: Mutex::default(),
-            scan_count: tokio::sync::Mutex::default(),
+            scans: SharedScan::default(),
+            scan_count: AtomicU64::default(),
+            uses: SharedScan::default(),
             last_scan,
             vm_location,
             locations,
@@ -278,11 +285,10 @@ impl VmService for Directory {
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
         let (inner, registration) = (self.inner.clone(), registration.clone());
         // Exclude scans: a scan with an older listing would treat the new directory as removed.
-        let scans = self.inner.scan_count.lock().await;
+        let no_scan = self.inner.scans.pause().await;
         let is_listed = blocking(move || inner.register(&registration)).await?;
-        let count = *scans;
-        drop(scans);
-        if is_listed { Ok(()) } else { self.inner.scan_coalesced(count).await }
+        drop(no_scan);
+        if is_listed { Ok(()) } else { self.inner.scan().await }
     }
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
@@ -306,7 +312,7 @@ impl VmService for Directory {
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
         let inner = self.inner.clone();
-        blocking(move || inner.file_uses()).await
+        self.inner.uses.run(blocking(move || inner.file_uses())).await
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {

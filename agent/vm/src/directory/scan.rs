@@ -32,22 +32,17 @@ const SCANS_PER_WRITER_SEARCH: u64 = 5;
 impl Inner {
     /// Updates the catalog from the VM directories, then checks every VM.
     pub(super) async fn scan(self: &Arc<Self>) -> Result<(), Refusal> {
-        self.scan_coalesced(u64::MAX).await
+        self.scans.run(self.scan_now()).await
     }
 
-    /// Scans, unless another scan has run since the caller read `count` from `scan_count`. The many registrations of a
-    /// large failover thus share scans.
-    pub(super) async fn scan_coalesced(self: &Arc<Self>, count: u64) -> Result<(), Refusal> {
-        let mut scans = self.scan_count.lock().await;
-        if *scans > count {
-            return Ok(());
-        }
+    async fn scan_now(self: &Arc<Self>) -> Result<(), Refusal> {
+        let number = self.scan_count.load(Ordering::Relaxed);
         let inner = self.clone();
         let refresh_result = super::blocking(move || inner.refresh_catalog()).await;
         let (removed_vms, scan_error) = match refresh_result {
             Ok(vms) => (vms, None),
             // The first scan has no earlier state to fall back on.
-            Err(refusal) if *scans == 0 => return Err(refusal),
+            Err(refusal) if number == 0 => return Err(refusal),
             Err(refusal) => (Vec::new(), Some(refusal)),
         };
         if let Some(refusal) = &scan_error {
@@ -59,11 +54,10 @@ impl Inner {
         for (folder, vm) in removed_vms {
             self.spawn_removal(folder, vm);
         }
-        if *scans == 0 {
+        if number == 0 {
             self.recover_orphans().await;
         }
-        let number = *scans;
-        *scans += 1;
+        self.scan_count.store(number + 1, Ordering::Relaxed);
         let inner = self.clone();
         let snapshot = super::blocking(move || inner.read_host_snapshot(number)).await?;
         let snapshot = Arc::new(snapshot);
@@ -91,7 +85,7 @@ impl Inner {
     }
 
     /// Adds the replica that was just written to `folder` to the catalog, without a full scan. Returns false if a scan
-    /// is needed, for example because the directory's VM still has processes. The caller must hold the scan lock.
+    /// is needed, for example because the directory's VM still has processes. The caller must pause scans.
     pub(super) fn add_replica(&self, folder: &Path) -> bool {
         let Some(vm_folder) = folders::read_folder(folder).filter(|vm_folder| vm_folder.error.is_none()) else {
             return false;

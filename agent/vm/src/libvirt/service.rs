@@ -9,6 +9,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{GuestNetwork, PromotionId};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::Uses;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
@@ -20,7 +21,7 @@ use super::daemon::guard::Guard;
 use super::daemon::virsh::Virsh;
 use super::disks::counters;
 use super::disks::disk_server::OpenImages;
-use super::disks::uses::FileUseCache;
+use super::disks::uses::scan_file_uses;
 use super::guests::addressing::{self, AddressAssigner};
 use super::guests::frame_relay::Cables;
 use super::guests::{boot_check, fs_freeze};
@@ -38,6 +39,7 @@ use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Not
 use crate::service::{
     FreezeId, Frozen, Image, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
 };
+use crate::shared_scan::SharedScan;
 use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
 use crate::vm_path::counter::DurableCounter;
 use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
@@ -67,7 +69,7 @@ pub(super) struct Inner {
     pub addressing: Arc<AddressAssigner>,
     pub cables: Arc<Cables>,
     open_images: OpenImages,
-    uses: FileUseCache,
+    uses: SharedScan<Uses>,
     /// The problem, if any, that prevents this host from reading VMs.
     pub host_error: Mutex<Option<Refusal>>,
     /// The reason, if any, why start blocks do not work here. Planned failovers need them.
@@ -163,7 +165,7 @@ impl Inner {
             instants,
             replicas,
             obstacles: Obstacles::default(),
-            uses: FileUseCache::default(),
+            uses: SharedScan::default(),
             host_error: Mutex::default(),
             hook_problem: Mutex::default(),
             home,
@@ -380,10 +382,8 @@ impl VmService for Libvirt {
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
-        self.inner
-            .uses
-            .get_fresh(&self.inner.host.virsh, &self.inner.host.private_dir.join(retired::REPLICAS_FOLDER))
-            .await
+        let replicas = self.inner.host.private_dir.join(retired::REPLICAS_FOLDER);
+        self.inner.uses.run(scan_file_uses(&self.inner.host.virsh, &replicas)).await
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

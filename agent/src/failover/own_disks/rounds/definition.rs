@@ -95,8 +95,7 @@ impl Failbacks {
     /// redefined, and again before it starts.
     pub(super) async fn check_before_start(&self, failback: &FailbackDisks) -> Result<(), Refusal> {
         let reports = self.node.vms.service()?.list_vm(failback.vm).await?;
-        let Some(report) = reports.iter().find(|report| report.role != VmRole::Replica)
-        else {
+        let Some(report) = reports.iter().find(|report| report.role != VmRole::Replica) else {
             return Ok(());
         };
         if !self.was_handed_back(failback.vm) {

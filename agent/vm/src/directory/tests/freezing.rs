@@ -111,7 +111,7 @@ async fn the_dead_guest_of_a_vm_is_no_stranger_who_writes() {
     assert!(!writers.is_empty());
     service.stop(vm_id(1)).await.unwrap();
     service.inner.scan().await.unwrap();
-    let _no_scan = service.inner.scan_count.lock().await;
+    let _no_scan = service.inner.scans.pause().await;
     let run = vm.report().run;
     vm.check(&service.inner, &vm::HostSnapshot { writers, ..Default::default() });
     assert_eq!(vm.report().run, run);

@@ -56,7 +56,7 @@ async fn a_replica_is_listed_with_its_adapters_and_is_never_started() {
     drop(service);
     let service = until("the path is free", async || Directory::open(options("r1", path.path())).await.ok()).await;
     assert_eq!(service.list().await.unwrap()[0].role, VmRole::Replica);
-    let no_scan = service.inner.scan_count.lock().await;
+    let no_scan = service.inner.scans.pause().await;
     // The second time its folder is gone, but it is still listed.
     (0..2).for_each(|_| service.inner.unregister(vm_id(7)).unwrap());
     drop(no_scan);

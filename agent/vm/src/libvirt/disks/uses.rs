@@ -8,8 +8,6 @@ use landfall_proto::id::VmId;
 use landfall_replica::evidence::{FileUse, User, Uses};
 use landfall_replica::image::indirect::of_network;
 use landfall_replica::internal::start_probes;
-use tokio::sync::Mutex;
-use tokio::time::Instant;
 
 use crate::aside::blocking;
 use crate::libvirt::daemon::virsh::{ASK, Trouble, Virsh};
@@ -20,23 +18,7 @@ use crate::retired;
 use crate::service::VmRole;
 use crate::xml::child;
 
-/// The last scan and its start time. Concurrent callers, such as all VMs of a site failover, share one scan.
-#[derive(Debug, Default)]
-pub(in crate::libvirt) struct FileUseCache(Mutex<Option<(Instant, Uses)>>);
-
-impl FileUseCache {
-    /// Returns the result of a scan that started after this call. `replicas` is the service's replica directory.
-    pub(in crate::libvirt) async fn get_fresh(&self, virsh: &Virsh, replicas: &Path) -> Uses {
-        let called_at = Instant::now();
-        let mut last = self.0.lock().await;
-        if let Some((_, uses)) = last.as_ref().filter(|(started_at, _)| *started_at > called_at) {
-            return uses.clone();
-        }
-        let started_at = Instant::now();
-        last.insert((started_at, scan_file_uses(virsh, replicas).await)).1.clone()
-    }
-}
-
+/// Lists the files of all domains and retired definitions. `replicas` is the service's replica directory.
 pub(in crate::libvirt) async fn scan_file_uses(virsh: &Virsh, replicas: &Path) -> Uses {
     let running = virsh.run(ASK, &["list", "--uuid"]).await?;
     let (mut definitions, mut primaries) = (Vec::new(), BTreeSet::<VmId>::new());
