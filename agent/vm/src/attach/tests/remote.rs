@@ -198,6 +198,25 @@ async fn raw(socket: &Path, request: &str, end: &str) -> String {
 }
 
 #[tokio::test]
+async fn one_vm_is_listed_without_the_others_even_by_an_older_service() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut service = scripted();
+    let wanted = service.vms.clone();
+    service.vms.push(VmReport { vm: VmSpec { id: vm_id(8), ..spec() }, ..wanted[0].clone() });
+    let all = serde_json::to_string(&wire::VmList { vms: service.vms.clone() }).unwrap();
+    let remote = served(Arc::new(service), folder.path());
+    assert_eq!(remote.list_vm(vm_id(7)).await.unwrap(), wanted);
+    assert_eq!(remote.list_vm(vm_id(9)).await.unwrap(), []);
+    let request = format!("GET /v1/vms?vm={} HTTP/1.1\r\nhost: x\r\n\r\n", vm_id(9));
+    raw(&folder.path().join("s.sock"), &request, r#"{"vms":[]}"#).await;
+
+    let older = UnixListener::bind(folder.path().join("older.sock")).unwrap();
+    let router = axum::Router::new().route(wire::VMS, axum::routing::get(async move || all));
+    tokio::spawn(axum::serve(older, router).into_future());
+    assert_eq!(Remote::new(folder.path().join("older.sock")).list_vm(vm_id(7)).await.unwrap(), wanted);
+}
+
+#[tokio::test]
 async fn what_makes_no_sense_is_refused_with_its_field() {
     let folder = tempfile::tempdir().unwrap();
     let _remote = served(Arc::new(scripted()), folder.path());
@@ -208,6 +227,7 @@ async fn what_makes_no_sense_is_refused_with_its_field() {
     for (line, body, status, word) in [
         ("PUT /v1/settings", "{", "400", "invalid_body"),
         ("POST /v1/vms/nonsense/start", "", "400", "uuid"),
+        ("GET /v1/vms?vm=nonsense", "", "400", "uuid"),
         ("POST /v1/freezes/x/thaw", "", "400", "freeze"),
         ("POST /v1/vms/6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001/freeze", "{\"hold_ms\":-1}", "400", "invalid_body"),
         ("GET /v1/weather", "", "404", "not_found"),
