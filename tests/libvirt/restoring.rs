@@ -1,12 +1,17 @@
 //! `vm restore` on real hosts. The histories restore into each kind of disk.
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Node, eventually, pair};
+use landfall_kit::volume::Volume;
+use landfall_replica::image::durable::free_bytes;
+use landfall_replica::image::room::STATE_BYTES;
 
 use crate::debian::{self, Purpose};
 use crate::machine::{Disk, Machine, path, xml};
+use crate::proportions::one_host;
 use crate::site;
-use crate::stage::{LONG, MAIL, R_CAP, clusters, goes_on, listed, now, paused, replicated};
+use crate::stage::{LONG, MAIL, P_CAP, R_CAP, clusters, goes_on, listed, now, paused, replicated};
 use crate::trap::Trap;
+use crate::volumes::block;
 
 /// Types a restore, and returns the command that undoes it.
 #[track_caller]
@@ -79,6 +84,35 @@ fn a_restore_needs_room_and_gives_the_vm_a_new_generation() {
     restore(p1, &format!("vm restore {MAIL} --point {point}"));
     assert_eq!(host.run("tail", &["-c", "2", &image]).trim(), "y");
     assert_ne!(generation(), before);
+}
+
+#[test]
+fn a_restore_without_undo_keeps_the_vm_running_if_the_index_of_its_volume_does_not_fit() {
+    let test = "a restore without space for its index";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    // Its index takes 3.5 MiB.
+    let Some(volume) = Volume::new(test, 2 << 30) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let r = one_host(&site, away, R_CAP, [1 << 30, 8 << 30]);
+    let p = one_host(&site, home, P_CAP, [STATE_BYTES + (64 << 20), 1 << 30]);
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    let p1 = p.first();
+    let machine = Machine::at(&site, home, MAIL);
+    machine.define(&[], &block(&volume, "raw"));
+    machine.start();
+    replicated(&r, &p);
+    let point = p1.cli(["point", "create", MAIL])["point"].to_string();
+    p1.cli(["vm", "pause", MAIL, "--wait"]);
+
+    let ballast = home.root().join(p1.data_dir().strip_prefix("/").unwrap()).join("ballast");
+    let free = free_bytes(ballast.parent().unwrap()).unwrap();
+    std::fs::write(&ballast, vec![1; (free - STATE_BYTES - (1 << 20)) as usize]).unwrap();
+    let line = ["vm", "restore", MAIL, "--point", &point, "--no-undo", "--yes"];
+    let run = home.virsh(&["domid", MAIL]);
+    let refused = p1.call_within(LONG, line);
+    assert!(refused.code != Some(0) && refused.to_string().contains("indexing the VM's disks needs"), "{refused}");
+    assert_eq!(home.virsh(&["domid", MAIL]), run, "the VM was stopped");
 }
 
 /// Returns a script that covers `folder` with a mount that hangs, until the process in the file `holders` is killed.

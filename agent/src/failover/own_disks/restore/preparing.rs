@@ -8,7 +8,7 @@ use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::{DiskSpec, Primary};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::restore::RestoredDisk;
-use landfall_replica::image::{IndexForm, room};
+use landfall_replica::image::{Image, ImageFormat, IndexForm, qemu, room};
 use landfall_replica::internal::Recovering;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
@@ -75,6 +75,14 @@ fn with_skip_hint(error: Refusal, restore: &Restore) -> Refusal {
     error.remedy(first + &skip_hint(restore))
 }
 
+/// Estimates the size of the index that a restore builds of `image`. Performs blocking I/O.
+fn estimate_index_bytes(image: &Image) -> u64 {
+    // A raw volume has no holes. Any other unknown amount counts as none, so as not to block a restore that would fit.
+    let is_raw_volume = image.format == ImageFormat::Raw && qemu::is_device(&image.path);
+    let data_bytes = if is_raw_volume { image.bytes } else { estimate_data_bytes(image).unwrap_or(0) };
+    IndexForm::Leaves.bytes(image.bytes, data_bytes.min(image.bytes))
+}
+
 impl Restores {
     /// Checks that the restore can start, and returns the damaged disks.
     async fn check_restorable(
@@ -130,11 +138,7 @@ impl Restores {
         let mut images = report.images.clone();
         images.retain(|image| primary.vm.disks.iter().any(|disk| disk.target == image.target));
         blocking(move || {
-            // This estimate must not block a restore that would fit, so an unknown allocation counts as none.
-            let index_bytes = images.iter().map(|image| {
-                IndexForm::Leaves.bytes(image.bytes, estimate_data_bytes(image).unwrap_or(0).min(image.bytes))
-            });
-            room::reserve(&folder, "indexing the VM's disks", index_bytes.sum())
+            room::reserve(&folder, "indexing the VM's disks", images.iter().map(estimate_index_bytes).sum())
                 .map(drop)
                 .map_err(|why| why.remedy("free space on that file system or enlarge it, then repeat the restore"))
         })
