@@ -11,6 +11,7 @@ use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Tip;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{Leg, Tick};
@@ -171,6 +172,30 @@ impl Replay {
 
     /// Replays the logs into new overlays and verifies the result. Performs blocking I/O.
     pub fn run(self) -> Result<Replayed, Refusal> {
+        let disks = self.write_disks().map_err(|why| self.explain_lack_of_space(why))?;
+        Ok(Replayed { replay: self, disks })
+    }
+
+    /// Replaces the figures of the one write that did not fit with those of the whole replay.
+    fn explain_lack_of_space(&self, why: Refusal) -> Refusal {
+        if Code::of(&why) != Some(Code::DiskFull) {
+            return why;
+        }
+        let logged_bytes: u64 = self.ticks_to_replay().map(|tick| tick.bytes).sum();
+        let disk_bytes: u64 = self.start.entry().disks.iter().map(|disk| disk.bytes).sum();
+        let message = format!(
+            "{} has too little free space to prepare rewind point {}, which needs about {} MiB",
+            quoted(&self.start.layout().folder().to_string_lossy()),
+            self.tick.tip.sequence,
+            logged_bytes.min(disk_bytes).div_ceil(1 << 20)
+        );
+        Refusal { message, ..why }.remedy(
+            "free space on that file system or enlarge it, then repeat the command; or choose a recovery point from \
+             `landfall point list VM`, which needs no preparation",
+        )
+    }
+
+    fn write_disks(&self) -> Result<Vec<DiskEntry>, Refusal> {
         let (layout, specs) = (self.start.layout(), self.target_disks()?);
         let (mut overlays, mut disks) = (BTreeMap::new(), Vec::new());
         for (DiskSpec { target, bytes }, root) in specs {
@@ -207,7 +232,7 @@ impl Replay {
             )));
         }
         durable::sync_folder(layout.folder())?;
-        Ok(Replayed { replay: self, disks })
+        Ok(disks)
     }
 
     fn apply_log(&self, tick: &Tick, overlays: &mut BTreeMap<DiskTarget, (Overlay, Ranges)>) -> Result<(), Refusal> {

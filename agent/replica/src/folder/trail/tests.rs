@@ -415,3 +415,17 @@ proptest! {
         prop_assert_eq!(figures.ticks, sound.len() as u64);
     }
 }
+
+#[test]
+fn a_replay_on_full_storage_names_its_whole_need_and_can_be_repeated() {
+    let mut holder = Holder::new(3600, 1);
+    holder.cycles(4);
+    let replay = holder.store.begin_replay(3).unwrap().unwrap();
+    faults::fail_from(Some(0), rustix::io::Errno::NOSPC.raw_os_error());
+    let refusal = replay.run().unwrap_err();
+    faults::fail_from(None, 0);
+    assert_eq!(refusal.code, "disk_full");
+    assert!(refusal.message.ends_with("to prepare rewind point 3, which needs about 1 MiB"), "{refusal}");
+    assert!(refusal.remedy.unwrap().contains("repeat the command"));
+    holder.check([3]);
+}
