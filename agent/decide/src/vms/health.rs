@@ -240,6 +240,7 @@ pub fn primary_health<N: Display>(
     let starts_at = primary.starts_at.filter(|at| *at > now);
     match &sender.acknowledged {
         Some(point) => check_point_age(&mut reasons, point, interval, now),
+        None if primary.paused.is_some() && starts_at.is_none() => reasons.add_paused_without_point(),
         None => reasons.add_incomplete(starts_at),
     }
     if sender.unconfirmed.is_some() {

@@ -202,6 +202,9 @@ fn a_paused_or_unfinished_primary_is_a_warning() {
     let verdict = of_primary(&primary(), Some(&begun), NOW);
     assert_eq!(verdict.state, ReplicationState::InitialReplication);
     assert_eq!(codes(&verdict), [("initial_copy_incomplete", Health::Warning)]);
+    let verdict = of_primary(&paused, Some(&begun), NOW);
+    assert_eq!(codes(&verdict), [("paused", Health::Warning), ("initial_copy_incomplete", Health::Warning)]);
+    assert!(format!("{:?}", verdict.details[1]).contains("to resume replication"), "waiting is no use: {verdict:?}");
 }
 
 #[test]

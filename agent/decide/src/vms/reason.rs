@@ -136,6 +136,14 @@ impl Reasons {
         self.set_remedy(Some(remedy.to_owned()));
     }
 
+    /// Adds a warning that a paused sender knows of no recovery point. That is also the case after a restore.
+    pub(crate) fn add_paused_without_point(&mut self) {
+        let command = self.vm_command("resume");
+        let message = "replication is paused, and has not created a recovery point of the VM's current disks";
+        self.warning(codes::INITIAL_COPY_INCOMPLETE, message, command.clone());
+        self.advise(format!("run `{command}` to resume replication"));
+    }
+
     /// Builds the verdict for a VM in `state` from the collected reasons.
     pub(crate) fn into_verdict(mut self, state: ReplicationState) -> Verdict {
         // The sort is stable, so reasons of equal severity keep their order.
