@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use landfall_kit::process::{Node, eventually};
 use landfall_replica::folder::Manifest;
+use landfall_replica::image::durable;
 use serde_json::{Value, json};
 
 use crate::pair::{held_by, in_sync, other, reasons, replicated};
@@ -99,6 +100,7 @@ fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_p
     assert_eq!((&shown["health"], &shown["recoverable_rpo_seconds"]), (&"critical".into(), &Value::Null), "{shown}");
     let failure = held.try_cli(["failover", "test", WORK]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "damaged"), "{failure}");
+    assert!(failure.remedy.is_some_and(|remedy| remedy.contains("to try a repair from the other copy")));
 
     // The primary has what belongs there.
     held.cli(["vm", "resume", WORK]);
@@ -112,6 +114,26 @@ fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_p
     });
     goes_on(held, WORK);
     p.first().cli(["vm", "pause", WORK]);
+}
+
+#[test]
+fn a_repair_that_fails_is_reported_with_its_cause_until_it_succeeds() {
+    let r = replicas().node("r1").node("r2").witness("rw").start();
+    let p = replicated(&r, 2);
+    let held = r.node(&holder(r.first(), WORK));
+    held.pause_replica(WORK, p.first());
+    // A directory takes the place in which the repair writes the new file.
+    let obstacle = durable::temporary(&spoil(held, settled(held)));
+    fs::create_dir(&obstacle).unwrap();
+    let cause = format!("its repair on {} failed: cannot ", held.name());
+    let failure = held.try_cli(["point", "verify", WORK, "--wait"]).unwrap_err();
+    assert!(failure.message.contains(&cause), "{failure}");
+    let shown = || held.cli(["vm", "show", WORK]).to_string();
+    eventually(LONG, "its health to name the cause", || shown().contains(&cause));
+
+    fs::remove_dir(&obstacle).unwrap();
+    eventually(LONG, "the repair", || held.try_cli(["point", "verify", WORK, "--wait"]));
+    eventually(LONG, "its health to drop the cause", || !shown().contains(&cause));
 }
 
 /// Spoils the first bytes of the file that shows `vda` at the newest point of a replica that stands still, its date as it

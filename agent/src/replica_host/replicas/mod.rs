@@ -62,6 +62,8 @@ pub struct Replicas {
     open_errors: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
     /// Replicas whose last change set could not be stored because the disk was full or faulty.
     staging_errors: Arc<Mutex<BTreeMap<VmId, (Time, Refusal)>>>,
+    /// Replicas whose last repair failed, for example on full storage.
+    repair_errors: Arc<Mutex<BTreeMap<VmId, Refusal>>>,
     listed_by_service: Arc<Mutex<BTreeSet<VmId>>>,
     /// Replicas with a change set that is fully staged but not yet a recovery point.
     awaiting_commit: Arc<Mutex<BTreeSet<VmId>>>,
@@ -97,6 +99,7 @@ impl Replicas {
             stats_cache: Arc::default(),
             open_errors: Arc::default(),
             staging_errors: Arc::default(),
+            repair_errors: Arc::default(),
             listed_by_service: Arc::default(),
             awaiting_commit: Arc::default(),
             readers: Arc::default(),
@@ -276,7 +279,8 @@ impl Replicas {
         let points = self.points(store);
         self.arrival_times.update(&self.node.state(), vm, &points, self.node.outside.clock.wall());
         let fault = store.fault().map(ToString::to_string);
-        let damage = store.damage().or_else(|| store.doubt().map(str::to_owned));
+        let damage = store.damage().map(|damage| self.with_repair_error(vm, damage));
+        let damage = damage.or_else(|| store.doubt().map(str::to_owned));
         let awaits_commit = store.staged_log().is_some_and(|log| !log.set.tip.is_part());
         if awaits_commit {
             self.awaiting_commit.lock().insert(vm)

@@ -130,6 +130,24 @@ fn stream_error(name: &NodeName, error: &FrameError) -> Refusal {
 impl Replicas {
     /// Repairs those ranges in `damage` for which another copy has intact data.
     pub(crate) async fn repair_ranges(&self, replica: &Replica, damage: &[Damage]) -> Result<RepairOutcome, Refusal> {
+        let outcome = self.repair_in_batches(replica, damage).await;
+        let mut errors = self.repair_errors.lock();
+        match &outcome {
+            Ok(_) => errors.remove(&replica.vm.id),
+            Err(why) => errors.insert(replica.vm.id, why.clone()),
+        };
+        outcome
+    }
+
+    /// Appends to a description of `damage` why the last repair failed, so that nobody gives up data that can be saved.
+    pub(in crate::replica_host::replicas) fn with_repair_error(&self, vm: VmId, damage: String) -> String {
+        match self.repair_errors.lock().get(&vm) {
+            Some(why) => format!("{damage}; its repair on {} failed: {why}", self.node.name),
+            None => damage,
+        }
+    }
+
+    async fn repair_in_batches(&self, replica: &Replica, damage: &[Damage]) -> Result<RepairOutcome, Refusal> {
         let (node, mut outcome) = (self.node().clone(), RepairOutcome::default());
         let others: Vec<MemberId> = match replica.in_sync.contains(&node.me) {
             true => replica.in_sync.iter().copied().filter(|member| *member != node.me).collect(),
@@ -245,6 +263,7 @@ impl Replicas {
     async fn retry_repairs(&self, last_attempts: &mut BTreeMap<VmId, Instant>) {
         let state = self.node().state();
         last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && self.has_points_in_state(*vm, PointState::Damaged));
+        self.repair_errors.lock().retain(|vm, _| state.replicas.contains(vm));
         let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
         let damaged = local.filter(|replica| self.has_points_in_state(replica.vm.id, PointState::Damaged));
         let damaged: Vec<Replica> = damaged.cloned().collect();
@@ -262,11 +281,11 @@ impl Replicas {
     async fn repair_known_damage(&self, replica: &Replica) -> Result<(), Refusal> {
         let store = self.store(replica).await?;
         let damage = store.lock().await.known_damage();
-        let outcome = self.repair_ranges(replica, &damage).await?;
-        if outcome.leaves > 0 {
-            self.report_repair(replica, &outcome, &damage);
-            self.refresh_stats(replica.vm.id, replica.epoch, &*store.lock().await);
+        let outcome = self.repair_ranges(replica, &damage).await;
+        if let Some(outcome) = outcome.as_ref().ok().filter(|outcome| outcome.leaves > 0) {
+            self.report_repair(replica, outcome, &damage);
         }
-        Ok(())
+        self.refresh_stats(replica.vm.id, replica.epoch, &*store.lock().await);
+        outcome.map(drop)
     }
 }

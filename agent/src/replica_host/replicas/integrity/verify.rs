@@ -162,7 +162,8 @@ impl Replicas {
             return Ok(VerifyOutcome { finished_at: at, damage: None, repaired });
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
-        let message = format!("{}; damaged points: {}", ranges.join("; "), points.join(", "));
+        let message =
+            self.with_repair_error(vm, format!("{}; damaged points: {}", ranges.join("; "), points.join(", ")));
         let warning =
             if vm_runs_from_it { "; the VM runs from this replica and may have read the damaged data" } else { "" };
         let event = format!(

@@ -100,6 +100,15 @@ fn damaged_everywhere_error(
         || "start the hosts that are down: one of them may have an intact copy".to_owned(),
         |intact| format!("add --point {} to use the newest intact recovery point", intact.sequence),
     );
+    // The copies may be damaged in different places. A repair then loses nothing, unlike the other choices.
+    let intact = match replica.in_sync.len() > 1 {
+        true => format!(
+            "run `landfall point verify {vm} --point {} --wait` to try a repair from the other copy, then repeat the \
+             command; if the damage remains, {intact}",
+            point.sequence
+        ),
+        false => intact,
+    };
     let remedy = match action == FailoverAction::Unplanned && !copies_raw_images(replica) {
         true => {
             format!("{intact}; or run `landfall failover unplanned {vm} --force` to start the VM despite the damage")
