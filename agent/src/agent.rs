@@ -32,6 +32,7 @@ use tokio::time::timeout;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, STORE_FOLDER};
 use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
+use crate::latest::{Latest, LatestAndUpdate};
 use crate::member::{MemberSetup, Membership};
 use crate::node::answers::unexpected_response_error;
 use crate::node::vm_service_handle::VmSide;
@@ -128,7 +129,7 @@ impl Agent {
 
     /// Returns the membership, or `None` if the node is not in a cluster.
     pub fn membership(&self) -> Option<Arc<Membership>> {
-        self.inner.membership.borrow().clone()
+        self.inner.membership.latest()
     }
 
     /// Returns the membership. Fails if the node is not in a cluster.
@@ -169,7 +170,7 @@ impl Agent {
     pub async fn broken(&self) -> Refusal {
         let mut membership = self.inner.membership.subscribe();
         loop {
-            let current = membership.borrow_and_update().clone();
+            let current = membership.latest_and_update();
             tokio::select! {
                 refusal = async {
                     match current {

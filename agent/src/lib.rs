@@ -9,6 +9,7 @@
 
 pub mod agent;
 mod in_process;
+mod latest;
 pub mod seams;
 
 // Public only for the binary and the project's tests. These modules may change without notice.

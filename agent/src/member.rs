@@ -40,6 +40,7 @@ use crate::decide::cluster::node_loss::DownSince;
 use crate::failover::Failover;
 use crate::failover::split_brain::rights;
 use crate::gossip::GossipInbox;
+use crate::latest::LatestAndUpdate;
 use crate::node::confirm::StateFreshness;
 use crate::node::exclusion::Exclusion;
 use crate::node::lease::Owner;
@@ -270,7 +271,7 @@ impl Membership {
     pub async fn wait_for_failure(&self) -> Refusal {
         let mut fatal_error = self.fatal_error.subscribe();
         loop {
-            if let Some(refusal) = fatal_error.borrow_and_update().clone() {
+            if let Some(refusal) = fatal_error.latest_and_update() {
                 return refusal;
             }
             if fatal_error.changed().await.is_err() {

@@ -128,6 +128,15 @@ fn each_unusual_dependency_is_named_in_one_place() {
 }
 
 #[test]
+fn the_agent_keeps_no_watch_channel_locked() {
+    hold(&rules::watch_guards(&Tree::here()));
+    let breaches = |text| rules::watch_guards(&planted("agent/src/a.rs", text)).len();
+    assert_eq!(breaches("let both = (states.borrow_and_update().clone(), node.state());"), 1);
+    assert_eq!(breaches("let view = node.view.borrow();"), 1);
+    assert_eq!(breaches("let view = node.view.latest();"), 0);
+}
+
+#[test]
 fn one_file_writes_qcow2() {
     hold(&rules::qcow2_writers(&Tree::here()));
     let writer = "use imago::FormatCreateBuilder;";

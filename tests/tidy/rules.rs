@@ -42,7 +42,7 @@ const SEND_ORDER: [&str; 9] =
     ["senders", "seed", "schedule", "source", "transport", "spool", "statistics", "context", "destination"];
 
 /// The folders and files of `agent/src`. Each imports only those after it.
-const AGENT_ORDER: [&str; 19] = [
+const AGENT_ORDER: [&str; 20] = [
     "daemon",
     "systemd",
     "in_process",
@@ -62,6 +62,7 @@ const AGENT_ORDER: [&str; 19] = [
     "gossip",
     "decide",
     "codes",
+    "latest",
 ];
 
 /// Crates that one place wraps, so that they can be replaced there, and that place.
@@ -232,6 +233,18 @@ pub fn single_places(tree: &Tree) -> Vec<Trespass> {
             let found = code_lines(text).find(|(_, line)| names(line, word) && !line.contains('"'));
             breaches.extend(found.map(|(number, _)| Trespass::new(path, number, format!("only {place} names {word}"))));
         }
+    }
+    breaches
+}
+
+/// The agent holds no guard of a `watch` channel. `agent/src/latest.rs` says how one can block it forever.
+pub fn watch_guards(tree: &Tree) -> Vec<Trespass> {
+    let mut breaches = Vec::new();
+    for (path, text) in tree.sources("agent/src/").filter(|(path, _)| !is_test(path) && *path != "agent/src/latest.rs")
+    {
+        let borrows = |line: &str| line.contains(".borrow()") || line.contains(".borrow_and_update()");
+        let found = code_lines(without_tests(text)).filter(|(_, line)| borrows(line));
+        breaches.extend(found.map(|(number, _)| Trespass::new(path, number, "locks a channel; use crate::latest")));
     }
     breaches
 }

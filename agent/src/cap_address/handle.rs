@@ -19,6 +19,7 @@ use super::state::AddressState;
 use crate::codes;
 use crate::decide::cluster::cap_address;
 use crate::gossip::facts::CapAddressFacts;
+use crate::latest::Latest;
 use landfall_api::events::Events;
 use landfall_vm::config::NodeConfig;
 
@@ -127,7 +128,7 @@ impl CapAddressKeeper {
 
     /// Returns the address's current state.
     pub fn state(&self) -> AddressState {
-        self.state.borrow().clone()
+        self.state.latest()
     }
 
     /// Returns the address's state in the form published by gossip.

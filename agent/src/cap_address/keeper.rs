@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::host::Host;
 use super::state::{AddressLease, AddressState};
 use crate::decide::cluster::cap_address::{self, AddressConflict, Announcements, Link, PROBE_INTERVAL, Renewal};
+use crate::latest::Latest;
 use landfall_api::events::{Events, Happening};
 
 /// How often the interface and incoming frames are checked while the address is held: twice per lease renewal.
@@ -244,7 +245,7 @@ impl Keeper {
         self.deferred = None;
         let was_held = self.held.is_some();
         drop(self.remove_address());
-        if self.state.borrow().fault.as_ref() != Some(&fault) {
+        if self.state.latest().fault.as_ref() != Some(&fault) {
             let message = match was_held {
                 true => format!("{} has lost the CAP's address {}: {fault}", self.node, self.format_addresses()),
                 false => format!("{} cannot hold the CAP's address {}: {fault}", self.node, self.format_addresses()),
@@ -289,7 +290,7 @@ impl Keeper {
             (None, Ok(host_state)) => cap_address::interface_problem(&self.interface, &host_state),
             (None, Err(error)) => Some(kernel_error(&self.interface, &error)),
         };
-        let previous_fault = self.state.borrow().fault.clone();
+        let previous_fault = self.state.latest().fault.clone();
         if fault == previous_fault {
             return;
         }
@@ -360,7 +361,7 @@ impl Keeper {
     /// Warns that announcing failed, so some clients will find the address late. A repeated error is reported once.
     fn report_announce_failure(&self, error: &io::Error) {
         let why = error.to_string();
-        if self.state.borrow().announce_error.as_ref() == Some(&why) {
+        if self.state.latest().announce_error.as_ref() == Some(&why) {
             return;
         }
         let message = format!(

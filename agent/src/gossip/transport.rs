@@ -21,6 +21,7 @@ use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 
 use super::filter::{MessageFilter, RejectReason};
+use crate::latest::Latest;
 
 /// The capacity of a peer's send queue: about a second of gossip. The queue fills only if the peer is unresponsive, and
 /// the next round repeats whatever is dropped.
@@ -48,7 +49,7 @@ impl GossipLinks {
 
     /// Returns the current addresses of all members.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.targets.borrow().keys().copied().collect()
+        self.targets.latest().keys().copied().collect()
     }
 }
 
@@ -163,7 +164,7 @@ struct QuicSocket {
 #[async_trait]
 impl Socket for QuicSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        let Some(target) = self.links.targets.borrow().get(&to).cloned() else {
+        let Some(target) = self.links.targets.latest().get(&to).cloned() else {
             self.queues.remove(&to);
             return Ok(());
         };

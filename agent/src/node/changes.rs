@@ -8,6 +8,7 @@ use landfall_vm::service::VmReport;
 use tokio::sync::watch;
 use tokio::time::Interval;
 
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 use crate::node::vm_service_handle::ServiceReport;
 
@@ -56,7 +57,7 @@ impl Changes {
         let new_list = async {
             loop {
                 self.reports.changed().await.ok()?;
-                let vms = Some(Arc::clone(&self.reports.borrow_and_update().vms));
+                let vms = Some(Arc::clone(&self.reports.latest_and_update().vms));
                 if vms != self.last_vms {
                     self.last_vms = vms;
                     return Some(Changed::Anything);
@@ -68,7 +69,7 @@ impl Changes {
             changed = new_list, if self.follows_reports => changed,
             changed = self.state.changed() => {
                 changed.ok()?;
-                let current = Arc::clone(&self.state.borrow_and_update());
+                let current = self.state.latest_and_update();
                 Some(Changed::Committed(std::mem::replace(&mut self.last_state, current)))
             }
         }

@@ -8,6 +8,8 @@ use tokio::sync::watch;
 
 use landfall_api::events::{Events, Happening};
 
+use crate::latest::Latest;
+
 /// Advice for the operator of an excluded node.
 const REJOIN_REMEDY: &str = "to rejoin, run `landfall cluster leave --force` here, then `landfall cluster join TOKEN` with a token \
      created on a member; the data on this host's disks is kept";
@@ -19,7 +21,7 @@ pub struct Exclusion(watch::Sender<Option<String>>);
 impl Exclusion {
     /// Returns the message for the operator, or `None` if the node is not excluded.
     pub fn reason(&self) -> Option<String> {
-        self.0.borrow().clone()
+        self.0.latest()
     }
 
     /// Clears the exclusion. Called when a message from a leader shows that this node is a member.

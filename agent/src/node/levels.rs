@@ -9,6 +9,7 @@ use super::Node;
 use crate::codes;
 use crate::decide::cluster::levels::describe_outdated;
 use crate::gossip::member_versions;
+use crate::latest::Latest;
 
 /// Fails if the cluster's compatibility level is below `needed`. `what` names the feature in the error.
 pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
@@ -16,7 +17,7 @@ pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<()
     if state.level >= needed {
         return Ok(());
     }
-    let reason = describe_outdated(&member_versions(&state, &node.view.borrow()), needed);
+    let reason = describe_outdated(&member_versions(&state, &node.view.latest()), needed);
     let reason = if reason.is_empty() { format!("the site uses compatibility level {}", state.level) } else { reason };
     let message = format!("{reason}, but {what} needs level {needed} on every host");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)

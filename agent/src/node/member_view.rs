@@ -11,6 +11,7 @@ use crate::decide::replica_host::placement::{Candidate, NodeState, StorageSpace,
 use crate::decide::replica_host::reserve;
 use crate::decide::site::capacity::NodeCapacities;
 use crate::gossip::view::MemberStatus;
+use crate::latest::Latest;
 use crate::node::Node;
 
 /// Returns the seed for a random choice about `vm`. It changes with each commit, and differs for each `purpose`.
@@ -25,7 +26,7 @@ pub fn random_seed(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
 /// Returns every member as a placement candidate for the replica of `vm`, ordered by member ID.
 pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
     let state = node.state();
-    let view = node.view.borrow().clone();
+    let view = node.view.latest();
     let (unknown_status, quarantined) = (MemberStatus::default(), node.quarantines.snapshot());
     // Gossip takes about 3 s to detect a failure. A failed leader shows sooner: it never responds to its successor.
     let followers = node.consensus.status().followers;
@@ -77,7 +78,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
 
 /// Returns whether gossip considers each member live. This node always counts as live.
 pub fn liveness(node: &Node) -> BTreeMap<MemberId, bool> {
-    let view = node.view.borrow();
+    let view = node.view.latest();
     node.state()
         .members
         .keys()
@@ -88,7 +89,7 @@ pub fn liveness(node: &Node) -> BTreeMap<MemberId, bool> {
 /// Returns the capacity that each live member offers for the VMs of other sites.
 pub fn capacity_offers(node: &Node) -> NodeCapacities {
     let up: Vec<MemberId> = liveness(node).into_iter().filter(|(_, live)| *live).map(|(member, _)| member).collect();
-    let view = node.view.borrow();
+    let view = node.view.latest();
     let offer =
         |member| if member == node.me { *node.vms.offer.lock() } else { view.get(&member)?.facts.as_ref()?.offer };
     up.into_iter().map(|member| (member, offer(member))).collect()
@@ -96,5 +97,5 @@ pub fn capacity_offers(node: &Node) -> NodeCapacities {
 
 /// Returns the time since which each unresponsive member has sent nothing, even if gossip still considers it live.
 pub fn unresponsive_since(node: &Node) -> BTreeMap<MemberId, Time> {
-    node.view.borrow().iter().filter_map(|(member, status)| Some((*member, status.unreachable_since?))).collect()
+    node.view.latest().iter().filter_map(|(member, status)| Some((*member, status.unreachable_since?))).collect()
 }

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::{Node, rpc};
 use crate::codes;
+use crate::latest::Latest;
 
 /// Returns the notes of `member` about `vm`, or its host-wide findings if `vm` is `None`. The list is empty if the
 /// member is down or does not respond in time.
@@ -15,7 +16,7 @@ pub async fn fetch_from_member(node: &Node, member: MemberId, vm: Option<VmId>, 
     if member == node.me {
         return timeout(deadline, collect_local(node, vm)).await.unwrap_or_default();
     }
-    if node.view.borrow().get(&member).is_some_and(|status| !status.live) {
+    if node.view.latest().get(&member).is_some_and(|status| !status.live) {
         return Vec::new();
     }
     rpc::notes(vm).try_ask_member(node, member, deadline).await.unwrap_or_default()

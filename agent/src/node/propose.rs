@@ -23,6 +23,7 @@ use crate::codes;
 use crate::decide::cluster::levels;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::gossip::view::{View, member_versions};
+use crate::latest::{Latest, LatestAndUpdate};
 use crate::node::lease::Owner;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::rpc;
@@ -135,7 +136,7 @@ impl Proposer {
         let state = self.consensus.state();
         let mut status = self.consensus.watch_status();
         let leader =
-            status.borrow_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum_error)?;
+            status.latest_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum_error)?;
         let target = control_target(&state, leader).ok_or_else(no_quorum_error)?;
         let question = rpc::propose(Some(request), command);
         *submitted = true;
@@ -165,7 +166,7 @@ impl Proposer {
             // The claiming node sees only gossip. The leader decides whether the current sender is down.
             let state = self.consensus.state();
             let sender = state.primaries.get(vm).and_then(|primary| primary.sender);
-            if let Some(sender) = sender.filter(|sender| !self.down.borrow().contains_key(sender)) {
+            if let Some(sender) = sender.filter(|sender| !self.down.latest().contains_key(sender)) {
                 return Ok((Err(sender_not_down_error(&state, sender)), state.applied));
             }
         }
@@ -185,7 +186,7 @@ impl Proposer {
             // A retry would be refused again, so this is the final answer.
             Err(error @ ProposeError::OldMembers { needs, .. }) => {
                 let state = self.consensus.state();
-                let outdated_hosts = levels::describe_outdated(&member_versions(&state, &self.view.borrow()), needs);
+                let outdated_hosts = levels::describe_outdated(&member_versions(&state, &self.view.latest()), needs);
                 let mut refusal = error.refusal().remedy(
                     "run `landfall cluster status` to find the hosts with an older version of Landfall, and \
                          upgrade them",
@@ -213,7 +214,7 @@ impl Proposer {
         }
         let remaining_voters: BTreeSet<MemberId> = voters.iter().copied().filter(|voter| *voter != leaving).collect();
         let live_count = {
-            let down = self.down.borrow();
+            let down = self.down.latest();
             remaining_voters.iter().filter(|voter| !down.contains_key(voter)).count()
         };
         if live_count * 2 > voters.len() {

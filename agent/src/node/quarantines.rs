@@ -6,6 +6,7 @@ use landfall_proto::id::MemberId;
 use tokio::sync::watch;
 
 use crate::decide::cluster::flapping::QuarantineReport;
+use crate::latest::Latest;
 
 /// The members that this node considers quarantined. Clones share the same table.
 #[derive(Clone, Debug, Default)]
@@ -14,12 +15,12 @@ pub struct Quarantines(watch::Sender<BTreeMap<MemberId, QuarantineReport>>);
 impl Quarantines {
     /// Returns a copy of the quarantine table.
     pub fn snapshot(&self) -> BTreeMap<MemberId, QuarantineReport> {
-        self.0.borrow().clone()
+        self.0.latest()
     }
 
     /// Returns the quarantines to announce. Only the leader announces any.
     pub fn announcements(&self, is_leader: bool) -> Vec<QuarantineReport> {
-        self.0.borrow().values().filter(|_| is_leader).copied().collect()
+        self.0.latest().values().filter(|_| is_leader).copied().collect()
     }
 
     /// Replaces the quarantine table.

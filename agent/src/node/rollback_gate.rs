@@ -5,6 +5,7 @@ use landfall_store::consensus::Consensus;
 use tokio::sync::watch;
 
 use crate::decide::cluster::rollback::LogLoss;
+use crate::latest::Latest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum GateState {
@@ -29,18 +30,18 @@ impl ConsensusGate {
 
     /// Returns true if this node may vote, acknowledge entries and run for leader.
     pub fn is_open(&self) -> bool {
-        let state = *self.0.borrow();
+        let state = self.0.latest();
         state == GateState::Takes || (state == GateState::Asks && planted::is(Bug::GateOpenUnasked))
     }
 
     /// Returns true if the log has yet to be checked against the other members.
     pub fn awaits_log_check(&self) -> bool {
-        *self.0.borrow() == GateState::Asks
+        self.0.latest() == GateState::Asks
     }
 
     /// Returns the data loss that closed the gate, if any.
     pub fn loss(&self) -> Option<LogLoss> {
-        match *self.0.borrow() {
+        match self.0.latest() {
             GateState::Lost(loss) => Some(loss),
             GateState::Takes | GateState::Asks => None,
         }

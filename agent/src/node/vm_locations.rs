@@ -19,6 +19,7 @@ use super::{Node, member_view, vm_list};
 use crate::codes;
 use crate::decide::failover::hosts::ObservedHosts;
 use crate::gossip::view::MemberStatus;
+use crate::latest::Latest;
 
 /// How long a host may take to list its VMs before it counts as unreachable.
 const LIST_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -67,7 +68,7 @@ pub fn reporting_hosts(node: &Node) -> BTreeSet<MemberId> {
             && !status.is_stopping
             && status.facts.as_ref().is_some_and(|facts| facts.vm_service.state == "running")
     };
-    node.view.borrow().iter().filter(|(_, status)| is_reporting(status)).map(|(host, _)| *host).collect()
+    node.view.latest().iter().filter(|(_, status)| is_reporting(status)).map(|(host, _)| *host).collect()
 }
 
 /// Returns when a host last started or stopped reporting its VMs, as seen since this agent started.

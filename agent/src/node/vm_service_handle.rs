@@ -19,6 +19,7 @@ use tokio::sync::{OnceCell, watch};
 use crate::codes;
 use crate::decide::send::sender::VmPresence;
 use crate::decide::site::capacity::NodeCapacity;
+use crate::latest::Latest;
 use crate::node::disk_formats::RetainedFormats;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
 use landfall_vm::instant::{Abilities, Note};
@@ -262,7 +263,7 @@ impl VmSide {
         if self.service.is_none() {
             return VmServiceState::Absent;
         }
-        let report = self.last_report.borrow();
+        let report = self.last_report.latest();
         match report.received_at {
             None => VmServiceState::Stopped("it has not reported to this agent yet".to_owned()),
             Some(at) => {
@@ -326,7 +327,7 @@ impl VmSide {
 
     /// Returns the storage locations and their free space, as last reported.
     pub fn storage(&self) -> Vec<StorageReport> {
-        self.last_report.borrow().storage.clone()
+        self.last_report.latest().storage.clone()
     }
 
     /// Returns each unusable storage location with its error. Empty if there is no valid report.
@@ -337,7 +338,7 @@ impl VmSide {
     }
 
     fn valid_report(&self) -> Option<Arc<ServiceReport>> {
-        let report = Arc::clone(&self.last_report.borrow());
+        let report = self.last_report.latest();
         let at = report.received_at?;
         (self.clock.now().since(at) < STATUS_LIFETIME).then_some(report)
     }

@@ -19,6 +19,7 @@ use crate::codes;
 use crate::decide::replica_host::placement;
 use crate::decide::send::disk_size::ORDINARY_DISK_BYTES_MAX;
 use crate::decide::site::estimate::preparation_minutes;
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
@@ -64,7 +65,7 @@ pub fn check_local(node: &Node, disk: &DiskSpec) -> Result<(), Refusal> {
 pub fn check_member(node: &Node, member: MemberId, disk: &DiskSpec) -> Result<(), Refusal> {
     let covered = node
         .view
-        .borrow()
+        .latest()
         .get(&member)
         .filter(|status| status.live)
         .and_then(|status| status.facts.as_ref()?.zeroes_bytes);

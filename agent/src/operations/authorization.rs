@@ -15,6 +15,7 @@ use landfall_store::State;
 
 use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage};
 use crate::decide::replica_host::quota::format_size;
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::no_quorum::no_quorum_error;
 
@@ -144,7 +145,7 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
 
 /// Returns the non-witness hosts and their storage locations, from gossip or this host's configuration file.
 fn storage_hosts(node: &Node, state: &State) -> Vec<HostStorage> {
-    let view = node.view.borrow();
+    let view = node.view.latest();
     let storage = |member| {
         if member == node.me {
             return Some(node.config.storage.iter().map(|location| location.name.clone()).collect());

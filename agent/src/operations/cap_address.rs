@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::decide::operations::cap_address_findings::CapAddressFact;
 use crate::gossip::CapAddressFacts;
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::connectivity::{self, AgentPort};
 use landfall_api::shapes::cap_address::CapAddressStatus;
@@ -19,7 +20,7 @@ pub fn member_facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
     match &node.cap_address {
         Some(keeper) if member == node.me => Some(keeper.facts()),
         _ => {
-            let view = node.view.borrow();
+            let view = node.view.latest();
             let status = view.get(&member).filter(|status| status.live)?;
             status.facts.as_ref().map(|facts| facts.cap_address.clone())
         }

@@ -13,6 +13,7 @@ use super::clusters;
 use crate::Agent;
 use crate::codes;
 use crate::decide::cluster::recovery::{self, RecoveryConditions};
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::node::rpc;
 use crate::node::targets::control_target;
@@ -89,7 +90,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
 async fn reachable_members(context: &AgentContext, state: &State) -> Vec<NodeName> {
     let node = &context.node;
     let live: BTreeSet<MemberId> =
-        node.view.borrow().iter().filter(|(_, status)| status.live).map(|(member, _)| *member).collect();
+        node.view.latest().iter().filter(|(_, status)| status.live).map(|(member, _)| *member).collect();
     let probes = state.members.values().filter(|member| member.id != node.me).map(|member| async {
         if live.contains(&member.id) {
             return Some(member.node.clone());

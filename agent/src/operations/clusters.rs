@@ -24,6 +24,7 @@ use crate::codes;
 use crate::decide::cluster::rollback as decided;
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::gossip::{Facts, member_versions};
+use crate::latest::Latest;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::{Node, member_view};
 use crate::vms::context::AgentContext;
@@ -50,7 +51,7 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         warnings.push(format!("{host} cannot hold the CAP's address: {why}"));
     }
     let owner = current_leader(node, &state);
-    let versions = member_versions(&state, &node.view.borrow());
+    let versions = member_versions(&state, &node.view.latest());
     let program = |name: &NodeName| versions.iter().find(|program| program.node == *name);
     let members = state
         .members
@@ -169,7 +170,7 @@ fn is_active_voter(node: &Node, voter: MemberId) -> bool {
         return node.gate.is_open();
     }
     let is_rolled_back = |facts: &Facts| facts.rolled_back.is_some();
-    node.view.borrow().get(&voter).is_some_and(|peer| peer.live && !peer.facts.as_ref().is_some_and(is_rolled_back))
+    node.view.latest().get(&voter).is_some_and(|peer| peer.live && !peer.facts.as_ref().is_some_and(is_rolled_back))
 }
 
 fn member_role(node: &Node, member: &Member) -> MemberRole {
@@ -181,7 +182,7 @@ fn member_role(node: &Node, member: &Member) -> MemberRole {
 }
 
 pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
-    let live = member == node.me || node.view.borrow().get(&member).is_some_and(|status| status.live);
+    let live = member == node.me || node.view.latest().get(&member).is_some_and(|status| status.live);
     match (live, is_declared_down(node, member)) {
         (true, _) if node.state().drained.contains(&member) => NodeState::Drained,
         (true, _) => NodeState::Up,
@@ -193,9 +194,9 @@ pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
 /// Returns true if the leader has declared `member` down. Other hosts learn this from the leader's gossip.
 fn is_declared_down(node: &Node, member: MemberId) -> bool {
     let Some(owner) = node.state().claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me) else {
-        return node.down.borrow().contains_key(&member);
+        return node.down.latest().contains_key(&member);
     };
-    let view = node.view.borrow();
+    let view = node.view.latest();
     let owner = view.get(&owner).filter(|status| status.live).and_then(|status| status.facts.as_ref());
     owner.is_some_and(|facts| facts.lost.contains(&member))
 }
@@ -206,7 +207,7 @@ pub fn list_nodes(node: &Node) -> Vec<NodeStatus> {
 }
 
 fn gossip_facts(node: &Node, member: MemberId) -> Option<Facts> {
-    node.view.borrow().get(&member).and_then(|status| status.facts.clone())
+    node.view.latest().get(&member).and_then(|status| status.facts.clone())
 }
 
 fn node_status(node: &Node, member: &Member) -> NodeStatus {

@@ -27,6 +27,7 @@ use crate::decide::replica_host::placement::Candidate;
 use crate::decide::site;
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::member_versions;
+use crate::latest::Latest;
 use crate::node::{Node, member_view};
 use crate::site::plan::space_check;
 use crate::site::protection::estimate;
@@ -190,7 +191,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let voters = node.consensus.status().voters;
     let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     let own_expiry = certificate_expiry(node);
-    let facts_of = |member: MemberId| node.view.borrow().get(&member).and_then(|gossip| gossip.facts.clone());
+    let facts_of = |member: MemberId| node.view.latest().get(&member).and_then(|gossip| gossip.facts.clone());
     let now = node.outside.clock.wall();
     let are_settings_new = state.settings.history.iter().any(|change| is_recent_change(change.at, now));
     Ok(Facts {
@@ -228,7 +229,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
             .flat_map(|(node, facts)| facts.twins.into_iter().map(move |twin| (node.clone(), twin)))
             .collect(),
         rolled_back: rollback::rolled_back_nodes(node),
-        versions: (node.state().level, member_versions(&node.state(), &node.view.borrow())),
+        versions: (node.state().level, member_versions(&node.state(), &node.view.latest())),
         quarantined: flapping::quarantined_nodes(node),
         pending_notices: state.farewells.iter().map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
         unknown_storage: authorization::unknown_storage(node, state),

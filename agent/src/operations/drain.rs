@@ -15,6 +15,7 @@ use super::clusters::{find_member, member_state};
 use crate::cluster::owner::drain_worker;
 use crate::codes;
 use crate::decide::cluster::drain::{self, DrainAction};
+use crate::latest::Latest;
 use crate::node::{Node, member_view};
 use crate::vms::status::census;
 
@@ -83,8 +84,7 @@ fn drain_status(node: &Node, member: &Member) -> NodeDrained {
     let state = node.state();
     let drained = state.drained.contains(&member.id);
     let replica_actions = if drained { drain_worker::remaining_replicas(node, &state, member.id) } else { Vec::new() };
-    let (candidates, down) =
-        (member_view::placement_candidates(node, VmId(uuid::Uuid::nil())), node.down.borrow().clone());
+    let (candidates, down) = (member_view::placement_candidates(node, VmId(uuid::Uuid::nil())), node.down.latest());
     let down = down.keys().copied().collect();
     let remaining = replica_actions.into_iter().map(|(replica, action)| RemainingReplica {
         uuid: replica.vm.id,

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::decide::cluster::peer_list;
 use crate::decide::operations::typed_settings;
 use crate::gossip::MemberStatus;
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
 use crate::node::levels::require_level;
@@ -130,7 +131,7 @@ async fn wait_for_host(node: &Node, member: &Member, revision: Revision, deadlin
     };
     let gone_after = node.state().resolved_settings().node_down_after;
     let is_alive = || {
-        let (view, now) = (node.view.borrow(), node.outside.clock.now());
+        let (view, now) = (node.view.latest(), node.outside.clock.now());
         may_be_alive(view.get(&member.id), now, node.started_at.elapsed(), gone_after)
     };
     poll_until_applied(ask, is_alive, deadline).await

@@ -21,6 +21,7 @@ use crate::codes;
 use crate::decide::replica_host::placement::{Candidate, PlacementRequest};
 use crate::decide::replica_host::{placement, take_over};
 use crate::decide::site::capacity;
+use crate::latest::LatestAndUpdate;
 use crate::node::answers::unexpected_response_error;
 use crate::node::assignment::{receiver_location, replica_visible_to};
 use crate::node::no_quorum::no_quorum_error;
@@ -176,7 +177,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
     let mut states = node.consensus.watch_state();
     loop {
         tenure.mark_unchanged();
-        let (leader, claim) = (status.borrow_and_update().leader, states.borrow_and_update().claim);
+        let (leader, claim) = (status.latest_and_update().leader, states.latest_and_update().claim);
         if node.owner.active_term().is_some() {
             return self::place(node, primary, place).await;
         }

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::own_status::build_own_status;
 use crate::gossip::{ContactSchedule, Gossip, GossipInbox, GossipLinks, View};
+use crate::latest::Latest;
 use crate::node::Node;
 
 /// The delay before gossip is restarted after it stops.
@@ -76,8 +77,8 @@ async fn exchange_status(
         }
         let current_targets = gossip_targets(&state);
         let new_addresses: Vec<_> =
-            current_targets.keys().filter(|address| !targets.borrow().contains_key(address)).copied().collect();
-        if **targets.borrow() != current_targets {
+            current_targets.keys().filter(|address| !targets.latest().contains_key(address)).copied().collect();
+        if *targets.latest() != current_targets {
             targets.send_replace(Arc::new(current_targets));
         }
         new_addresses.into_iter().for_each(|address| gossip.start_round_with(address));
@@ -85,8 +86,8 @@ async fn exchange_status(
         gossip.publish(&build_own_status(node, &state)).await;
         let members: BTreeSet<MemberId> = state.members.keys().copied().collect();
         gossip.refresh(&members).await;
-        let latest_view = gossip.watch().borrow().clone();
-        if *view.borrow() != latest_view {
+        let latest_view = gossip.watch().latest();
+        if view.latest() != latest_view {
             view.send_replace(latest_view);
         }
     }

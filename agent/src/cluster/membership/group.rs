@@ -9,6 +9,7 @@ use landfall_store::consensus::Consensus;
 use tokio::time::timeout;
 
 use crate::decide::cluster::voters::{self, Change, ConsensusGroup};
+use crate::latest::Latest;
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
@@ -74,7 +75,7 @@ fn observe_group(node: &Node, live_since: &mut BTreeMap<MemberId, Time>) -> Cons
         live_since.entry(member).or_insert(now);
     }
     let replace_after = state.resolved_settings().node_down_after * VOTER_DOWN_FACTOR;
-    let (down, quarantined) = (node.down.borrow(), node.quarantines.snapshot());
+    let (down, quarantined) = (node.down.latest(), node.quarantines.snapshot());
     let has_elapsed = |since: &Time, time: Duration| now.since(*since) >= time;
     // While the cluster has too few voters, new members skip the minimum uptime.
     let skips_wait = |member: &MemberId| !status.voters.contains(member) && status.voters.len() < FAULT_TOLERANT_VOTERS;

@@ -4,6 +4,7 @@ use landfall_proto::level::Level;
 use landfall_store::State;
 
 use crate::gossip::facts::{Facts, StorageFacts, VmServiceFacts};
+use crate::latest::Latest;
 use crate::node::Node;
 
 /// The maximum number of duplicate identities to publish. A single duplicate already raises an alert.
@@ -23,14 +24,14 @@ pub fn build_own_status(node: &Node, state: &State) -> Facts {
             .into_iter()
             .map(|location| StorageFacts::new(location.name, location.free_bytes, location.fault))
             .collect(),
-        settings_revision: node.vms.watch().borrow().applied,
+        settings_revision: node.vms.watch().latest().applied,
         applied: state.applied,
         replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         level: Level::OWN,
         cap_address: node.cap_address.as_ref().map(|keeper| keeper.facts()).unwrap_or_default(),
-        lost: node.down.borrow().keys().copied().collect(),
-        twins: node.duplicate_keys.borrow().iter().take(REPORTED_DUPLICATES_MAX).cloned().collect(),
+        lost: node.down.latest().keys().copied().collect(),
+        twins: node.duplicate_keys.latest().iter().take(REPORTED_DUPLICATES_MAX).cloned().collect(),
         largest_files: node.file_size_limits.lock().clone(),
         zeroes_bytes: node.zeroes.bytes(),
         offer: *node.vms.offer.lock(),

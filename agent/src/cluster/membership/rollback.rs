@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use crate::codes;
 use crate::decide::cluster::rollback::{self, LogLoss, RecordedPosition, RollbackCheck, Verdict};
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::rpc;
 use crate::node::targets::control_target;
@@ -154,7 +155,7 @@ pub async fn may_serve(node: &Node) -> bool {
 
 /// Returns the nodes known to be rolled back, from local state and gossip.
 pub fn rolled_back_nodes(node: &Node) -> Vec<(NodeName, LogLoss)> {
-    let (state, view) = (node.state(), node.view.borrow().clone());
+    let (state, view) = (node.state(), node.view.latest());
     let loss = |member: MemberId| match member == node.me {
         true => node.gate.loss(),
         false => view.get(&member).filter(|status| status.live)?.facts.as_ref()?.rolled_back,

@@ -14,6 +14,7 @@ use crate::cluster::membership::address_change;
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::codes;
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 
 /// Returns the CAs and member list against which certificates of this node's own cluster are validated.
@@ -53,7 +54,7 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
     let mut applied_list_position = None;
     let mut last_synced: Option<(Arc<State>, CaLine)> = None;
     loop {
-        let (state, cas) = (states.borrow_and_update().clone(), node.ca_chain());
+        let (state, cas) = (states.latest_and_update(), node.ca_chain());
         // Most entries change neither members nor CAs. Skip those, because work in this loop delays replication.
         let is_unchanged = last_synced
             .as_ref()

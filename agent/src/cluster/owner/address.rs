@@ -11,6 +11,7 @@ use super::without_address;
 use crate::cap_address::AddressLease;
 use crate::cap_address::handle::CapAddressKeeper;
 use crate::decide::cluster::cap_address;
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 use crate::node::lease::{LeaderResource, Tenure};
 
@@ -21,7 +22,7 @@ impl CapAddressKeeper {
         let mut tenures = node.owner.watch();
         let mut current_term: Option<(Term, Time)> = None;
         loop {
-            let tenure: Option<Tenure> = *tenures.borrow_and_update();
+            let tenure: Option<Tenure> = tenures.latest_and_update();
             match tenure {
                 Some(Tenure { term, ends_at, vacant, .. }) => {
                     // A term first appears here after its election, so the takeover delay counts from that moment.

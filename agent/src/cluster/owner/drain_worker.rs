@@ -11,6 +11,7 @@ use landfall_store::State;
 
 use crate::cluster::owner;
 use crate::decide::cluster::drain::{self, DrainAction, ReplicaUsage};
+use crate::latest::Latest;
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view, peers};
 
@@ -94,7 +95,7 @@ async fn start_next_move(node: &Node, state: &State, member: MemberId, move_atte
 
 /// Returns the replicas still stored on the drained `member`, each with the next step for moving it.
 pub fn remaining_replicas<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Replica, DrainAction)> {
-    let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
+    let down: BTreeSet<MemberId> = node.down.latest().keys().copied().collect();
     let hosted_replicas =
         state.replicas.values().filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member));
     hosted_replicas

@@ -10,6 +10,7 @@ use landfall_store::state::Table;
 
 use crate::codes;
 use crate::decide::cluster::flapping::{FlapDetector, Quarantine, QuarantineEvent, QuarantineReport};
+use crate::latest::Latest;
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
@@ -89,7 +90,7 @@ pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
     let reports = match owner == node.me {
         true => node.quarantines.announcements(node.owner.active_term().is_some()),
         false => {
-            let view = node.view.borrow();
+            let view = node.view.latest();
             let leader_status = view.get(&owner).filter(|status| status.live);
             leader_status
                 .and_then(|status| status.facts.as_ref())

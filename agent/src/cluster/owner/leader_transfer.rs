@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::codes;
 use crate::decide::cluster::leader_transfer::{self, LeaderCandidate};
 use crate::decide::cluster::voters;
+use crate::latest::Latest;
 use crate::node::lease::handover::HandoverRequest;
 use crate::node::no_quorum::no_quorum_error;
 use crate::node::targets::control_target;
@@ -151,7 +152,7 @@ fn no_successor_error() -> Refusal {
 /// Returns every other member as a candidate for a leadership transfer, whether eligible or not.
 pub fn successor_candidates(node: &Node) -> Vec<LeaderCandidate> {
     let (state, status, live) = (node.state(), node.consensus.status(), member_view::liveness(node));
-    let (down, quarantined) = (node.down.borrow(), node.quarantines.snapshot());
+    let (down, quarantined) = (node.down.latest(), node.quarantines.snapshot());
     state
         .members
         .values()

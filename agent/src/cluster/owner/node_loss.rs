@@ -29,6 +29,7 @@ use crate::decide::cluster::replica_reassignment::{
 };
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::{NodeState, PlacementRequest};
+use crate::latest::Latest;
 use crate::node::targets::control_target;
 use crate::node::{Node, assignment, connectivity, member_view, peers, rpc};
 
@@ -90,7 +91,7 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
             ReassignTimeouts { down_after: settings.node_down_after, without_copy: settings.rehome_without_copy_after };
         let nodes = NodeConditions {
             up: live.iter().filter(|(_, live)| **live).map(|(member, _)| *member).collect(),
-            down: down.borrow().clone(),
+            down: down.latest(),
             staging_failures: storage.faults.clone(),
             quarantined: node.quarantines.snapshot().into_keys().collect(),
         };

@@ -14,6 +14,7 @@ use crate::cap_address::AddressState;
 use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::leader_transfer::{self, LeaderCandidate};
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 use crate::node::rpc;
 use landfall_api::events::Happening;
@@ -38,7 +39,7 @@ pub fn handle_address_query(node: &Node) -> ControlAnswer {
 /// Transfers leadership whenever this node cannot hold the CAP address and another node can. Runs until dropped.
 pub(super) async fn step_down_on_failure(mut address_state: watch::Receiver<AddressState>, node: Node) {
     loop {
-        let fault = address_state.borrow_and_update().fault.clone();
+        let fault = address_state.latest_and_update().fault.clone();
         if let Some(fault) = &fault
             && node.owner.active_term().is_some()
             && let candidates = capable_successors(&node).await

@@ -28,6 +28,7 @@ use crate::codes;
 use crate::failover::failed_over::image_cleanup::file_uses_by_others;
 use crate::failover::hosts::stale_bars::can_still_fail_back;
 use crate::failover::own_disks::OwnImages;
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 
 /// Timeout for the other hosts to confirm that they have blocked a volume.
@@ -78,7 +79,7 @@ impl OwnImages {
     /// Returns an objection to each of `volumes` if another host is known to be down, and so cannot block them.
     pub(super) fn offline_host_objections(&self, volumes: Vec<Image>) -> Objections {
         let state = self.node.state();
-        let view = self.node.view.borrow().clone();
+        let view = self.node.view.latest();
         let is_offline = |member: &&Member| !view.get(&member.id).is_some_and(|seen| seen.live);
         let Some(Member { node, .. }) = self.other_hosts(&state).find(is_offline) else { return Objections::new() };
         let objection = |image: Image| {

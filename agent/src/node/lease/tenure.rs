@@ -25,6 +25,7 @@ use super::candidacy::ElectionBlocker;
 use super::handover::{self, HandoverRequest, HandoverSlot};
 use crate::codes;
 use crate::decide::cluster::lease;
+use crate::latest::{Latest, LatestAndUpdate};
 
 /// How often the leader tests its disk with a small commit, since lease renewal tests only the network. The commit
 /// also records each member's log position for [`crate::decide::cluster::rollback`].
@@ -96,7 +97,7 @@ impl Owner {
     pub fn active_term(&self) -> Option<Term> {
         let now = self.clock.now();
         self.tenure
-            .borrow()
+            .latest()
             .filter(|tenure| now < tenure.ends_at || planted::is(Bug::LeaseNotChecked))
             .map(|tenure| tenure.term)
     }
@@ -121,7 +122,7 @@ impl Owner {
         let mut status = self.consensus.watch_status();
         let mut last_quorum = None;
         loop {
-            if !status.borrow_and_update().is_leader {
+            if !status.latest_and_update().is_leader {
                 last_quorum = None;
                 if let Ok(Err(_)) = timeout(self.lease / 2, status.changed()).await {
                     return;
@@ -326,7 +327,7 @@ impl Owner {
         let mut status = self.consensus.watch_status();
         loop {
             let (is_leader, next) = {
-                let status = status.borrow_and_update();
+                let status = status.latest_and_update();
                 let state = self.consensus.state();
                 let electable = |member: &MemberId| {
                     status.voters.contains(member) && state.members.get(member).is_some_and(|member| !member.witness)

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{COPY_TIMEOUT, PendingCopies};
 use crate::codes;
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
 use crate::node::targets::data_target;
@@ -340,7 +341,7 @@ impl CopyStream {
 async fn wait_until_removed(node: Node, pending: PendingCopies, vm: VmId, member: MemberId) -> Refusal {
     let mut states = node.consensus.watch_state();
     loop {
-        let others = pending.required_copies(states.borrow_and_update().replicas.get(&vm), node.me);
+        let others = pending.required_copies(states.latest_and_update().replicas.get(&vm), node.me);
         if !others.contains(&member) || states.changed().await.is_err() {
             return Refusal::new(
                 Class::Refused,

@@ -12,6 +12,7 @@ use landfall_store::State;
 use crate::decide::replica_host::copies::{ClusterNodes, CopyHistory, Step};
 use crate::decide::replica_host::placement::{Candidate, NodeState};
 use crate::decide::replica_host::{copies, placement};
+use crate::latest::Latest;
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 
@@ -31,7 +32,7 @@ async fn reconcile_copies(node: &Node, history: &mut CopyHistory) {
     let state = node.state();
     let settings = state.resolved_settings();
     history.update(state.replicas.values(), node.outside.clock.now());
-    let down: BTreeSet<MemberId> = node.down.borrow().keys().copied().collect();
+    let down: BTreeSet<MemberId> = node.down.latest().keys().copied().collect();
     // Use the nil VM id: only the members' health matters here, not their disk space for a particular replica.
     let members = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     for replica in state.replicas.values() {

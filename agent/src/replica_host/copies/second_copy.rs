@@ -18,6 +18,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::codes;
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
@@ -164,7 +165,7 @@ impl CopySession<'_> {
     /// Waits until a change in the committed state invalidates this stream, and returns the reason.
     async fn wait_until_superseded(&self, states: &mut watch::Receiver<Arc<State>>) -> Refusal {
         loop {
-            if let Err(refusal) = self.check_assignment(&states.borrow_and_update().clone()) {
+            if let Err(refusal) = self.check_assignment(&states.latest_and_update()) {
                 return refusal;
             }
             if states.changed().await.is_err() {

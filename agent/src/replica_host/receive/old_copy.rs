@@ -30,6 +30,7 @@ use crate::codes;
 use crate::decide::replica_host::copies::has_all_copies;
 use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
 use crate::decide::vms::verb::failback_command;
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
@@ -267,7 +268,7 @@ impl Receiver {
             None => running.ok_or_else(out_of_order_error)?,
         };
         _ = timeout(VERIFY_WAIT, verification.outcome.wait_for(Option::is_some)).await;
-        let Some(outcome) = verification.outcome.borrow().clone() else { return Ok(RoundAnswer::Working) };
+        let Some(outcome) = verification.outcome.latest() else { return Ok(RoundAnswer::Working) };
         self.rounds.verifications.lock().remove(&vm);
         outcome.map(|()| RoundAnswer::Done)
     }

@@ -14,6 +14,7 @@ use landfall_vm::service::{Registration, VmRole, VmService};
 use tokio::time::timeout;
 
 use super::{REGISTER_DEADLINE, Replicas, SharedStore};
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
@@ -75,7 +76,7 @@ impl Replicas {
                 // The task that runs the VM, cancels its failover or imports its disks handles the registration.
                 continue;
             }
-            let registered = self.node.registered.borrow().get(&vm) == Some(&replica.epoch);
+            let registered = self.node.registered.latest().get(&vm) == Some(&replica.epoch);
             let is_listed = replicas.contains(&vm);
             // The service's list may predate the registration. A missing VM counts as lost only if it was listed
             // before.
@@ -103,7 +104,7 @@ impl Replicas {
         }
         names.retain(|vm, _| state.replicas.contains(vm));
         self.close_unassigned(state, &filter).await;
-        let registered = Arc::clone(&self.node.registered.borrow());
+        let registered = self.node.registered.latest();
         self.unregistered.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
         let is_hosted_here =
             |vm: &VmId| state.replicas.get(vm).is_some_and(|replica| replica.receiver() == self.node.me);

@@ -35,6 +35,7 @@ use tokio::task::AbortHandle;
 use self::layout_errors::LayoutErrors;
 use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
+use crate::latest::Latest;
 use crate::node::workers::Wake;
 use crate::node::{Node, vm_locations};
 use crate::replica_host::replicas::Replicas;
@@ -216,7 +217,7 @@ impl Senders {
                 Primary { limit, ..(*primary).clone() } == sender.primary
             });
             if !is_unchanged || sender.task.is_finished() {
-                stopped.insert(*vm, sender.status.borrow().clone());
+                stopped.insert(*vm, sender.status.latest());
             }
             !stopped.contains_key(vm)
         });
@@ -269,7 +270,7 @@ impl Senders {
 
     /// Returns true if `vm` has no sender on this node, or its sender is paused.
     pub(crate) fn is_inactive(&self, vm: VmId) -> bool {
-        self.running.lock().get(&vm).is_none_or(|sender| sender.status.borrow().activity == Activity::Paused.word())
+        self.running.lock().get(&vm).is_none_or(|sender| sender.status.latest().activity == Activity::Paused.word())
     }
 
     /// Starts the next replication cycle of `vm` immediately.
@@ -300,11 +301,8 @@ impl Senders {
 
     /// Returns the sender status of `vm`, whether the destination is another site or the local replica.
     pub(crate) fn sender_status(&self, vm: VmId) -> Option<SenderFigures> {
-        let (mut status, reported) = self
-            .running
-            .lock()
-            .get(&vm)
-            .map(|sender| (sender.status.borrow().clone(), sender.reported_location.borrow().clone()))?;
+        let (mut status, reported) =
+            self.running.lock().get(&vm).map(|sender| (sender.status.latest(), sender.reported_location.latest()))?;
         // Show a reported move right away, since the sender may not connect again for 15 minutes.
         if let Some(reported) = reported.filter(|reported| status.assignment.is_none_or(|epoch| epoch < reported.epoch))
         {

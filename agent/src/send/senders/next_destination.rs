@@ -12,6 +12,7 @@ use landfall_store::State;
 
 use super::{Senders, disk_layout};
 use crate::decide::failover::own_points::next_destination;
+use crate::latest::Latest;
 use crate::send::source::SourceKind;
 
 impl Senders {
@@ -57,7 +58,7 @@ impl Senders {
         let state = self.node().state();
         let precopies = self.precopies.lock();
         let handle = precopies.get(&vm).filter(|handle| next_destination(&state, vm) == Some(&handle.primary.to))?;
-        Some(handle.status.borrow().clone())
+        Some(handle.status.latest())
     }
 
     /// Returns true if the reversal of `vm` no longer has to wait for the pre-copy.

@@ -8,6 +8,7 @@ use landfall_store::state::State;
 use super::{CHECK_INTERVAL, Senders};
 use crate::decide::send::sender;
 use crate::decide::send::sender::Step;
+use crate::latest::Latest;
 use crate::node::vm_locations;
 
 impl Senders {
@@ -15,7 +16,7 @@ impl Senders {
     /// failover.
     pub(super) fn reconcile_roles(&self, state: &State) {
         let now = self.node().outside.clock.now();
-        let view = self.node().view.borrow().clone();
+        let view = self.node().view.latest();
         for primary in state.primaries.values() {
             let vm = primary.vm.id;
             let Some(presence) = self.node().vms.presence(vm) else { continue };

@@ -31,6 +31,7 @@ use super::{SourceReader, unsupported_disks};
 use crate::codes;
 use crate::decide::send::resync;
 use crate::decide::send::resync::IndexState;
+use crate::latest::Latest;
 use crate::node::half_written::{half_written_error, is_half_written};
 use crate::node::zeroes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
@@ -213,7 +214,7 @@ impl SourceReader {
     /// Records the reason for an upcoming resync. Fails if the resync must wait for the `auto_resync` window.
     fn record_resync(&self, session: &Session, indexes: IndexState) -> Result<(), Refusal> {
         let (acknowledged, has_new_holder) = {
-            let status = self.reporter.status.borrow();
+            let status = self.reporter.status.latest();
             let acknowledged = status.acknowledged.as_ref();
             let sent_last = status.unconfirmed.as_ref().or(acknowledged);
             let lacks_last_point = |receiver| sent_last.is_some_and(|point| !point.copies.contains(receiver));

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::Transport;
 use super::session::SessionError;
 use crate::decide::send::cycle::Failure;
+use crate::latest::Latest;
 use crate::node::assignment;
 use crate::send::destination::Destination;
 use crate::send::spool::Spool;
@@ -24,7 +25,7 @@ const BROKER_DEADLINE: Duration = Duration::from_secs(15);
 impl Transport {
     /// Applies the latest move notice. Each notice is applied only once: if it led nowhere, the broker knows better.
     pub(crate) fn apply_move_notice(&mut self) {
-        let Some(notice) = self.notices.borrow().clone() else { return };
+        let Some(notice) = self.notices.latest() else { return };
         if self.followed_epoch.is_some_and(|followed| notice.epoch <= followed) {
             return;
         }

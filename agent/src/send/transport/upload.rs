@@ -13,6 +13,7 @@ use super::Transport;
 use super::frames::{EncodedExtent, ExtentEncoder, ExtentPurpose};
 use super::session::{Session, SessionError};
 use super::transfer_slots::TransferSlot;
+use crate::latest::Latest;
 use crate::send::spool::Spool;
 use crate::send::statistics::progress::Progress;
 
@@ -60,7 +61,7 @@ impl Transport {
         }
         let mut extents = first;
         // Show progress for the first change set after a reversal, which holds all differences from the old disks.
-        let total = self.reporter.status.borrow().in_flight.map_or(0, |flight| flight.bytes);
+        let total = self.reporter.status.latest().in_flight.map_or(0, |flight| flight.bytes);
         let progress = (spool.progress.is_none() && spool.record.points.is_empty() && session.has_points())
             .then(|| Progress::new(&self.reporter, total));
         while let Some(extent) = frames.recv().await {

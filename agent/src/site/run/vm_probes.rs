@@ -21,6 +21,7 @@ use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::paused_error;
 use crate::decide::site::run::{cpu_proof, node_to_query};
 use crate::failover::test_vm_id;
+use crate::latest::LatestAndUpdate;
 use crate::node::monitoring::BootingGuest;
 use crate::node::{Node, vm_locations};
 use crate::send::source::unsupported_disks;
@@ -160,14 +161,17 @@ fn booting_vms(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)
 pub(in crate::site) async fn watch_booting_vms(context: &AgentContext) {
     let mut states = context.node.consensus.watch_state();
     let is_new = |(id, _): &(PromotionId, VmId)| !context.monitor.lock().guests.contains_key(id);
-    while states.wait_for(|state| booting_vms(state, context).iter().any(is_new)).await.is_ok() {
-        for (id, vm) in booting_vms(&context.node.state(), context).into_iter().filter(is_new) {
+    loop {
+        for (id, vm) in booting_vms(&states.latest_and_update(), context).into_iter().filter(is_new) {
             context.monitor.lock().guests.insert(id, BootingGuest::default());
             let task_context = context.clone();
             context.node.tasks.spawn(async move {
                 monitor_boot(&task_context, id, vm).await;
                 task_context.monitor.lock().guests.remove(&id);
             });
+        }
+        if states.changed().await.is_err() {
+            return;
         }
     }
 }

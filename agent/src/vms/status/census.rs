@@ -14,6 +14,7 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::gossip::member_versions;
+use crate::latest::Latest;
 use crate::node::rpc::Question;
 use crate::node::targets::control_target;
 use crate::node::{Node, member_view, rpc, vm_list};
@@ -42,7 +43,7 @@ pub(crate) async fn list_member_vms(node: &Node, member: &Member) -> Option<Vec<
     if member.id == node.me {
         return node.vms.vms().map(|_| node.vms.local());
     }
-    if node.view.borrow().get(&member.id).is_some_and(|status| !status.live) {
+    if node.view.latest().get(&member.id).is_some_and(|status| !status.live) {
         return None;
     }
     vm_list::fetch_from_member(node, member.id, QUERY_TIMEOUT).await
@@ -57,14 +58,14 @@ pub(crate) async fn query_live_member<A>(
     deadline: Duration,
 ) -> Result<A, String> {
     let no_response = || "does not answer".to_owned();
-    if node.view.borrow().get(&member.id).is_some_and(|status| !status.live) {
+    if node.view.latest().get(&member.id).is_some_and(|status| !status.live) {
         return Err(no_response());
     }
     let target = control_target(&node.state(), member.id).ok_or_else(no_response)?;
     match question.ask(&node.calls, &target, deadline).await {
         Ok(reply) => reply.map_err(|refusal| refusal.message),
         Err(CallError::TooOld { speaks, .. }) => {
-            let versions = member_versions(&node.state(), &node.view.borrow());
+            let versions = member_versions(&node.state(), &node.view.latest());
             let version = versions.into_iter().find(|entry| entry.node == member.node);
             let version = version.map_or_else(|| "an older version".to_owned(), |entry| entry.version);
             Err(format!("still runs {version} (level {speaks}), which does not support this request"))
@@ -235,7 +236,7 @@ pub(crate) async fn copy_reports(context: &AgentContext, replica: &Replica) -> V
 
 /// Returns the full statistics of the responding in-sync nodes, other than the node that receives `replica`.
 pub(crate) async fn copy_stats(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, Figures)> {
-    let view = context.node.view.borrow().clone();
+    let view = context.node.view.latest();
     let is_up = |member: MemberId| member == context.node.me || view.get(&member).is_some_and(|status| status.live);
     let others = replica.in_sync.iter().copied().filter(|member| *member != replica.receiver() && is_up(*member));
     let queries =

@@ -20,6 +20,7 @@ use super::stored::{ReplicaFolder, scan_locations, size_of};
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::{FileStatus, FileUses, ReplicaFiles};
 use crate::decide::replica_host::placement::is_size_outdated;
+use crate::latest::Latest;
 use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
@@ -57,7 +58,7 @@ impl Replicas {
         let (node, vm) = (&self.node, stored.vm);
         let files = stored.manifest.as_ref().map(|manifest| ReplicaFiles {
             epoch: manifest.epoch,
-            registered: !vms_known || used_by_vm || node.registered.borrow().contains_key(&vm),
+            registered: !vms_known || used_by_vm || node.registered.latest().contains_key(&vm),
             in_use: self.has_readers(vm),
             has_branches: stored.has_branches,
         });

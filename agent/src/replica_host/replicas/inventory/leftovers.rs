@@ -20,6 +20,7 @@ use landfall_vm::service::VmRole;
 
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::ReplicaFiles;
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::node::{Node, confirm};
@@ -93,7 +94,7 @@ fn file_usage(node: &Node, replicas: &Replicas, vm: VmId, (manifest, has_branche
     let is_list_unavailable = listed.is_none();
     let is_listed =
         listed.is_some_and(|vms| vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Replica));
-    let registered = is_list_unavailable || is_listed || node.registered.borrow().contains_key(&vm);
+    let registered = is_list_unavailable || is_listed || node.registered.latest().contains_key(&vm);
     ReplicaFiles { epoch: manifest.epoch, registered, in_use: replicas.has_readers(vm), has_branches }
 }
 

@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 
@@ -41,7 +42,7 @@ impl Replicas {
                 return Ok(RewindAnswer::Making);
             }
             self.replays.lock().retain(|_, (_, other)| !other.same_channel(&outcome));
-            outcome.borrow().clone().filter(|_| replayed == which).transpose()?;
+            outcome.latest().filter(|_| replayed == which).transpose()?;
         }
         let replica = self.find_replica(vm).await?;
         let shared = self.store(&replica).await?;

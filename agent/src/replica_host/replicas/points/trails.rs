@@ -23,6 +23,7 @@ use crate::codes;
 use crate::decide::operations::causes::format_seconds;
 use crate::decide::replica_host::holds;
 use crate::decide::replica_host::quota::Limit;
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
@@ -135,7 +136,7 @@ impl Replicas {
             let is_of_primary = state.replicas.get(&vm).is_some_and(|other| other.primary == replica.primary);
             // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
             let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
-                || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.borrow().is_none());
+                || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
             (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
         };
         let trails = self.scan_trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));

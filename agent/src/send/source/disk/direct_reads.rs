@@ -24,6 +24,7 @@ use tokio::time::sleep;
 
 use super::reading_order::Ticket;
 use crate::decide::send::read_throttle::{ReadThrottle, Speed};
+use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 use crate::send::source::SourceReader;
 
@@ -175,7 +176,7 @@ impl DirectReader {
         let mut commands = self.commands.clone();
         loop {
             commands.has_changed().map_err(|_| vm_changed_error())?;
-            if let ReadCommand::Read(speed) = *commands.borrow_and_update() {
+            if let ReadCommand::Read(speed) = commands.latest_and_update() {
                 return Ok(speed);
             }
             // Read-ahead threads run outside the tokio runtime.

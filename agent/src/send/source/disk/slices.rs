@@ -32,6 +32,7 @@ use super::busy_wait::BusyWait;
 use super::direct_reads::{DirectReadPass, DirectReader};
 use crate::codes;
 use crate::decide::send::job_pauses::DutyCycle;
+use crate::latest::Latest;
 use crate::node::Node;
 use crate::send::source::instant::capture::find_image;
 
@@ -281,7 +282,7 @@ impl SliceReader {
         let requested_at = Mutex::new(clock.now());
         let (standstill, instant) = self.wait(busy.retry_while_busy(|| async {
             // Check for a pause here, because this thread outlives its sender and a pause must free the VM.
-            if states.borrow().paused_since(*vm).is_some() {
+            if states.latest().paused_since(*vm).is_some() {
                 return Err(Refusal::new(Class::Refused, codes::PAUSED, "the VM's replication is paused")
                     .remedy(format!("run `landfall vm resume {vm}` first")));
             }

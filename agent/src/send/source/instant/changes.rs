@@ -21,6 +21,7 @@ use super::scan::ScanJob;
 use super::tracking_check::{CheckCursor, CheckSlice};
 use crate::decide::send::rounds::SpoolLimit;
 use crate::decide::send::view_timeout::has_expired;
+use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::node::{Node, vm_locations};
 use crate::send::source::SourceReader;
@@ -225,7 +226,7 @@ impl SourceReader {
     /// that this sender has just started the dirty bitmap, in which case no tracking was lost.
     fn record_lost_tracking(&self, instant: &Instant, just_marked: bool) {
         let was_tracked = |target: &DiskTarget| {
-            let status = self.reporter.status.borrow();
+            let status = self.reporter.status.latest();
             let before = status.reading.0.disks.iter().find(|disk| disk.target == *target);
             let image = instant.frozen.images.iter().find(|image| image.target == *target);
             let is_normally_tracked =
