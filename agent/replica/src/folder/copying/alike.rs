@@ -14,7 +14,8 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::{DIGEST_BYTES, EXTENT_MAX};
 
 use super::import::Import;
-use crate::folder::layout::{Layout, MANIFEST};
+use crate::folder::chains::chain;
+use crate::folder::layout::{Layout, MANIFEST, is_point_name};
 use crate::folder::leftover;
 use crate::folder::manifest::Manifest;
 use crate::folder::trail::transfer::is_log;
@@ -64,17 +65,32 @@ impl FetchRanges {
 impl Import {
     /// Returns the source's base images that may match local base images. Call only in the first pass, before
     /// requesting data.
+    ///
+    /// While a merge is pending on either node, its oldest point is an overlay, and the base is at the end of its chain.
     pub fn similar(&self, source: &Manifest) -> Vec<Similar> {
         let (Some(local), Some(oldest)) = (leftover::manifest_of(&self.folder, self.vm), source.points.first()) else {
             return Vec::new();
         };
         let local_layout = Layout::new(&self.folder);
-        let similar = oldest.disks.iter().filter(|disk| !self.kept.contains(&disk.file)).filter_map(|disk| {
-            let base = local.points.first()?.disk(&disk.target).filter(|base| base.bytes == disk.bytes)?;
-            let (name, bytes) = self.files.iter().find(|(name, _)| *name == disk.file)?.clone();
-            Some(Similar { name, bytes, local_path: local_layout.path(&base.file) })
+        let similar = oldest.disks.iter().filter_map(|disk| {
+            let (name, bytes) = self.listed_base(&disk.file).filter(|(name, _)| !self.kept.contains(name))?.clone();
+            let local_disk = local.points.first()?.disk(&disk.target).filter(|local| local.bytes == disk.bytes)?;
+            // A file with damaged tables can still have matching chunks.
+            let local_base = chain::chain(&local_layout, &local_disk.file).ok().and_then(|mut names| names.pop());
+            Some(Similar {
+                name,
+                bytes,
+                local_path: local_layout.path(local_base.as_ref().unwrap_or(&local_disk.file)),
+            })
         });
         similar.collect()
+    }
+
+    /// Returns the listed image that is presumably the base of `file`: the one of the same disk with the lowest sequence
+    /// number. A wrong guess only makes the transfer larger.
+    fn listed_base(&self, file: &str) -> Option<&(String, u64)> {
+        let disk_of = |name| str::rsplit_once(name, '-').map(|(disk, _)| disk);
+        self.files.iter().filter(|(name, _)| is_point_name(name) && disk_of(name) == disk_of(file)).min()
     }
 
     /// Returns the files of this pass that are large enough for a hole query to pay off.

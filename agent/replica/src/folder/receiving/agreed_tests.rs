@@ -1,7 +1,11 @@
 //! Two copies of one replica, at each point at which their holder may die.
 
+use std::sync::Arc;
+
 use landfall_proto::id::Epoch;
 
+use crate::folder::chains::chain::chain;
+use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
 use crate::folder::*;
 use crate::image::change_set::ChangeSetReader;
@@ -183,4 +187,42 @@ fn a_copy_that_was_away_for_longer_than_points_are_kept_gets_the_pieces_that_dif
     let copied = ReplicaStore::open(&folder.path().join("copy"), VM).unwrap();
     assert_eq!(listed(&copied), listed(&holder));
     check_points(&copied, &primary.history);
+}
+
+/// Leaves every merge for later, as a large merge or a crash does.
+#[derive(Debug)]
+struct NoTimeToMerge;
+
+impl Wants for NoTimeToMerge {
+    fn slice_bytes(&self) -> Option<u64> {
+        Some(0)
+    }
+}
+
+#[test]
+fn a_pending_merge_on_either_node_does_not_make_the_whole_disk_travel() {
+    let oldest_is_overlay =
+        |store: &ReplicaStore| chain(store.layout(), &store.manifest().points[0].disks[0].file).unwrap().len() > 1;
+    for (at_source, at_destination) in [(false, true), (true, false), (true, true)] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
+        let mut replicate_and_copy = |is_merge_pending| {
+            let path = folder.path().join("holder");
+            let mut holder = match is_merge_pending {
+                true => ReplicaStore::open_wanted(&path, VM, Arc::new(NoTimeToMerge)).unwrap(),
+                false => ReplicaStore::open(&path, VM).unwrap(),
+            };
+            holder.set_recovery_points(1).unwrap();
+            for _ in 0..3 {
+                primary.disks[0].1[1_000_000] ^= primary.sequence as u8;
+                primary.replicate(&mut holder).unwrap();
+            }
+            assert_eq!(oldest_is_overlay(&holder), is_merge_pending);
+            copy(&mut holder, &folder.path().join("copy"), true)
+        };
+        replicate_and_copy(at_destination);
+        let received = replicate_and_copy(at_source);
+        assert!(received < 300_000, "{received} bytes; pending: {at_source}, {at_destination}");
+        check_points(&ReplicaStore::open(&folder.path().join("copy"), VM).unwrap(), &primary.history);
+    }
 }
