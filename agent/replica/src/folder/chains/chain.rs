@@ -262,18 +262,25 @@ impl Overlay {
     /// Syncs the overlay, makes it read-only and gives it its final name. The caller must sync the folder.
     pub fn finish(self) -> Result<(), Refusal> {
         let path = self.path.clone();
-        durable::rename(&self.complete()?, &path)
+        let partial = self.close()?;
+        durable::rename(&durable::temporary(&path), &path).map(|()| partial.keep())
     }
 
     /// Like [`Overlay::finish`], but returns the temporary path and leaves the rename to the caller.
     pub fn complete(self) -> Result<PathBuf, Refusal> {
         let temporary = durable::temporary(&self.path);
+        self.close()?.keep();
+        Ok(temporary)
+    }
+
+    /// Syncs the overlay and makes it read-only. The file is still deleted unless the caller keeps it.
+    fn close(self) -> Result<PartialFile, Refusal> {
+        let temporary = durable::temporary(&self.path);
         block_on(Box::pin(self.image.flush())).map_err(|error| fault("write", &temporary, &error))?;
         drop(self.image);
         sync_path(&temporary)?;
         durable::set_read_only(&temporary, true)?;
-        self.partial.keep();
-        Ok(temporary)
+        Ok(self.partial)
     }
 }
 
