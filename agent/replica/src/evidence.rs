@@ -12,7 +12,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
-use crate::image::hung_mounts::{check_responds, start_probes};
+use crate::image::hung_mounts::hung_paths;
 use crate::image::links;
 
 /// Error code for a file that is in use.
@@ -144,12 +144,12 @@ pub fn refuse_used(path: &Path, uses: &Uses, counts: impl Fn(&User) -> bool) -> 
         Refusal { remedy: why.remedy.clone(), ..Refusal::new(why.class, USE_UNKNOWN, message) }
     })?;
     let Some(file) = links::identity(path) else { return Ok(()) };
+    let uses = uses.iter().filter(|file_use| !(file_use.is_base && planted::is(Bug::BaseImageOverwritten)));
+    let mut uses = uses.filter(|file_use| counts(&file_use.by));
     // The file system of `path` has just responded, so a path that hangs is a different file.
-    start_probes(uses.iter().map(|file_use| file_use.path.as_path()));
-    let is_same_file =
-        |other: &Path| other == path || (check_responds(other).is_ok() && links::identity(other) == Some(file));
-    let mut uses = uses.iter().filter(|file_use| !(file_use.is_base && planted::is(Bug::BaseImageOverwritten)));
-    let Some(FileUse { by, .. }) = uses.find(|file_use| counts(&file_use.by) && is_same_file(&file_use.path)) else {
+    let hung = hung_paths(uses.clone().map(|file_use| file_use.path.as_path()));
+    let is_same_file = |other: &Path| other == path || (!hung.contains(other) && links::identity(other) == Some(file));
+    let Some(FileUse { by, .. }) = uses.find(|file_use| is_same_file(&file_use.path)) else {
         return Ok(());
     };
     let message = match by {

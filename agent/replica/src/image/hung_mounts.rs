@@ -3,9 +3,10 @@
 //! A system call on such a mount cannot be cancelled. A separate thread therefore probes the path first, and is
 //! abandoned if it hangs. Later callers share that probe, which limits the stuck threads to one per path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
@@ -19,6 +20,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for an overdue probe, whose mount may just have recovered.
 const GRACE_PERIOD: Duration = Duration::from_millis(20);
 
+/// How long one thread may take to probe a list of paths, before each remaining path gets a thread of its own.
+const LIST_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The start time of each unfinished probe.
 static PROBES: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
 static PROBE_FINISHED: Condvar = Condvar::new();
@@ -30,13 +34,49 @@ fn start_probe(path: &Path) -> io::Result<Instant> {
         return Ok(*started);
     }
     let probed = path.to_owned();
-    std::thread::Builder::new().spawn(move || {
-        // NFS answers `stat` from its cache, but sends each `statfs` to the server.
-        _ = rustix::fs::statvfs(&probed);
-        PROBES.lock().remove(&probed);
-        PROBE_FINISHED.notify_all();
-    })?;
+    std::thread::Builder::new().spawn(move || run_probe(&probed))?;
     Ok(*probes.entry(path.to_owned()).or_insert_with(Instant::now))
+}
+
+/// Runs the probe of `path` that is recorded in [`PROBES`]. Blocks for as long as the mount hangs.
+fn run_probe(path: &Path) {
+    // NFS answers `stat` from its cache, but sends each `statfs` to the server.
+    _ = rustix::fs::statvfs(path);
+    PROBES.lock().remove(path);
+    PROBE_FINISHED.notify_all();
+}
+
+/// Records a probe of `path` that the caller is about to run. Returns false if a probe is already running.
+fn claim_probe(path: &Path) -> bool {
+    let mut probes = PROBES.lock();
+    !probes.contains_key(path) && probes.insert(path.to_owned(), Instant::now()).is_none()
+}
+
+/// Returns those of `paths` whose file system hangs. Blocks for at most about ten seconds.
+///
+/// Unlike [`check_responds`] for each path, this needs only one thread while nothing hangs. A site failback checks the
+/// images of all VMs for each VM.
+pub fn hung_paths<'a>(paths: impl IntoIterator<Item = &'a Path>) -> BTreeSet<&'a Path> {
+    let paths: BTreeSet<&Path> = paths.into_iter().collect();
+    if paths.is_empty() {
+        return paths;
+    }
+    let list: Vec<PathBuf> = paths.iter().map(|path| stored_in(path).to_owned()).collect();
+    let ((responded_tx, responded), (finished_tx, finished)) = (mpsc::channel(), mpsc::channel());
+    _ = std::thread::Builder::new().spawn(move || {
+        for path in list.into_iter().filter(|path| claim_probe(path)) {
+            run_probe(&path);
+            if responded_tx.send(path).is_err() {
+                return;
+            }
+        }
+        _ = finished_tx.send(());
+    });
+    _ = finished.recv_timeout(LIST_TIMEOUT);
+    let responded: BTreeSet<PathBuf> = responded.try_iter().collect();
+    let unknown: Vec<&Path> = paths.into_iter().filter(|path| !responded.contains(stored_in(path))).collect();
+    start_probes(unknown.iter().copied());
+    unknown.into_iter().filter(|path| check_responds(path).is_err()).collect()
 }
 
 /// Starts probing `paths`, so that checking all of them waits for one deadline instead of one each.
@@ -56,4 +96,23 @@ pub fn check_responds(path: &Path) -> Result<(), Refusal> {
         return Err(fault("read", path, &io::Error::other("its file system does not respond")));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_path_with_an_overdue_probe_counts_as_hung() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = ["before", "hung", "later"].map(|name| folder.path().join(name));
+        let hung = || hung_paths(paths.iter().map(PathBuf::as_path));
+        assert!(hung().is_empty());
+
+        // This is what a thread that is stuck in the kernel leaves behind.
+        PROBES.lock().insert(paths[1].clone(), Instant::now() - PROBE_TIMEOUT);
+        assert_eq!(hung(), BTreeSet::from([paths[1].as_path()]));
+        run_probe(&paths[1]);
+        assert!(hung().is_empty());
+    }
 }

@@ -1,6 +1,7 @@
 //! Asks the site's other hosts whether their VMs use an image file that is about to be overwritten, for example as a
 //! backing file. Volumes are handled by `volumes`, which makes every host block their use.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::evidence::{FileUse, User};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::links;
-use landfall_replica::internal::{check_responds, may_be_shared, start_probes};
+use landfall_replica::internal::{hung_paths, may_be_shared};
 use landfall_store::State;
 use landfall_store::internal::has_consent;
 use landfall_vm::service::Image;
@@ -58,9 +59,12 @@ impl RemoteUses {
     }
 }
 
-/// Identifies `path` across hosts. Returns `None` unless it is a regular file. Performs blocking I/O.
-fn identify_file(path: &Path) -> Option<SharedFile> {
-    check_responds(path).ok()?;
+/// Identifies `path` across hosts. Returns `None` if it is among the `hung` paths or is not a regular file. Performs
+/// blocking I/O.
+fn identify_file(path: &Path, hung: &BTreeSet<&Path>) -> Option<SharedFile> {
+    if hung.contains(path) {
+        return None;
+    }
     let path = stored_in(path).canonicalize().ok()?;
     let file = path.metadata().ok().filter(|file| file.is_file())?;
     Some(SharedFile {
@@ -84,9 +88,10 @@ impl OwnImages {
         let (paths, files, shared) = blocking(move || {
             // The caller reports an image that cannot be read.
             let images = links::with_data_files(&images).unwrap_or(images);
+            let hung = hung_paths(images.iter().map(|image| image.path.as_path()));
             let (paths, files): (Vec<PathBuf>, Vec<SharedFile>) = images
                 .iter()
-                .filter_map(|image| Some((stored_in(&image.path).to_owned(), identify_file(&image.path)?)))
+                .filter_map(|image| Some((stored_in(&image.path).to_owned(), identify_file(&image.path, &hung)?)))
                 .unzip();
             let shared = paths.iter().find(|path| may_be_shared(path)).cloned();
             Ok((paths, files, shared))
@@ -123,13 +128,13 @@ impl OwnImages {
     pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
         let uses = file_uses_by_others(&self.node, vm).await?;
         blocking(move || {
-            start_probes(uses.iter().map(|file_use| file_use.path.as_path()));
+            let hung = hung_paths(uses.iter().map(|file_use| file_use.path.as_path()));
             let used: Vec<_> = uses
-                .into_iter()
-                .filter_map(|file_use| match file_use.by {
+                .iter()
+                .filter_map(|file_use| match &file_use.by {
                     // An outdated definition of the VM itself is never started again.
-                    User::Vm(id, name) | User::SetAside(id, name) if id != vm => {
-                        Some((identify_file(&file_use.path)?, (id, name)))
+                    User::Vm(id, name) | User::SetAside(id, name) if *id != vm => {
+                        Some((identify_file(&file_use.path, &hung)?, (*id, name.clone())))
                     }
                     _ => None,
                 })
