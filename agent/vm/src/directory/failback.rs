@@ -100,7 +100,7 @@ impl Inner {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                     bytes => bytes.map_err(path_error(&entry.path()))?,
                 };
-                let file = VmFile::parse(&folder, &encoding::decode_utf8(bytes).unwrap_or_default()).0;
+                let file = self.parse_cache.parse(&folder, &encoding::decode_utf8(bytes).unwrap_or_default()).0;
                 let id = file.id.unwrap_or(VmId(uuid::Uuid::nil()));
                 let name = file.name.map_or_else(|| folder.display().to_string(), |name| name.to_string());
                 let user = if is_retired { User::SetAside(id, name) } else { User::Vm(id, name) };

@@ -16,6 +16,7 @@ mod image_lock;
 mod instant;
 mod launch;
 mod ledger;
+mod parse_cache;
 mod process_group;
 mod program;
 mod reflink;
@@ -51,6 +52,7 @@ pub use vm_file::{VM_FILE, check as check_vm_file, faults as vm_file_faults};
 
 use self::freeze::{Freezes, PauseMarker};
 use self::ledger::Ledger;
+use self::parse_cache::ParseCache;
 use self::vm::Vm;
 use crate::admission::{Candidate, Verdict};
 use crate::aside::blocking;
@@ -104,6 +106,7 @@ struct Inner {
     ledger: Ledger,
     freezes: Freezes,
     catalog: Mutex<BTreeMap<PathBuf, Arc<Vm>>>,
+    parse_cache: ParseCache,
     writers: Mutex<foreign_writers::FileUsers>,
     scans: SharedScan<Result<(), Refusal>>,
     /// The number of scans so far.
@@ -124,7 +127,7 @@ impl Directory {
         let inner = Arc::new(inner);
         inner.scan().await?;
         inner.probe_locations().await;
-        let scanning = tokio::spawn(scan_forever(inner.clone())).abort_handle();
+        let scanning = tokio::spawn(scan::scan_forever(inner.clone())).abort_handle();
         let probing = tokio::spawn(probe_forever(inner.clone())).abort_handle();
         Ok(Self { inner, tasks: vec![scanning, probing] })
     }
@@ -194,6 +197,7 @@ impl Inner {
             ledger,
             freezes: Freezes::default(),
             catalog: Mutex::default(),
+            parse_cache: ParseCache::default(),
             writers: Mutex::default(),
             scans: SharedScan::default(),
             scan_count: AtomicU64::default(),
@@ -215,26 +219,6 @@ impl Inner {
             location.probe(clock)
         });
         futures_util::future::join_all(probes).await;
-    }
-}
-
-async fn scan_forever(inner: Arc<Inner>) {
-    let mut ticks = tokio::time::interval(inner.options.scan_every);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut last_logged = None;
-    loop {
-        ticks.tick().await;
-        let refusal = inner.scan().await.err();
-        // Log each error once, not on every scan.
-        match &refusal {
-            Some(refusal) if last_logged.as_ref() != Some(refusal) => {
-                tracing::error!(err = %refusal, "cannot read the VM directories");
-            }
-            None if last_logged.is_some() => tracing::info!("the VM directories are readable again"),
-            _ => {}
-        }
-        last_logged.clone_from(&refusal);
-        *inner.last_scan.lock() = (inner.options.clock.now(), refusal);
     }
 }
 

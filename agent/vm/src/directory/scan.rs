@@ -29,6 +29,25 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// because it reads the file descriptors of every process.
 const SCANS_PER_WRITER_SEARCH: u64 = 5;
 
+/// Scans the VM directories, with a pause after each scan so that slow scans do not run back to back.
+pub(super) async fn scan_forever(inner: Arc<Inner>) {
+    let mut last_logged = None;
+    loop {
+        let refusal = inner.scan().await.err();
+        // Log each error once, not on every scan.
+        match &refusal {
+            Some(refusal) if last_logged.as_ref() != Some(refusal) => {
+                tracing::error!(err = %refusal, "cannot read the VM directories");
+            }
+            None if last_logged.is_some() => tracing::info!("the VM directories are readable again"),
+            _ => {}
+        }
+        last_logged.clone_from(&refusal);
+        *inner.last_scan.lock() = (inner.options.clock.now(), refusal);
+        tokio::time::sleep(inner.options.scan_every).await;
+    }
+}
+
 impl Inner {
     /// Updates the catalog from the VM directories, then checks every VM.
     pub(super) async fn scan(self: &Arc<Self>) -> Result<(), Refusal> {
@@ -76,7 +95,7 @@ impl Inner {
     fn refresh_catalog(&self) -> Result<Vec<(PathBuf, Arc<Vm>)>, Refusal> {
         self.root.check_unchanged()?;
         let known_folders = self.catalog.lock().keys().cloned().collect();
-        let vm_folders = folders::read_all(&self.options.path, &known_folders)?;
+        let vm_folders = folders::read_all(&self.options.path, &known_folders, &self.parse_cache)?;
         // A mount may have hidden `vm_service.path` while the directories were being read.
         self.root.check_unchanged()?;
         let removed_vms = self.reconcile(vm_folders);
@@ -87,7 +106,9 @@ impl Inner {
     /// Adds the replica that was just written to `folder` to the catalog, without a full scan. Returns false if a scan
     /// is needed, for example because the directory's VM still has processes. The caller must pause scans.
     pub(super) fn add_replica(&self, folder: &Path) -> bool {
-        let Some(vm_folder) = folders::read_folder(folder).filter(|vm_folder| vm_folder.error.is_none()) else {
+        let Some(vm_folder) =
+            folders::read_folder(folder, &self.parse_cache).filter(|vm_folder| vm_folder.error.is_none())
+        else {
             return false;
         };
         let existing_vm = self.catalog.lock().get(folder).cloned();

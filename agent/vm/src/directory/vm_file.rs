@@ -72,6 +72,9 @@ pub(super) struct VmFile {
     pub memory: u64,
 }
 
+/// The valid parts of a `vm.toml`, and its errors.
+pub(super) type Parsed = (VmFile, Option<Faults>);
+
 impl VmFile {
     /// Parses `text` as the `vm.toml` in `folder`. Returns the valid parts together with any errors.
     pub(super) fn parse(folder: &Path, text: &str) -> (Self, Option<Refusal>) {
@@ -79,7 +82,8 @@ impl VmFile {
         (file, faults.map(Refusal::from))
     }
 
-    fn parse_all(folder: &Path, text: &str) -> (Self, Option<Faults>) {
+    /// Like [`Self::parse`], but keeps the errors separate. The result depends only on the arguments.
+    pub(super) fn parse_all(folder: &Path, text: &str) -> Parsed {
         let (file, faults) = Reader::read_all(text, |top| Some(read_definition(folder, top)));
         let faults = (!faults.is_empty()).then(|| Faults::new(folder.join(VM_FILE), faults));
         (file.unwrap_or_else(Self::empty), faults)
@@ -105,12 +109,12 @@ impl VmFile {
         Faults::new(folder.join(VM_FILE), vec![Fault { line: 1, refusal }])
     }
 
-    /// Reads the `vm.toml` in `folder`, together with any errors. Returns `None` if the file does not exist.
-    pub(super) fn load(folder: &Path) -> Option<(Self, Option<Faults>)> {
+    /// Reads the `vm.toml` in `folder` and passes its text to `parse`. Returns `None` if the file does not exist.
+    pub(super) fn load(folder: &Path, parse: impl FnOnce(&str) -> Parsed) -> Option<Parsed> {
         let empty_with_error = |why: &str, remedy| (Self::empty(), Some(Self::read_error(folder, why, remedy)));
         Some(match durable::read(&folder.join(VM_FILE), FILE_BYTES_MAX) {
             Ok(bytes) => match encoding::decode_utf8(bytes?) {
-                Ok(text) => Self::parse_all(folder, &text),
+                Ok(text) => parse(&text),
                 Err((why, remedy)) => empty_with_error(&why, remedy),
             },
             Err(error) => empty_with_error(&error.to_string(), "make vm.toml readable"),
@@ -123,7 +127,7 @@ pub fn check(file: &Path) -> Result<(), Faults> {
     let folder = file.parent().unwrap_or(Path::new(""));
     let missing_error =
         || VmFile::read_error(folder, "there is no such file", "specify a VM's directory or its vm.toml");
-    let (_, faults) = VmFile::load(folder).ok_or_else(missing_error)?;
+    let (_, faults) = VmFile::load(folder, |text| VmFile::parse_all(folder, text)).ok_or_else(missing_error)?;
     faults.map_or(Ok(()), Err)
 }
 

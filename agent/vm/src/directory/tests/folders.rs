@@ -53,7 +53,7 @@ fn a_folder_that_is_renamed_while_all_are_read_is_found() {
         let known = (first..first + 30).map(folder).collect();
         let found = std::thread::scope(|scope| {
             scope.spawn(|| fs::rename(folder(first), folder(first + 30)).unwrap());
-            crate::directory::folders::read_all(path.path(), &known).unwrap()
+            crate::directory::folders::read_all(path.path(), &known, &Default::default()).unwrap()
         });
         assert!(found.contains_key(&folder(first)) || found.contains_key(&folder(first + 30)), "round {first}");
     }
