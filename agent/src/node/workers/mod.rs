@@ -60,7 +60,7 @@ impl Node {
                     if wakeup.resets_state {
                         state = M::default();
                     }
-                    supervisor.record_step(name, step(&context, &mut state).await.failure());
+                    supervisor.record_step(name, scheduler.run(step(&context, &mut state)).await.failure());
                 }
             }
         });

@@ -1,12 +1,22 @@
 //! Schedules that determine when a worker runs its next step.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use landfall_store::State;
-use tokio::time::{Interval, sleep};
+use tokio::time::{Instant, Interval, sleep};
 
 use crate::node::Node;
 use crate::node::changes::Changes;
+
+/// After a step, a worker that is woken by changes rests for this many times as long as the step has computed.
+///
+/// A step looks at every VM. In a site failover, commits arrive faster than steps finish, and without a rest the steps
+/// would take the processors from the work that they start.
+const REST_FACTOR: u32 = 9;
+/// Shorter rests are skipped, so that a small site reacts without delay.
+const REST_MIN: Duration = Duration::from_millis(10);
 
 /// A worker's schedule. By default, the first step runs immediately.
 #[derive(Clone, Copy)]
@@ -77,6 +87,12 @@ impl Wake {
     pub fn skip_first(self) -> Self {
         Self { skips_first: true, ..self }
     }
+
+    /// Returns how long to rest after a step that has computed for `busy`. Never longer than the interval.
+    fn rest_after(&self, busy: Duration) -> Option<Duration> {
+        let follows_changes = matches!(self.trigger, Trigger::Commit | Trigger::Change);
+        Some((busy * REST_FACTOR).min(self.interval)).filter(|rest| follows_changes && *rest >= REST_MIN)
+    }
 }
 
 enum Timer {
@@ -91,6 +107,8 @@ pub(super) struct Scheduler {
     name: &'static str,
     wake: Wake,
     timer: Timer,
+    /// How long to wait before the next step, even if it is due.
+    rest: Option<Duration>,
 }
 
 /// Signals that a worker's next step is due.
@@ -107,11 +125,14 @@ impl Scheduler {
             Trigger::Commit => Timer::Changes(Changes::subscribe(node, wake.interval).without_reports()),
             Trigger::Change => Timer::Changes(Changes::subscribe(node, wake.interval)),
         };
-        Self { node: node.clone(), name, wake, timer }
+        Self { node: node.clone(), name, wake, timer, rest: None }
     }
 
     /// Waits until the next step is due. Returns `None` once consensus has shut down.
     pub async fn next(&mut self) -> Option<Wakeup> {
+        if let Some(rest) = self.rest.take() {
+            sleep(rest).await;
+        }
         if std::mem::take(&mut self.wake.skips_first) {
             self.tick().await?;
         }
@@ -134,6 +155,22 @@ impl Scheduler {
         }
     }
 
+    /// Runs a step. If it is costly, the next one is delayed.
+    pub async fn run<T>(&mut self, step: impl Future<Output = T>) -> T {
+        let mut step = pin!(step);
+        // Count only the time within `poll`. Waiting for I/O costs other tasks nothing.
+        let mut busy = Duration::ZERO;
+        let timed_step = poll_fn(|context| {
+            let started = Instant::now();
+            let poll = step.as_mut().poll(context);
+            busy += started.elapsed();
+            poll
+        });
+        let outcome = timed_step.await;
+        self.rest = self.wake.rest_after(busy);
+        outcome
+    }
+
     async fn tick(&mut self) -> Option<()> {
         match &mut self.timer {
             Timer::Ticks(ticks) => _ = ticks.tick().await,
@@ -142,5 +179,19 @@ impl Scheduler {
             Timer::Changes(changes) => drop(changes.next().await?),
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_costly_step_that_follows_changes_is_followed_by_a_rest() {
+        let ms = Duration::from_millis;
+        assert_eq!(Wake::on_commit(ms(500)).rest_after(ms(1)), None);
+        assert_eq!(Wake::on_commit(ms(500)).rest_after(ms(20)), Some(ms(180)));
+        assert_eq!(Wake::on_change(ms(500)).rest_after(ms(2000)), Some(ms(500)));
+        assert_eq!(Wake::every(ms(500)).rest_after(ms(20)), None);
     }
 }
