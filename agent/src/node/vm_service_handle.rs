@@ -41,10 +41,18 @@ pub struct ServiceReport {
     received_at: Option<Time>,
     degraded: Option<String>,
     pub(super) vms: Arc<[VmReport]>,
+    /// The indexes in `vms` by ID. Several entries can have one ID, such as a VM and its replica.
+    indexes: BTreeMap<VmId, Vec<usize>>,
     storage: Vec<StorageReport>,
     first_seen: BTreeMap<VmId, Time>,
     /// The newest settings revision that the service has acknowledged.
     pub applied: Revision,
+}
+
+impl ServiceReport {
+    fn entries_of(&self, vm: VmId) -> impl Iterator<Item = &VmReport> {
+        self.indexes.get(&vm).into_iter().flatten().map(|index| &self.vms[*index])
+    }
 }
 
 /// The health of the VM service.
@@ -226,6 +234,10 @@ impl VmSide {
     /// Stores a new report from the service.
     pub fn record_report(&self, status: VmServiceStatus) {
         let now = self.clock.now();
+        let mut indexes = BTreeMap::<VmId, Vec<usize>>::new();
+        for (index, report) in status.vms.iter().enumerate() {
+            indexes.entry(report.vm.id).or_default().push(index);
+        }
         self.last_report.send_modify(|report| {
             let first_seen = status
                 .vms
@@ -237,6 +249,7 @@ impl VmSide {
                 degraded: (status.state == Condition::Degraded)
                     .then(|| status.reason.unwrap_or_else(|| "no reason was reported".to_owned())),
                 vms: status.vms.into(),
+                indexes,
                 storage: status.storage,
                 first_seen,
                 applied: report.applied,
@@ -305,14 +318,14 @@ impl VmSide {
 
     /// Returns the report for `vm`, or `None` if the VM is not on this host or there is no valid report.
     pub fn vm(&self, vm: VmId) -> Option<VmReport> {
-        self.valid_report()?.vms.iter().find(|report| report.vm.id == vm).cloned()
+        self.valid_report()?.entries_of(vm).next().cloned()
     }
 
     /// Returns the VM's presence on this host, for choosing the host that replicates it. Returns `Some(None)` if the VM
     /// is absent, and `None` if that is unknown.
     pub fn presence(&self, vm: VmId) -> Option<Option<VmPresence>> {
         let service_report = self.valid_report()?;
-        let vm_report = service_report.vms.iter().find(|report| report.vm.id == vm && report.role == VmRole::Primary);
+        let vm_report = service_report.entries_of(vm).find(|report| report.role == VmRole::Primary);
         let is_definition = self.abilities.get().is_some_and(|abilities| abilities.defines_vms);
         if vm_report.is_none() && is_definition && service_report.degraded.is_some() {
             // A service that cannot reach its hypervisor lists no VMs, although they may still be running.
