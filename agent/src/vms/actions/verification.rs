@@ -97,8 +97,8 @@ fn ensure_finished(progress: &ProofFigures, wait: Option<WaitSeconds>) -> Result
 fn ensure_undamaged(node: &NodeName, progress: &ProofFigures) -> Result<(), Refusal> {
     let Some(damage) = &progress.damage else { return Ok(()) };
     let message = format!("recovery point {} is damaged on {node}: {damage}", progress.point);
-    let remedy = "Landfall repairs the damage automatically from another copy, and resyncs the newest point from the \
-         primary. To resync now, run `landfall vm resync VM` at the primary site";
+    let remedy = "Landfall keeps trying to repair the damage from another copy; if a repair has failed, fix its cause. \
+         Landfall also resyncs the newest point from the primary. To resync now, run `landfall vm resync VM` at the primary site";
     Err(Refusal::new(Class::Failed, codes::DAMAGED, message).field("point").remedy(remedy))
 }
 
