@@ -14,10 +14,10 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::{DIGEST_BYTES, EXTENT_MAX};
 
 use super::import::Import;
-use crate::folder::chains::chain;
 use crate::folder::layout::{Layout, MANIFEST, is_point_name};
 use crate::folder::leftover;
 use crate::folder::manifest::Manifest;
+use crate::folder::store::list_folder;
 use crate::folder::trail::transfer::is_log;
 use crate::image::change_set::HEADER_BYTES;
 use crate::image::durable::{self, fault};
@@ -62,35 +62,34 @@ impl FetchRanges {
     }
 }
 
+/// Returns the name and size of the base image among `files`, for the disk that `point_file` belongs to.
+///
+/// The manifest does not always name the base: the oldest point is an overlay while a merge is pending, and a crash can
+/// come between the renaming of a base and the next manifest. But a base is at least as long as its disk, so this takes
+/// the longest file. A wrong choice only makes the transfer larger.
+fn find_base<'a>(files: &'a [(String, u64)], point_file: &str) -> Option<&'a (String, u64)> {
+    let disk_of = |name| str::rsplit_once(name, '-').map(|(disk, _)| disk);
+    let images = files.iter().filter(|(name, _)| is_point_name(name) && disk_of(name) == disk_of(point_file));
+    images.max_by_key(|(_, bytes)| *bytes)
+}
+
 impl Import {
     /// Returns the source's base images that may match local base images. Call only in the first pass, before
     /// requesting data.
-    ///
-    /// While a merge is pending on either node, its oldest point is an overlay, and the base is at the end of its chain.
     pub fn similar(&self, source: &Manifest) -> Vec<Similar> {
         let (Some(local), Some(oldest)) = (leftover::manifest_of(&self.folder, self.vm), source.points.first()) else {
             return Vec::new();
         };
         let local_layout = Layout::new(&self.folder);
+        let with_size = |name: String| local_layout.path(&name).metadata().ok().map(|file| (name, file.len()));
+        let local_files: Vec<_> = list_folder(&local_layout).into_iter().flatten().filter_map(with_size).collect();
         let similar = oldest.disks.iter().filter_map(|disk| {
-            let (name, bytes) = self.listed_base(&disk.file).filter(|(name, _)| !self.kept.contains(name))?.clone();
+            let (name, bytes) = find_base(&self.files, &disk.file).filter(|(name, _)| !self.kept.contains(name))?;
             let local_disk = local.points.first()?.disk(&disk.target).filter(|local| local.bytes == disk.bytes)?;
-            // A file with damaged tables can still have matching chunks.
-            let local_base = chain::chain(&local_layout, &local_disk.file).ok().and_then(|mut names| names.pop());
-            Some(Similar {
-                name,
-                bytes,
-                local_path: local_layout.path(local_base.as_ref().unwrap_or(&local_disk.file)),
-            })
+            let (local_name, _) = find_base(&local_files, &local_disk.file)?;
+            Some(Similar { name: name.clone(), bytes: *bytes, local_path: local_layout.path(local_name) })
         });
         similar.collect()
-    }
-
-    /// Returns the listed image that is presumably the base of `file`: the one of the same disk with the lowest sequence
-    /// number. A wrong guess only makes the transfer larger.
-    fn listed_base(&self, file: &str) -> Option<&(String, u64)> {
-        let disk_of = |name| str::rsplit_once(name, '-').map(|(disk, _)| disk);
-        self.files.iter().filter(|(name, _)| is_point_name(name) && disk_of(name) == disk_of(file)).min()
     }
 
     /// Returns the files of this pass that are large enough for a hole query to pay off.
@@ -172,5 +171,23 @@ impl Import {
             durable::set_read_only(&path, true)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::layout::point_name;
+
+    #[test]
+    fn a_base_is_found_whatever_its_number() {
+        let name = |disk: &str, number| point_name(&disk.parse().unwrap(), number);
+        // Initial replication gives its base a higher number than the overlays that follow.
+        for number in [1, 1 << 62] {
+            let base = (name("vda", number), 70 << 20);
+            let others = [(name("vda", 8), 1 << 20), (name("vda-1", 2), 1 << 30), ("vda.index".to_owned(), 1 << 30)];
+            let files = [others.as_slice(), std::slice::from_ref(&base)].concat();
+            assert_eq!(find_base(&files, &name("vda", 8)), Some(&base));
+        }
     }
 }

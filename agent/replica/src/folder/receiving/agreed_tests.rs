@@ -226,3 +226,22 @@ fn a_pending_merge_on_either_node_does_not_make_the_whole_disk_travel() {
         check_points(&ReplicaStore::open(&folder.path().join("copy"), VM).unwrap(), &primary.history);
     }
 }
+
+#[test]
+fn a_base_that_was_renamed_just_before_a_crash_is_still_reused() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
+    let mut holder = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
+    primary.replicate(&mut holder).unwrap();
+    let to = folder.path().join("copy");
+    copy(&mut holder, &to, true);
+    let base_name = |store: &ReplicaStore| store.manifest().points[0].disks[0].file.clone();
+    let old_name = base_name(&holder);
+    primary.disks[0].1[1_000_000] ^= 1;
+    primary.replicate(&mut holder).unwrap();
+    std::fs::rename(to.join(old_name), to.join(base_name(&holder))).unwrap();
+
+    let received = copy(&mut holder, &to, true);
+    assert!(received < 200_000, "{received} bytes for one block that changed");
+    check_points(&ReplicaStore::open(&to, VM).unwrap(), &primary.history);
+}
