@@ -27,8 +27,7 @@ impl Replicas {
     /// Monitors the free space of the VMs failed over to this node, and prunes points as needed. Never returns.
     pub(crate) async fn monitor_guest_space(&self) {
         let mut states = self.node.consensus.watch_state();
-        let any_prunable = |state: &State| state.promotions.keys().any(|vm| self.prunable_points(state, *vm).is_some());
-        while states.wait_for(|state| any_prunable(state)).await.is_ok() {
+        while states.wait_for(|state| !self.prunable_replicas(state).is_empty()).await.is_ok() {
             sleep(CHECK_INTERVAL).await;
             let this = self.clone();
             let low_on_space = blocking(move || {
