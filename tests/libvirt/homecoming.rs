@@ -7,6 +7,7 @@ use landfall_kit::process::{Node, eventually};
 use serde_json::json;
 
 use crate::machine::{Disk, Machine, image, path, uuid};
+use crate::restoring::hang_script;
 use crate::site;
 use crate::site::Host;
 use crate::site_histories::files::blank;
@@ -215,4 +216,43 @@ fn a_vm_starts_at_home_while_its_network_is_down_and_its_definition_keeps_that()
     eventually(LONG, "it to be off", || home.try_virsh(&["destroy", "db"]));
     eventually(LONG, "a start", || home.try_virsh(&["start", "db"]).or_else(|_| home.try_virsh(&["resume", "db"])));
     assert!(home.virsh(&["domiflist", "db"]).contains("lab"));
+}
+
+#[test]
+fn a_mount_that_hangs_at_home_does_not_block_the_failback_of_another_vm() {
+    let Some(site) = site("a failback beside a mount that hangs", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
+    let (r1, p1) = (r.first(), p.first());
+    let shell = |script: &str| home.run("sh", &["-ec", &format!("mkdir -p {POOL}; cd {POOL}; {script}")]);
+    let db = Machine::at(&site, home, "db");
+    let raw = db.folder.join("vda.raw");
+    fs::write(&raw, blank()).unwrap();
+    shell(&format!("mkdir local nfs; qemu-img convert -O qcow2 {} local/db", path(&raw)));
+    db.define(&[Disk::of("vda", format!("{POOL}/local/db").as_ref())], "");
+    home.virsh(&["start", "db"]);
+    until(p1, "site protect", |done| done["replicated"] == 1);
+    are_sent(r1, 1);
+    typed(p1, "site failover Home --yes");
+    are_sent(p1, 1);
+    Machine::at(&site, away, "db").write("vda", 0x22, "4k 4k");
+
+    // Each of these paths costs ten seconds if it is probed after the others.
+    for number in 1..=3 {
+        shell(&format!(
+            "for name in base{number} spare{number}; do qemu-img create -q -f qcow2 nfs/$name 8M; done; \
+             qemu-img create -q -f qcow2 -F qcow2 -b {POOL}/nfs/base{number} clone{number}; \
+             qemu-img create -q -f qcow2 -F qcow2 -b {POOL}/nfs/spare{number} local/unused{number}; \
+             ln -s {POOL}/nfs/installer{number}.iso local/"
+        ));
+        let clone = format!("clone{number}");
+        Machine::at(&site, home, &clone).define(&[Disk::of("vda", format!("{POOL}/{clone}").as_ref())], "");
+    }
+    shell(&hang_script("nfs"));
+    let answer = r1.call_within(5 * LONG, ["site", "failback", "--yes"]);
+    // A process cannot exit while the kernel holds one of its threads.
+    shell("kill $(cat holders)");
+    assert_eq!(answer.code, Some(0), "{answer}");
+    assert_eq!(source(home, "db", "vda"), format!("{POOL}/local/db"));
+    shell("qemu-io -r -U -c 'read -P 0x22 4k 4k' local/db");
 }

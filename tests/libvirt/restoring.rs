@@ -116,7 +116,7 @@ fn a_restore_without_undo_keeps_the_vm_running_if_the_index_of_its_volume_does_n
 }
 
 /// Returns a script that covers `folder` with a mount that hangs, until the process in the file `holders` is killed.
-fn hang_script(folder: &str) -> String {
+pub fn hang_script(folder: &str) -> String {
     // Nobody reads the FUSE device, so each access waits as on a hard NFS mount without its server.
     format!(
         "exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none {folder}; \

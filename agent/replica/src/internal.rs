@@ -15,7 +15,7 @@ use crate::image::ChangeSetWriter;
 pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::{may_be_shared, shared_bytes};
-pub use crate::image::hung_mounts::{check_responds, hung_paths, start_probes};
+pub use crate::image::hung_mounts::{check_responds, hung_paths, inspect_concurrently, start_probes};
 
 /// Returns true if a replica's `folder` has files of the test failover `id`, including files being created or deleted.
 pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {

@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
@@ -23,6 +25,9 @@ const GRACE_PERIOD: Duration = Duration::from_millis(20);
 /// How long one thread may take to probe a list of paths, before each remaining path gets a thread of its own.
 const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How many images one caller inspects at a time. Each takes a thread, and a site failback has many callers.
+const INSPECTIONS_MAX: usize = 16;
+
 /// The start time of each unfinished probe.
 static PROBES: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
 static PROBE_FINISHED: Condvar = Condvar::new();
@@ -34,7 +39,7 @@ fn start_probe(path: &Path) -> io::Result<Instant> {
         return Ok(*started);
     }
     let probed = path.to_owned();
-    std::thread::Builder::new().spawn(move || run_probe(&probed))?;
+    thread::Builder::new().spawn(move || run_probe(&probed))?;
     Ok(*probes.entry(path.to_owned()).or_insert_with(Instant::now))
 }
 
@@ -63,7 +68,7 @@ pub fn hung_paths<'a>(paths: impl IntoIterator<Item = &'a Path>) -> BTreeSet<&'a
     }
     let list: Vec<PathBuf> = paths.iter().map(|path| stored_in(path).to_owned()).collect();
     let ((responded_tx, responded), (finished_tx, finished)) = (mpsc::channel(), mpsc::channel());
-    _ = std::thread::Builder::new().spawn(move || {
+    _ = thread::Builder::new().spawn(move || {
         for path in list.into_iter().filter(|path| claim_probe(path)) {
             run_probe(&path);
             if responded_tx.send(path).is_err() {
@@ -82,6 +87,26 @@ pub fn hung_paths<'a>(paths: impl IntoIterator<Item = &'a Path>) -> BTreeSet<&'a
 /// Starts probing `paths`, so that checking all of them waits for one deadline instead of one each.
 pub fn start_probes<'a>(paths: impl IntoIterator<Item = &'a Path>) {
     paths.into_iter().for_each(|path| drop(start_probe(stored_in(path))));
+}
+
+/// Returns the result of `inspect` for each of `items`, in order.
+///
+/// The calls run concurrently, so that those that reach a hung mount wait for one deadline instead of one each. Unlike
+/// [`start_probes`], this covers paths that are found on the way, such as backing files.
+pub fn inspect_concurrently<T: Sync, R: Send>(items: &[T], inspect: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let queue = Mutex::new(items.iter().enumerate());
+    let next = || queue.lock().next();
+    let work = || Vec::from_iter(std::iter::from_fn(next).map(|(index, item)| (index, inspect(item))));
+    let mut results = thread::scope(|scope| {
+        // This thread works too, so the queue is emptied even if no other thread can be started.
+        let helpers = (1..items.len().min(INSPECTIONS_MAX)).map(|_| thread::Builder::new().spawn_scoped(scope, work));
+        let helpers: Vec<_> = helpers.flatten().collect();
+        let mut results = work();
+        results.extend(helpers.into_iter().flat_map(|helper| helper.join().unwrap_or_else(|why| resume_unwind(why))));
+        results
+    });
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 /// Fails if the file system of `path` hangs. The path need not exist. Blocks for at most ten seconds.
@@ -114,5 +139,23 @@ mod tests {
         assert_eq!(hung(), BTreeSet::from([paths[1].as_path()]));
         run_probe(&paths[1]);
         assert!(hung().is_empty());
+    }
+
+    #[test]
+    fn inspections_overlap_and_their_results_keep_the_order() {
+        let items = Vec::from_iter(0..10 * INSPECTIONS_MAX);
+        let (waiting, arrived) = (Mutex::new(0), Condvar::new());
+        // Every tenth item waits for all other such items, wherever they are in the list.
+        let results = inspect_concurrently(&items, |item| {
+            if item % 10 == 0 {
+                let mut waiting = waiting.lock();
+                *waiting += 1;
+                arrived.notify_all();
+                arrived.wait_while_for(&mut waiting, |waiting| *waiting < INSPECTIONS_MAX, PROBE_TIMEOUT);
+                assert_eq!(*waiting, INSPECTIONS_MAX);
+            }
+            *item
+        });
+        assert_eq!(results, items);
     }
 }

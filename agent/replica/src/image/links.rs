@@ -14,7 +14,7 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use super::durable::{fault, folder_of};
-use super::hung_mounts::check_responds;
+use super::hung_mounts::{check_responds, inspect_concurrently};
 use super::indirect::{is_indirect, network_name, stored_in};
 use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
 use super::qemu::is_device;
@@ -134,22 +134,27 @@ pub fn beside(path: &Path) -> Result<Vec<(PathBuf, Vec<PathBuf>)>, Refusal> {
     folders.dedup();
     folders
         .retain(|folder| !["/dev", "/dev/mapper"].map(Path::new).contains(folder) && !folder.starts_with("/dev/disk"));
-    let mut siblings = Vec::new();
+    let mut entries = Vec::new();
     for folder in folders {
         for entry in fs::read_dir(folder).map_err(|error| fault("list", folder, &error))? {
-            let other = entry.map_err(|error| fault("list", folder, &error))?.path();
-            // The entry may be a symbolic link to a hung mount.
-            if check_responds(&other).is_ok() && identity(&other) != identity(path) {
-                let dependencies = bases(&other).and_then(|bases| Ok([written(&other)?.split_off(1), bases].concat()));
-                // Tolerate volumes that are inactive on this host, and damaged images that are being replaced.
-                let is_damaged = dependencies.as_ref().is_err_and(|why| why.code == crate::codes::IO_ERROR);
-                let dependencies =
-                    if other.is_file() && !is_damaged { dependencies? } else { dependencies.unwrap_or_default() };
-                siblings.push((other, dependencies));
-            }
+            entries.push(entry.map_err(|error| fault("list", folder, &error))?.path());
         }
     }
-    Ok(siblings)
+    let inspect = |other: &PathBuf| {
+        // The entry may be a symbolic link to a hung mount.
+        let is_sibling = check_responds(other).is_ok() && identity(other) != identity(path);
+        is_sibling.then(|| Ok((other.clone(), sibling_dependencies(other)?)))
+    };
+    inspect_concurrently(&entries, inspect).into_iter().flatten().collect()
+}
+
+/// Returns the data file and the backing files of `path`, which may be any kind of file.
+fn sibling_dependencies(path: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    match bases(path).and_then(|bases| Ok([written(path)?.split_off(1), bases].concat())) {
+        // Tolerate damaged images that are being replaced, and volumes that are inactive on this host.
+        Err(why) if why.code == crate::codes::IO_ERROR || !path.is_file() => Ok(Vec::new()),
+        found => found,
+    }
 }
 
 /// Lists each loop device with its backing file.

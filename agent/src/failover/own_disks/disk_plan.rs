@@ -90,8 +90,14 @@ impl OwnImages {
                 Ok(None)
             }
         };
-        let (uses, remote, pool) =
-            tokio::join!(file_uses_by_others(&self.node, vm), self.remote_uses(vm, images.clone()), pool);
+        // Each of these searches may wait for a hung mount, so they run at the same time.
+        let searched = images.clone();
+        let (uses, neighbours, remote, pool) = tokio::join!(
+            file_uses_by_others(&self.node, vm),
+            blocking(move || with_neighbours(Ok(Vec::new()), &searched)),
+            self.remote_uses(vm, images.clone()),
+            pool
+        );
         let remote = remote?;
         let state = self.node.state();
         // Skip this once the VM is stopping, as an earlier plan heard from every host. Skip it for a restore too, which
@@ -99,12 +105,11 @@ impl OwnImages {
         if request.purpose == Purpose::Homecoming && arrival_step(&state, vm) < Some(RunStep::Stopping) {
             remote.ensure_all_known(&state, vm)?;
         }
-        let uses = uses.map(|uses| [uses, remote.uses].concat());
+        let uses = uses.and_then(|uses| Ok([uses, remote.uses, neighbours?].concat()));
         request.objections.extend(self.offline_host_objections(self.shared_images(&images).await?));
         let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
         let node = self.node.name.clone();
         blocking(move || {
-            let uses = with_neighbours(uses, &images);
             let mut disks = Vec::new();
             for disk in &request.disks {
                 let mut inspection = request.inspect_image(disk, &uses, &mut volumes)?;

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::evidence::{FileUse, User, Uses};
 use landfall_replica::image::indirect::of_network;
-use landfall_replica::internal::start_probes;
+use landfall_replica::internal::{inspect_concurrently, start_probes};
 
 use crate::aside::blocking;
 use crate::libvirt::daemon::virsh::{ASK, Trouble, Virsh};
@@ -45,23 +45,17 @@ pub(in crate::libvirt) async fn scan_file_uses(virsh: &Virsh, replicas: &Path) -
             definitions.push((User::SetAside(domain.id, domain.name), xml));
         }
     }
-    let mut files_by_user = Vec::new();
+    let mut files = Vec::new();
     for (user, xml) in definitions {
-        files_by_user.push((user, referenced_files(virsh, &Element::domain(&xml)?).await?));
+        let referenced = referenced_files(virsh, &Element::domain(&xml)?).await?;
+        files.extend(referenced.into_iter().map(|(path, is_qcow2)| (user.clone(), path, is_qcow2)));
     }
     blocking(move || {
-        start_probes(files_by_user.iter().flat_map(|(_, files)| files).map(|(path, _)| path.as_path()));
-        let mut uses = Vec::new();
-        for (user, files) in files_by_user {
-            for (path, is_qcow2) in files {
-                uses.extend(if is_qcow2 {
-                    FileUse::of_image(&path, &user)?
-                } else {
-                    vec![FileUse::named(path, &user)]
-                });
-            }
-        }
-        Ok::<_, Refusal>(uses)
+        start_probes(files.iter().map(|(_, path, _)| path.as_path()));
+        let uses = inspect_concurrently(&files, |(user, path, is_qcow2)| {
+            if *is_qcow2 { FileUse::of_image(path, user) } else { Ok(vec![FileUse::named(path.clone(), user)]) }
+        });
+        uses.into_iter().collect::<Result<Vec<_>, _>>().map(|uses| uses.concat())
     })
     .await
 }
