@@ -25,8 +25,8 @@ const GRACE_PERIOD: Duration = Duration::from_millis(20);
 /// How long one thread may take to probe a list of paths, before each remaining path gets a thread of its own.
 const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How many images one caller inspects at a time. Each takes a thread, and a site failback has many callers.
-const INSPECTIONS_MAX: usize = 16;
+/// How long all inspections of a list may be blocked, before more threads take on the rest of the list.
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The start time of each unfinished probe.
 static PROBES: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
@@ -91,18 +91,36 @@ pub fn start_probes<'a>(paths: impl IntoIterator<Item = &'a Path>) {
 
 /// Returns the result of `inspect` for each of `items`, in order.
 ///
-/// The calls run concurrently, so that those that reach a hung mount wait for one deadline instead of one each. Unlike
-/// [`start_probes`], this covers paths that are found on the way, such as backing files.
+/// One thread is enough while nothing hangs. Whenever all threads are blocked, their number doubles, so that the calls
+/// that reach a hung mount wait for one deadline instead of one each. Unlike [`start_probes`], this covers paths that
+/// are found on the way, such as backing files.
 pub fn inspect_concurrently<T: Sync, R: Send>(items: &[T], inspect: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let queue = Mutex::new(items.iter().enumerate());
+    let (queue, emptied) = (Mutex::new(items.iter().enumerate()), Condvar::new());
     let next = || queue.lock().next();
-    let work = || Vec::from_iter(std::iter::from_fn(next).map(|(index, item)| (index, inspect(item))));
+    let work = || {
+        let results = Vec::from_iter(std::iter::from_fn(next).map(|(index, item)| (index, inspect(item))));
+        emptied.notify_one();
+        results
+    };
     let mut results = thread::scope(|scope| {
-        // This thread works too, so the queue is emptied even if no other thread can be started.
-        let helpers = (1..items.len().min(INSPECTIONS_MAX)).map(|_| thread::Builder::new().spawn_scoped(scope, work));
-        let helpers: Vec<_> = helpers.flatten().collect();
+        let mut workers = Vec::new();
+        let mut queued = queue.lock();
+        let mut queued_before = queued.len();
+        while queued.len() > 0 {
+            if queued.len() == queued_before {
+                let added = workers.len().clamp(1, queued.len());
+                workers.extend((0..added).flat_map(|_| thread::Builder::new().spawn_scoped(scope, work)));
+            }
+            if workers.is_empty() {
+                break;
+            }
+            queued_before = queued.len();
+            emptied.wait_for(&mut queued, STALL_TIMEOUT);
+        }
+        drop(queued);
+        // Items are left only if no thread could be started.
         let mut results = work();
-        results.extend(helpers.into_iter().flat_map(|helper| helper.join().unwrap_or_else(|why| resume_unwind(why))));
+        results.extend(workers.into_iter().flat_map(|worker| worker.join().unwrap_or_else(|why| resume_unwind(why))));
         results
     });
     results.sort_by_key(|(index, _)| *index);
@@ -143,7 +161,8 @@ mod tests {
 
     #[test]
     fn inspections_overlap_and_their_results_keep_the_order() {
-        let items = Vec::from_iter(0..10 * INSPECTIONS_MAX);
+        const BLOCKED: usize = 100;
+        let items = Vec::from_iter(0..10 * BLOCKED);
         let (waiting, arrived) = (Mutex::new(0), Condvar::new());
         // Every tenth item waits for all other such items, wherever they are in the list.
         let results = inspect_concurrently(&items, |item| {
@@ -151,8 +170,8 @@ mod tests {
                 let mut waiting = waiting.lock();
                 *waiting += 1;
                 arrived.notify_all();
-                arrived.wait_while_for(&mut waiting, |waiting| *waiting < INSPECTIONS_MAX, PROBE_TIMEOUT);
-                assert_eq!(*waiting, INSPECTIONS_MAX);
+                arrived.wait_while_for(&mut waiting, |waiting| *waiting < BLOCKED, PROBE_TIMEOUT);
+                assert_eq!(*waiting, BLOCKED);
             }
             *item
         });
