@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::json;
 
 use crate::machine::{Disk, Machine, image, path, uuid};
 use crate::restoring::hang_script;
 use crate::site;
-use crate::site::Host;
+use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
 use crate::stage::LONG;
 use crate::whole_site::{sites, typed, until};
@@ -218,41 +218,93 @@ fn a_vm_starts_at_home_while_its_network_is_down_and_its_definition_keeps_that()
     assert!(home.virsh(&["domiflist", "db"]).contains("lab"));
 }
 
+/// Runs `script` in the image directory of `host`.
+fn in_pool(host: &Host, script: &str) -> String {
+    host.run("sh", &["-ec", &format!("mkdir -p {POOL}; cd {POOL}; {script}")])
+}
+
+/// Protects the VM `db`, whose image is `local/db`, and fails it over. Returns the recovery site and the home site.
+fn fail_db_over(site: &Site) -> (Cluster, Cluster) {
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(site, "interval_ms = 1000\nminute_ms = 3000");
+    let db = Machine::at(site, home, "db");
+    let raw = db.folder.join("vda.raw");
+    fs::write(&raw, blank()).unwrap();
+    in_pool(home, &format!("mkdir local nfs; qemu-img convert -O qcow2 {} local/db", path(&raw)));
+    db.define(&[Disk::of("vda", format!("{POOL}/local/db").as_ref())], "");
+    home.virsh(&["start", "db"]);
+    until(p.first(), "site protect", |done| done["replicated"] == 1);
+    are_sent(r.first(), 1);
+    typed(p.first(), "site failover Home --yes");
+    are_sent(p.first(), 1);
+    Machine::at(site, away, "db").write("vda", 0x22, "4k 4k");
+    (r, p)
+}
+
+/// Defines the VM `name`, whose image has a backing file in the directory `nfs`.
+fn define_nfs_clone(site: &Site, host: &Host, name: &str) {
+    in_pool(
+        host,
+        &format!(
+            "qemu-img create -q -f qcow2 nfs/{name} 8M; qemu-img create -q -f qcow2 -F qcow2 -b {POOL}/nfs/{name} {name}"
+        ),
+    );
+    Machine::at(site, host, name).define(&[Disk::of("vda", format!("{POOL}/{name}").as_ref())], "");
+}
+
+/// Returns true if a thread of the node's processes waits in the kernel for a FUSE mount.
+fn waits_for_mount(node: &Node) -> bool {
+    let threads = node.family().members().into_iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/task")));
+    let mut waits = threads.flatten().flatten().flat_map(|thread| fs::read_to_string(thread.path().join("wchan")));
+    waits.any(|function| function.contains("fuse"))
+}
+
 #[test]
 fn a_mount_that_hangs_at_home_does_not_block_the_failback_of_another_vm() {
     let Some(site) = site("a failback beside a mount that hangs", &["p1", "r1"]) else { return };
-    let [home, away] = site.hosts() else { panic!("two hosts") };
-    let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
-    let (r1, p1) = (r.first(), p.first());
-    let shell = |script: &str| home.run("sh", &["-ec", &format!("mkdir -p {POOL}; cd {POOL}; {script}")]);
-    let db = Machine::at(&site, home, "db");
-    let raw = db.folder.join("vda.raw");
-    fs::write(&raw, blank()).unwrap();
-    shell(&format!("mkdir local nfs; qemu-img convert -O qcow2 {} local/db", path(&raw)));
-    db.define(&[Disk::of("vda", format!("{POOL}/local/db").as_ref())], "");
-    home.virsh(&["start", "db"]);
-    until(p1, "site protect", |done| done["replicated"] == 1);
-    are_sent(r1, 1);
-    typed(p1, "site failover Home --yes");
-    are_sent(p1, 1);
-    Machine::at(&site, away, "db").write("vda", 0x22, "4k 4k");
-
+    let (home, (r, _p)) = (&site.hosts()[0], fail_db_over(&site));
     // Each of these paths costs ten seconds if it is probed after the others.
-    for number in 1..=3 {
-        shell(&format!(
-            "for name in base{number} spare{number}; do qemu-img create -q -f qcow2 nfs/$name 8M; done; \
-             qemu-img create -q -f qcow2 -F qcow2 -b {POOL}/nfs/base{number} clone{number}; \
-             qemu-img create -q -f qcow2 -F qcow2 -b {POOL}/nfs/spare{number} local/unused{number}; \
-             ln -s {POOL}/nfs/installer{number}.iso local/"
-        ));
-        let clone = format!("clone{number}");
-        Machine::at(&site, home, &clone).define(&[Disk::of("vda", format!("{POOL}/{clone}").as_ref())], "");
+    (1..=3).for_each(|number| define_nfs_clone(&site, home, &format!("clone{number}")));
+    for number in 1..=25 {
+        in_pool(
+            home,
+            &format!(
+                "qemu-img create -q -f qcow2 nfs/spare{number} 8M; \
+                 qemu-img create -q -f qcow2 -F qcow2 -b {POOL}/nfs/spare{number} local/unused{number}; \
+                 ln -s {POOL}/nfs/installer{number}.iso local/"
+            ),
+        );
     }
-    shell(&hang_script("nfs"));
-    let answer = r1.call_within(5 * LONG, ["site", "failback", "--yes"]);
+    in_pool(home, &hang_script("nfs"));
+    let answer = r.first().call_within(5 * LONG, ["site", "failback", "--yes"]);
     // A process cannot exit while the kernel holds one of its threads.
-    shell("kill $(cat holders)");
+    in_pool(home, "kill $(cat holders)");
     assert_eq!(answer.code, Some(0), "{answer}");
     assert_eq!(source(home, "db", "vda"), format!("{POOL}/local/db"));
-    shell("qemu-io -r -U -c 'read -P 0x22 4k 4k' local/db");
+    in_pool(home, "qemu-io -r -U -c 'read -P 0x22 4k 4k' local/db");
+}
+
+#[test]
+fn a_mount_that_hangs_does_not_hide_a_clone_that_is_created_during_the_wait() {
+    let Some(site) = site("a clone that is created while a mount hangs", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = fail_db_over(&site);
+    define_nfs_clone(&site, home, "web");
+    // A paused guest does not react to the request to shut down, so the test decides when it stops.
+    away.virsh(&["suspend", "db"]);
+    let (answer, checksum) = std::thread::scope(|scope| {
+        let failback = scope.spawn(|| r.first().call_within(5 * LONG, ["site", "failback", "--yes"]));
+        // The last search before the image is written follows the shutdown.
+        until(r.first(), "failover status db", |status| status["step"] == "stopping");
+        Machine::at(&site, away, "db").write("vda", 0x33, "8k 4k");
+        in_pool(home, &hang_script("nfs"));
+        away.virsh(&["destroy", "db", "--graceful"]);
+        eventually(LONG, "the search to reach the mount", || waits_for_mount(p.first()));
+        let checksum = in_pool(home, "qemu-img create -q -f qcow2 -F qcow2 -b db local/clone; sha256sum local/db");
+        (failback.join().unwrap(), checksum)
+    });
+    in_pool(home, "kill $(cat holders)");
+    assert_eq!(answer.code, Some(0), "{answer}");
+    assert_eq!(in_pool(home, "sha256sum local/db"), checksum, "the backing file of the clone has changed");
+    in_pool(home, &format!("qemu-io -r -U -c 'read -P 0x33 8k 4k' {}", source(home, "db", "vda")));
 }

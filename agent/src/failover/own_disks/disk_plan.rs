@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{DiskSpec, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
@@ -63,6 +63,19 @@ fn image_to_write(disk: &Disk) -> Option<&Image> {
 }
 
 impl OwnImages {
+    /// Returns an objection for each of `images` that has had a read error or is on a hung mount.
+    async fn find_unreadable(&self, vm: VmId, images: Vec<Image>) -> Result<Objections, Refusal> {
+        let read_error = |image: &Image| Some((image.target.clone(), self.read_error(vm, &image.path)?));
+        let mut objections = Objections::from_iter(images.iter().filter_map(read_error));
+        blocking(move || {
+            start_probes(images.iter().map(|image| image.path.as_path()));
+            let hung = |image: Image| Some((image.target, disk_damaged_error(&check_responds(&image.path).err()?)));
+            objections.extend(images.into_iter().filter_map(hung));
+            Ok(objections)
+        })
+        .await
+    }
+
     /// Inspects the images and plans the writes. `volumes` are the volumes still held from an earlier write.
     pub(super) async fn plan_disks(
         &self,
@@ -71,17 +84,7 @@ impl OwnImages {
     ) -> Result<PlannedWrite, Refusal> {
         let vm = request.vm.id;
         let mut images: Vec<Image> = request.disks.iter().filter_map(image_to_write).cloned().collect();
-        request
-            .objections
-            .extend(images.iter().filter_map(|image| Some((image.target.clone(), self.read_error(vm, &image.path)?))));
-        let probed = images.clone();
-        let find_hung = move || {
-            start_probes(probed.iter().map(|image| image.path.as_path()));
-            let objection =
-                |image: Image| Some((image.target, disk_damaged_error(&check_responds(&image.path).err()?)));
-            Ok(Objections::from_iter(probed.into_iter().filter_map(objection)))
-        };
-        request.objections.extend(blocking(find_hung).await?);
+        request.objections.extend(self.find_unreadable(vm, images.clone()).await?);
         images.retain(|image| !request.is_damaged(&image.target));
         let pool = async {
             if request.disks.iter().any(|disk| request.may_replace(disk)) {
@@ -92,7 +95,7 @@ impl OwnImages {
         };
         // Each of these searches may wait for a hung mount, so they run at the same time.
         let searched = images.clone();
-        let (uses, neighbours, remote, pool) = tokio::join!(
+        let (uses, _outdated, remote, pool) = tokio::join!(
             file_uses_by_others(&self.node, vm),
             blocking(move || with_neighbours(Ok(Vec::new()), &searched)),
             self.remote_uses(vm, images.clone()),
@@ -105,11 +108,13 @@ impl OwnImages {
         if request.purpose == Purpose::Homecoming && arrival_step(&state, vm) < Some(RunStep::Stopping) {
             remote.ensure_all_known(&state, vm)?;
         }
-        let uses = uses.and_then(|uses| Ok([uses, remote.uses, neighbours?].concat()));
+        let uses = uses.map(|uses| [uses, remote.uses].concat());
         request.objections.extend(self.offline_host_objections(self.shared_images(&images).await?));
         let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
         let node = self.node.name.clone();
         blocking(move || {
+            // Search again for clones that were created during the wait. The hung paths are known now and fail quickly.
+            let uses = with_neighbours(uses, &images);
             let mut disks = Vec::new();
             for disk in &request.disks {
                 let mut inspection = request.inspect_image(disk, &uses, &mut volumes)?;
