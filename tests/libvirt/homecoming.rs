@@ -6,15 +6,13 @@ use std::path::Path;
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::json;
 
+use crate::image_pool::{POOL, hang_script, in_pool};
 use crate::machine::{Disk, Machine, image, path, uuid};
-use crate::restoring::hang_script;
 use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
 use crate::stage::LONG;
 use crate::whole_site::{sites, typed, until};
-
-const POOL: &str = "/var/lib/libvirt/images";
 
 fn source(host: &Host, vm: &str, disk: &str) -> String {
     let disks = host.virsh(&["domblklist", &uuid(vm)]);
@@ -216,11 +214,6 @@ fn a_vm_starts_at_home_while_its_network_is_down_and_its_definition_keeps_that()
     eventually(LONG, "it to be off", || home.try_virsh(&["destroy", "db"]));
     eventually(LONG, "a start", || home.try_virsh(&["start", "db"]).or_else(|_| home.try_virsh(&["resume", "db"])));
     assert!(home.virsh(&["domiflist", "db"]).contains("lab"));
-}
-
-/// Runs `script` in the image directory of `host`.
-fn in_pool(host: &Host, script: &str) -> String {
-    host.run("sh", &["-ec", &format!("mkdir -p {POOL}; cd {POOL}; {script}")])
 }
 
 /// Protects the VM `db`, whose image is `local/db`, and fails it over. Returns the recovery site and the home site.

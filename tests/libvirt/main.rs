@@ -25,6 +25,7 @@ mod histories;
 mod homecoming;
 mod hosts;
 mod idle;
+mod image_pool;
 mod images;
 mod indirect;
 mod instants;

@@ -6,6 +6,7 @@ use landfall_replica::image::durable::free_bytes;
 use landfall_replica::image::room::STATE_BYTES;
 
 use crate::debian::{self, Purpose};
+use crate::image_pool::{POOL, hang_script, in_pool};
 use crate::machine::{Disk, Machine, path, xml};
 use crate::proportions::one_host;
 use crate::site;
@@ -115,21 +116,11 @@ fn a_restore_without_undo_keeps_the_vm_running_if_the_index_of_its_volume_does_n
     assert_eq!(home.virsh(&["domid", MAIL]), run, "the VM was stopped");
 }
 
-/// Returns a script that covers `folder` with a mount that hangs, until the process in the file `holders` is killed.
-pub fn hang_script(folder: &str) -> String {
-    // Nobody reads the FUSE device, so each access waits as on a hard NFS mount without its server.
-    format!(
-        "exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none {folder}; \
-         sleep 300 >/dev/null 2>&1 & echo $! >>holders"
-    )
-}
-
 #[test]
 fn a_mount_that_hangs_while_bitmaps_are_removed_does_not_keep_the_vm_locked() {
     let Some(site) = site("a mount that hangs while bitmaps are removed", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let pool = "/var/lib/libvirt/images";
-    let shell = |script: &str| host.run("sh", &["-ec", &format!("mkdir -p {pool}; cd {pool}; {script}")]);
+    let shell = |script: &str| in_pool(host, script);
     shell("for name in old new; do mkdir $name; qemu-img create -q -f qcow2 $name/vda 8M; done");
     shell("qemu-img bitmap --add old/vda landfall-p1-1");
     // The removal first looks for other users of the image, and lists the pools if a volume is missing.
@@ -137,7 +128,7 @@ fn a_mount_that_hangs_while_bitmaps_are_removed_does_not_keep_the_vm_locked() {
     Machine::at(&site, host, "other").define(&[], volume);
     let trap = Trap::set(host, "pool-list");
     let machine = Machine::at(&site, host, MAIL);
-    machine.define(&[Disk::of("vda", format!("{pool}/old/vda").as_ref())], "");
+    machine.define(&[Disk::of("vda", format!("{POOL}/old/vda").as_ref())], "");
     let during_removal = trap.sprung();
     shell(&hang_script("old"));
     drop(during_removal);
@@ -156,14 +147,14 @@ fn a_mount_that_hangs_while_bitmaps_are_removed_does_not_keep_the_vm_locked() {
 fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_own() {
     let Some(site) = site("a restore beside a mount that hangs", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let (p1, pool) = (p.first(), "/var/lib/libvirt/images");
-    let shell = |script: &str| host.run("sh", &["-ec", &format!("mkdir -p {pool}; cd {pool}; {script}")]);
+    let p1 = p.first();
+    let shell = |script: &str| in_pool(host, script);
     let hang = |folder: &str| shell(&hang_script(folder));
     let define = |name: &str| {
         shell(&format!(
             "mkdir {name}; qemu-img create -q -f qcow2 {name}/vda 8M; qemu-io -c 'write -P 7 0 1M' {name}/vda"
         ));
-        Machine::at(&site, host, name).define(&[Disk::of("vda", format!("{pool}/{name}/vda").as_ref())], "");
+        Machine::at(&site, host, name).define(&[Disk::of("vda", format!("{POOL}/{name}/vda").as_ref())], "");
     };
     define(MAIL);
     replicated(&r, &p);
@@ -177,7 +168,7 @@ fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_o
 
     hang(MAIL);
     shell("mkdir spare");
-    let answer = p1.call_within(LONG, format!("{line} --yes --image-dir {pool}/spare").split(' '));
+    let answer = p1.call_within(LONG, format!("{line} --yes --image-dir {POOL}/spare").split(' '));
     assert_eq!(answer.code, Some(0), "{}{}", answer.stdout, answer.stderr);
     assert!(host.virsh(&["dumpxml", MAIL]).contains("spare/mail-vda.qcow2"));
     shell("qemu-io -r -U -c 'read -P 7 0 1M' spare/mail-vda.qcow2");
