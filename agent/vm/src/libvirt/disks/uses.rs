@@ -51,6 +51,7 @@ pub(in crate::libvirt) async fn scan_file_uses(virsh: &Virsh, replicas: &Path) -
         files.extend(referenced.into_iter().map(|(path, is_qcow2)| (user.clone(), path, is_qcow2)));
     }
     blocking(move || {
+        // Raw images are not opened here. Probing them now shortens the wait of a later check in this process.
         start_probes(files.iter().map(|(_, path, _)| path.as_path()));
         let uses = inspect_concurrently(&files, |(user, path, is_qcow2)| {
             if *is_qcow2 { FileUse::of_image(path, user) } else { Ok(vec![FileUse::named(path.clone(), user)]) }
