@@ -113,3 +113,6 @@ pub const SHARED_READINESS: Level = Level(8);
 pub const DISK_EXCLUSION: Level = Level(8);
 /// A replica host appends the hashes of a small change set to a log, instead of updating its hash files.
 pub const HASH_LOGS: Level = Level(8);
+
+/// Hosts record when their VMs ran, and both sites record that a VM's old copy has become a second version.
+pub const SECOND_VERSIONS: Level = Level(9);

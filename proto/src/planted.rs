@@ -247,6 +247,8 @@ bugs! {
     LastRoundNotAwaited,
     /// A failback overwrites the version of the VM that the home site started during an earlier failback.
     TakeoverIsOldCopy,
+    /// A VM that kept running at its home site through a failover counts as an old copy, which a failback overwrites.
+    RunningVmIsOldCopy,
     /// A restore does not pin its target at the other site.
     TargetNotPinned,
     /// After a failback from a site that was out of disk space, a failover starts from the newest point instead of the

@@ -85,7 +85,7 @@ landfall_proto::declare_codes! {
     STORE_IN_USE = "store_in_use", Stays, "Another agent has the state database open.";
     STORE_OF_OTHER_NODE = "store_of_other_node", Stays, "The state database belongs to another host.";
     STORE_UNUSABLE = "store_unusable", Stays, "The state database cannot be read or written.";
-    TAKEN_OVER = "taken_over", Stays, "Split brain: the home site started the VM during its failback. Run `landfall failover resolve` to choose a version.";
+    TAKEN_OVER = "taken_over", Stays, "Split brain: the home site started the VM during its failback. Run `landfall site resolve` to choose a version.";
     TEST_RUNNING = "test_running", Stays, "A test of the VM is running.";
     TICKET_EXISTS = "ticket_exists", Stays, "A token with this ID already exists.";
     TICKET_EXPIRED = "ticket_expired", Stays, "The token or code has expired.";

@@ -7,7 +7,8 @@ pub use crate::state::last_images::{LastImages, images_to_resume, last_images, s
 pub use crate::state::restore::check_restore;
 pub use crate::state::restore_targets::{is_relisting, pinned_points};
 pub use crate::state::run_options::{choices_of, committed_choices, with_force};
+pub use crate::state::second_version::{divergence, diverging_failover, second_version};
 pub use crate::state::takeover::{
-    awaits_choice, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home, takeover_here,
-    takeovers,
+    awaits_choice, choice_remedy, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home,
+    takeover_here, takeovers,
 };

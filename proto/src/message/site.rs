@@ -82,6 +82,10 @@ pub enum SiteRequest {
     CheckStorage(Form<8>, VmId),
     /// Asks what would keep the receiver from starting the caller's VMs.
     Readiness(Form<8>),
+    /// Reports how many milliseconds ago an unplanned failover of a VM began at the caller.
+    FailedOver(Form<9>, VmId, PromotionId, u64),
+    /// Asks what the receiver's version of a VM has done since an unplanned failover.
+    Activity(Form<9>, VmId),
 }
 
 /// The plan of a run, with the warnings and blockers to show to the operator beforehand.
@@ -117,6 +121,10 @@ pub enum SiteAnswer {
     Takeover(Form<8>, Option<UnixMillis>),
     /// Answers `Readiness` with the obstacles.
     Readiness(Form<8>, Vec<Refusal>),
+    /// The response to `FailedOver`: whether the receiver has a second version that no operator has given up.
+    SecondVersion(Form<9>, Option<crate::internal::SecondVersion>),
+    /// The response to `Activity`, and the same verdict as in `SecondVersion`.
+    Activity(Form<9>, crate::internal::VersionActivity, Option<crate::internal::SecondVersion>),
 }
 
 /// A request from a member of the same cluster, mostly on behalf of a run or the web page.
@@ -196,6 +204,8 @@ pub enum MemberRequest {
     CheckStorage(Form<8>, VmId),
     /// Asks how much disk space the replica of each of a VM's images would need.
     EstimateImages(Form<8>, VmId),
+    /// Asks what a VM has done on the node since a failover.
+    Activity(Form<9>, VmId, crate::internal::FailoverTime),
 }
 
 /// The progress of a running export or seed operation.
@@ -396,4 +406,6 @@ pub enum MemberAnswer {
     ImageUsers(Form<8>, Vec<Option<(VmId, String)>>),
     /// The response to `EstimateImages`: the images as they would be without compression.
     Images(Form<8>, Vec<super::control::LocalImage>),
+    /// The response to `Activity`.
+    Activity(Form<9>, crate::internal::VersionActivity),
 }

@@ -413,4 +413,6 @@ pub enum SiteChange {
     Recovery(Form<8>, VmId, crate::internal::RecoveryStep),
     /// Replaces the list of disks that are excluded from the replication of this VM.
     Exclude(Form<8>, VmId, Vec<DiskTarget>),
+    /// Records what is known about the version of a VM that an unplanned failover left behind.
+    Diverged(Form<9>, VmId, crate::internal::Divergence),
 }

@@ -1,7 +1,9 @@
 //! Golden bytes of what concerns a site as a whole.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
-use landfall_proto::internal::{Consent, RecoveryStep, RestoreRequest, SharedFile};
+use landfall_proto::internal::{
+    Consent, Divergence, FailoverTime, RecoveryStep, RestoreRequest, SecondVersion, SharedFile, VersionActivity,
+};
 use landfall_proto::level::Form;
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
@@ -127,6 +129,15 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::BeginWith(Form, Box::new(run()), 0, 1, crate::golden_rounds::choices()),
         SiteChange::Recovery(Form, vm(), RecoveryStep::ForgetImages(promotion_id())),
         SiteChange::Exclude(Form, vm(), vec!["vdb".parse().unwrap()]),
+        SiteChange::Diverged(
+            Form,
+            vm(),
+            Divergence {
+                id: promotion_id(),
+                failed_over_at: Some(UnixMillis(5)),
+                second: Some(SecondVersion::RanThrough),
+            },
+        ),
     ]
 }
 
@@ -263,7 +274,13 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::FailbackWith(Form, Box::new(run()), true, crate::golden_rounds::choices()),
         SiteRequest::CheckStorage(Form, vm()),
         SiteRequest::Readiness(Form),
+        SiteRequest::FailedOver(Form, vm(), promotion_id(), 60_000),
+        SiteRequest::Activity(Form, vm()),
     ]
+}
+
+fn activity() -> VersionActivity {
+    VersionActivity { ran_through: true, ran_millis: 7, written_bytes: Some(9), is_running: false, has_gaps: true }
 }
 
 fn site_answers() -> Vec<SiteAnswer> {
@@ -277,6 +294,8 @@ fn site_answers() -> Vec<SiteAnswer> {
         SiteAnswer::Room(Form, SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }] }),
         SiteAnswer::Takeover(Form, Some(UnixMillis(5))),
         SiteAnswer::Readiness(Form, vec![refusal()]),
+        SiteAnswer::SecondVersion(Form, Some(SecondVersion::RanLong)),
+        SiteAnswer::Activity(Form, activity(), None),
     ]
 }
 
@@ -316,6 +335,7 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::ImageUsers(Form, vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
         MemberRequest::CheckStorage(Form, vm()),
         MemberRequest::EstimateImages(Form, vm()),
+        MemberRequest::Activity(Form, vm(), FailoverTime::Before(UnixMillis(5))),
     ]
 }
 
@@ -369,6 +389,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::LastRun(Form, false, Some(UnixMillis(5))),
         MemberAnswer::ImageUsers(Form, vec![None, Some((vm(), "web".into()))]),
         MemberAnswer::Images(Form, vm_files().images),
+        MemberAnswer::Activity(Form, activity()),
     ]
 }
 

@@ -149,6 +149,7 @@ impl State {
         if !self.promotions.contains(&vm) {
             self.site.overwritten.take(&vm);
             self.site.taken_over.take(&vm);
+            self.site.diverged.take(&vm);
         }
         if !self.promotions.contains(&vm)
             && let Some(record) = self.site.failed_over.take(&vm)

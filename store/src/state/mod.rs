@@ -58,6 +58,7 @@ mod run;
 pub(crate) mod run_options;
 mod run_rights;
 mod saved_options;
+pub(crate) mod second_version;
 mod session;
 mod setting;
 mod site;

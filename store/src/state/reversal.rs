@@ -15,6 +15,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal, feature};
 
+use super::second_version::diverging_failover;
 use super::site::SavedSendOptions;
 use super::{Entry, Phase, State};
 use crate::{codes, limits};
@@ -56,6 +57,7 @@ impl State {
         self.dropped.take(&vm);
         self.unknown_rights.take(&vm);
         self.replaced.take(&vm);
+        self.site.diverged.take(&vm);
         self.site.takeovers.take(&vm);
     }
 
@@ -226,6 +228,9 @@ impl State {
         } else if is_third {
             self.switch_replica_site(entry, vm, &rival.from);
         }
+        if diverging_failover(self, vm).is_none() {
+            self.site.diverged.take(&vm);
+        }
         let new_rival = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
         self.rivals.put(vm, new_rival);
         self.clear_inbound_refusal(vm);
@@ -290,6 +295,7 @@ impl State {
         if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
             self.rivals.take(&vm);
             self.site.takeovers.take(&vm);
+            self.site.diverged.take(&vm);
             self.site.consents.take(&vm);
             let mut dropped = self.dropped.get(&vm).cloned().unwrap_or_default();
             dropped.push(id);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
-use landfall_proto::internal::{Consent, RunChoices};
+use landfall_proto::internal::{Consent, Divergence, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
@@ -128,6 +128,8 @@ site_tables! {
     47, level 8: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
     /// The images left behind by failbacks that read a VM's disks directly.
     48, level 8: pub(super) last_images: Table<VmId, LastImages>,
+    /// What is known about the versions that unplanned failovers have left behind, here or at the other site.
+    55, level 9: pub(super) diverged: Table<VmId, Divergence>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -253,6 +255,7 @@ impl State {
             SiteChange::TakenOver(_, vm, run, at) => self.record_takeover(*vm, *run, *at)?,
             SiteChange::Recovery(_, vm, step) => self.apply_recovery_step(entry, *vm, *step)?,
             SiteChange::Exclude(_, vm, disks) => self.set_excluded(*vm, disks)?,
+            SiteChange::Diverged(_, vm, report) => self.record_divergence(*vm, *report),
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

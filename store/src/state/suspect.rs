@@ -8,6 +8,7 @@ use landfall_proto::model::{Answer, FailoverStep, Goal, Outcome, PromotionId, Ri
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
+use super::second_version::second_version;
 use super::{Entry, State};
 use crate::codes;
 
@@ -77,10 +78,11 @@ impl State {
         record.departure.is_some() || is_disputed || self.site.is_locked_for_restore(vm)
     }
 
-    /// Returns true if an operator chose the local `vm` over the branch of a suspect site, or after a takeover.
+    /// Returns true if an operator chose the local `vm` over the branch of a suspect site, or if it was a second
+    /// version, as after a takeover.
     pub(super) fn overrules_rival(&self, vm: VmId) -> bool {
         self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::Here))
-            && (self.is_recovered(vm) || self.site.takeovers.contains(&vm))
+            && (self.is_recovered(vm) || self.site.takeovers.contains(&vm) || second_version(self, vm).is_some())
     }
 
     pub(super) fn fail_over_from_suspect_site(&mut self, entry: Entry, vm: VmId, step: &FailoverStep) -> Answer {

@@ -1,7 +1,9 @@
 //! Takeovers: the home site starts a VM during its failback because the other site has become unreachable.
 //!
-//! If only the link failed, two versions now exist and either may be in production. Only `failover resolve` chooses
+//! If only the link failed, two versions now exist and either may be in production. Only an operator chooses
 //! between them. Neither version is stopped, but the other site does not restart its version.
+
+use std::fmt::Display;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Goal, PromotionId, Side, SiteRun};
@@ -11,6 +13,7 @@ use landfall_proto::{Class, Refusal, feature};
 use super::State;
 use super::forks::failover_changed_error;
 use super::run::departure_in;
+use super::second_version::second_version;
 use crate::codes;
 
 /// Returns when this site, the home of `vm`, took it over, or `None` once either version has been given up.
@@ -37,14 +40,13 @@ pub fn takeover_at_home(state: &State, vm: VmId) -> Option<UnixMillis> {
     (state.running(vm)?.id == run).then_some(at)
 }
 
-/// Whether `vm` has two versions after a takeover, and no operator has chosen one.
+/// Whether `vm` has two versions that may both be in production, and no operator has chosen one.
 pub fn awaits_choice(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
-    let is_undecided_at_home =
-        record.rival.is_some_and(|rival| rival.keep.is_none()) && takeover_here(state, vm).is_some();
-    is_undecided_at_home
-        || (record.promotion.is_some_and(|promotion| !promotion.state.is_over())
-            && takeover_at_home(state, vm).is_some())
+    let is_undecided = record.rival.is_some_and(|rival| rival.keep.is_none())
+        || record.promotion.is_some_and(|promotion| !promotion.state.is_over());
+    let is_taken_over = takeover_here(state, vm).or(takeover_at_home(state, vm)).is_some();
+    is_undecided && (is_taken_over || second_version(state, vm).is_some())
 }
 
 /// Returns true if a takeover blocks the failed-over `vm` from starting. The claim of a site that may be compromised
@@ -75,9 +77,16 @@ pub fn refuse_takeover(state: &State, vm: VmId) -> Result<(), Refusal> {
         "{} has two versions (split brain), because {here} started it while {} was unreachable",
         primary.vm.name, primary.to
     );
-    Err(Refusal::new(Class::Refused, codes::TAKEN_OVER, message).field(&vm.to_string()).remedy(format!(
-"to keep the version at {here}, run `landfall failover resolve {vm} --keep here --wait` at {here}. To keep the other \
-         one, give --keep there instead, and repeat this command")))
+    let remedy = choice_remedy(&here, &primary.to);
+    Err(Refusal::new(Class::Refused, codes::TAKEN_OVER, message).field(&vm.to_string()).remedy(remedy))
+}
+
+/// Returns the advice for choosing between the versions at two sites. Neither is a default.
+pub fn choice_remedy(first: &dyn Display, second: &dyn Display) -> String {
+    format!(
+        "keep the version that is in production with `landfall site resolve --keep {first}` or `landfall site resolve \
+         --keep {second}`, which first shows what each version has done"
+    )
 }
 
 impl State {
