@@ -127,6 +127,7 @@ fn build_context(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
         placements,
         identity_files: identity_files.clone(),
         monitor: Default::default(),
+        run_log: crate::node::run_log::StoredRunLog::new(&node.config.data_dir),
     }
 }
 
@@ -264,6 +265,7 @@ impl Membership {
         freshness.start(node);
         node.start_loop("zeroes", node, crate::node::zeroes::keep);
         crate::node::largest_files::start_worker(node);
+        crate::vms::versions::recording::start(&self.control);
         node.tasks.spawn(start_workers_when_caught_up(self.control.clone(), receiver));
     }
 
@@ -344,6 +346,7 @@ async fn start_workers_when_caught_up(context: AgentContext, receiver: Receiver)
     leftovers::start(replicas);
     senders.start_workers();
     failover.start_workers();
+    crate::vms::versions::start(&context);
     crate::site::start_workers(context).await;
 }
 

@@ -47,7 +47,10 @@ const progress = run =>
 
 /** @param {Run} run */
 function plan(run) {
-  const lost = (/** @type {RunVm} */ vm) => (vm.loss_seconds === null ? "none" : span(vm.loss_if_died?.seconds ?? vm.loss_seconds));
+  const lost = (/** @type {RunVm} */ vm) => {
+    if (vm.loss_seconds === null) return "none";
+    return run.goal === "failback" ? "old copy's writes" : span(vm.loss_if_died?.seconds ?? vm.loss_seconds);
+  };
   const rows = run.vms.map(vm => [`${vm.order}`, vm.name, withNotes(vm, lost(vm)), vm.node, vm.proven_at ? clock(vm.proven_at) : "never"]);
   const absent = run.unprotected.map(name => ["", name, sign("warning", "has no replica"), "", ""]);
   return table(["Order", "VM", run.goal === "drill" ? "Point age" : "Data loss", "Host", "Verified"], [...rows, ...absent]);

@@ -88,11 +88,13 @@ landfall_proto::declare_codes! {
     OWNER_UNREACHABLE = "owner_unreachable", Stays, "The site's leader does not answer.";
     PAUSED = "paused", Stays, "The replication is paused at the VM's site.";
     PEER_LIST_OLD = "peer_list_old", Stays, "A site's host list has not been confirmed for too long, so its hosts are refused.";
+    PEER_REFUSES = "peer_refuses", Stays, "The other site is up, but refuses this site's connections or requests.";
     PEER_REMOVED = "peer_removed", Stays, "The other site is no longer paired.";
     PEER_SILENT = "peer_silent", Stays, "The other site is unreachable.";
     POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.";
     POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.";
     POINT_UNCONFIRMED = "point_unconfirmed", Stays, "The recovery point was acknowledged while the replica host had no quorum.";
+    PRIMARY_REFUSES = "primary_refuses", Stays, "The VM's primary site is up, but refuses to tell this site whether the VM is running.";
     PRIMARY_RUNS = "primary_runs", Stays, "The VM is still running at its primary site.";
     PRIMARY_SILENT = "primary_silent", Stays, "The VM's primary site is unreachable.";
     PRIMARY_STILL_SENDS = "primary_still_sends", Stays, "Another site still replicates a VM with this UUID.";
@@ -117,6 +119,7 @@ landfall_proto::declare_codes! {
     RUN_TOO_LARGE = "run_too_large", Stays, "More VMs are replicated than one site operation can handle.";
     RUNS_FROM_LATER = "runs_from_later", Stays, "The VM is already at this site, with data newer than the requested time.";
     RUNS_TWICE = "runs_twice", Stays, "The VM is running at both sites (split brain).";
+    SECOND_VERSION = "second_version", Stays, "Split brain: the VM kept running at its home site through a failover, or ran there for more than a day afterwards. Run `landfall site resolve` to choose a version.";
     SENDER_SILENT = "sender_silent", Stays, "The host that sends the VM's changes is unreachable.";
     SETTINGS_BEHIND = "settings_behind", Stays, "A host's VM service has not applied the newest settings.";
     SHORT_HISTORY = "short_history", Stays, "Neither `keep_days` nor `rewind` is set, so no recovery point is retained over a weekend.";

@@ -26,6 +26,7 @@ pub mod quarantines;
 pub(crate) mod rewind;
 pub mod rollback_gate;
 pub mod rpc;
+pub mod run_log;
 pub mod storage;
 pub mod targets;
 pub mod tasks;

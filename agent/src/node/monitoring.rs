@@ -33,6 +33,8 @@ pub struct MonitorState {
     pub unreachable: BTreeMap<Fqdn, UnixMillis>,
     /// The paired sites that do not respond to requests but still send messages.
     pub one_way: BTreeSet<Fqdn>,
+    /// The paired sites that are up but refuse this node, each with its error.
+    pub refusing: BTreeMap<Fqdn, Refusal>,
     /// The site's alert conditions, tracked while this node is the leader.
     pub site_alerts: AlertTracker,
     /// The alert condition for a missing leader, which each node tracks on its own.
@@ -52,5 +54,16 @@ impl Monitor {
     /// Returns when `peer` became unreachable, or `None` if it is reachable.
     pub fn unreachable_since(&self, peer: &Fqdn) -> Option<UnixMillis> {
         self.lock().unreachable.get(peer).copied()
+    }
+
+    /// Returns the error with which `peer` refuses this node, if it does.
+    pub fn refusal_of(&self, peer: &Fqdn) -> Option<Refusal> {
+        self.lock().refusing.get(peer).cloned()
+    }
+
+    /// Returns true if requests to `peer` fail, because it is unreachable or refuses this node.
+    pub fn is_cut_off(&self, peer: &Fqdn) -> bool {
+        let state = self.lock();
+        state.unreachable.contains_key(peer) || state.refusing.contains_key(peer)
     }
 }

@@ -1,12 +1,14 @@
 //! Communication with paired sites (peers): exchanges member lists and CA chains, and announces replica moves.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
-use landfall_proto::endpoint::Target;
+use landfall_proto::calls::CallError;
+use landfall_proto::endpoint::{DialError, Target};
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{ControlAnswer, News};
@@ -18,6 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::codes;
 use crate::decide::cluster::peer_list;
+use crate::decide::failover::peer_vm::PeerVmState;
 use crate::node::Node;
 use crate::node::answers::unexpected_response_error;
 use crate::node::assignment;
@@ -259,7 +262,53 @@ pub async fn ask_peer_within<A>(
     question: &Question<A>,
     deadline: Duration,
 ) -> Result<Reply<A>, Refusal> {
+    try_ask_peer(node, peer, question, deadline)
+        .await
+        .map_err(|(NoAnswer::Rejected(why) | NoAnswer::Unreachable(why))| why)
+}
+
+/// Why no node of a peer has answered a request.
+#[derive(Clone, Debug)]
+pub enum NoAnswer {
+    /// A node is up, but does not accept this node's connection, as when the sites are no longer paired.
+    Rejected(Refusal),
+    /// No node was reached.
+    Unreachable(Refusal),
+}
+
+/// Asks `site` whether `vm` is running there.
+pub async fn query_vm_state(node: &Node, site: &Fqdn, vm: VmId) -> PeerVmState {
+    let state = node.state();
+    let Some(peer) = state.peers.get(site) else { return PeerVmState::Unreachable };
+    match try_ask_peer(node, peer, &rpc::runs(vm), PEER_DEADLINE).await {
+        Ok(reply) => reply.into(),
+        Err(NoAnswer::Rejected(why)) => PeerVmState::Refused(why),
+        Err(NoAnswer::Unreachable(_)) => PeerVmState::Unreachable,
+    }
+}
+
+/// Checks whether `peer` is up and accepts this node. A refused request counts as a rejection.
+pub async fn probe(node: &Node, peer: &Peer) -> Result<(), NoAnswer> {
+    try_ask_peer(node, peer, &rpc::clock(), PEER_DEADLINE).await?.map(drop).map_err(NoAnswer::Rejected)
+}
+
+fn is_rejection(error: &CallError) -> bool {
+    match error {
+        CallError::Dial(DialError::Unwanted { .. }) => true,
+        CallError::Dial(DialError::Refused { close, .. }) | CallError::Closed { close, .. } => !close.is_passing(),
+        _ => false,
+    }
+}
+
+async fn try_ask_peer<A>(
+    node: &Node,
+    peer: &Peer,
+    question: &Question<A>,
+    deadline: Duration,
+) -> Result<Reply<A>, NoAnswer> {
     let unreachable = |why: String| Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, why);
+    // One node that rejects the connection shows that the site is up, however many others are down.
+    let rejection = &OnceLock::new();
     let cap_targets = peer.list.cap_addresses.iter();
     let cap_targets = cap_targets.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
     let mut targets = peer_targets(&peer.list);
@@ -267,10 +316,20 @@ pub async fn ask_peer_within<A>(
     targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
     let requests = targets.into_iter().chain(cap_targets).map(|target| async move {
         let answer = question.ask(&node.calls, &target, connectivity::deadline_with_rtt(node, &target, deadline)).await;
-        answer.map_err(|error| unreachable(format!("{}: {error}", target.address)))
+        answer.map_err(|error| {
+            let why = unreachable(format!("{}: {error}", target.address));
+            if is_rejection(&error) {
+                rejection.get_or_init(|| why.clone());
+            }
+            why
+        })
     });
     let answer = first_success(requests, deadline / HEDGE_DELAY_DIVISOR).await;
-    answer.map_err(|last| last.unwrap_or_else(|| unreachable(format!("no hosts of site {} are known", peer.list.cap))))
+    answer.map_err(|last| match (rejection.get(), last) {
+        (Some(why), _) => NoAnswer::Rejected(why.clone()),
+        (None, Some(why)) => NoAnswer::Unreachable(why),
+        (None, None) => NoAnswer::Unreachable(unreachable(format!("no hosts of site {} are known", peer.list.cap))),
+    })
 }
 
 /// Starts `requests` one by one, adding the next whenever one fails or `hedge_delay` elapses. Returns the first

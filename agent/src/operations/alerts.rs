@@ -1,7 +1,7 @@
 //! Monitors the paired sites and produces alerts for `landfall notify`. Never starts a failover.
 //!
-//! A peer is unreachable ("silent") if it does not answer and no host of this site has heard from it. `landfall notify`
-//! runs outside the agent's sandbox and polls for notices. A delivery is recorded afterwards, so a crash can repeat a
+//! A peer is unreachable ("silent") if it does not answer and no host of this site has heard from it. One that refuses
+//! this site is up. `landfall notify` runs outside the agent's sandbox and polls for notices. A delivery is recorded afterwards, so a crash can repeat a
 //! notice but never loses one.
 
 use std::collections::BTreeMap;
@@ -21,8 +21,8 @@ use crate::agent::Agent;
 use crate::codes;
 use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, UnresponsivePeer};
 use crate::decide::operations::{causes, notice_text};
-use crate::node::peers::ask_peer;
-use crate::node::{peer_contact, rpc};
+use crate::node::peer_contact;
+use crate::node::peers::{self, NoAnswer};
 use crate::vms::context::AgentContext;
 
 /// Tracks which peers are unreachable. Never returns.
@@ -40,22 +40,30 @@ pub async fn watch_peers(agent: Agent) {
                 || state.primaries.values().any(|record| record.to == cap)
         };
         let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
-            ask_peer(node, peer, &rpc::clock()).await.err()?;
-            let cap = &peer.list.cap;
-            let (since, last_heard) = (
-                failing_since.get(cap).copied().unwrap_or(probed_at),
-                peer_contact::elapsed_in_cluster(node, cap).await,
-            );
-            Some((cap.clone(), since, unreachable_peer::classify_peer(since, last_heard, node.outside.clock.wall())))
+            let rejection = match peers::probe(node, peer).await.err()? {
+                NoAnswer::Rejected(why) => Some(why),
+                NoAnswer::Unreachable(_) => None,
+            };
+            // A site that refused this one was up, so its silence is timed separately.
+            let failure = (peer.list.cap.clone(), rejection.is_some());
+            let since = failing_since.get(&failure).copied().unwrap_or(probed_at);
+            let last_heard = match rejection {
+                Some(_) => None,
+                None => peer_contact::elapsed_in_cluster(node, &peer.list.cap).await,
+            };
+            let verdict = unreachable_peer::classify_peer(since, last_heard, node.outside.clock.wall());
+            Some((failure, since, verdict, rejection))
         });
         let failed_probes: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
-        failing_since = failed_probes.iter().map(|(cap, since, _)| (cap.clone(), *since)).collect();
+        failing_since = failed_probes.iter().map(|(failure, since, ..)| (failure.clone(), *since)).collect();
         let mut monitor_state = monitor.lock();
         let previously_unreachable = std::mem::take(&mut monitor_state.unreachable);
         monitor_state.one_way.clear();
-        for (cap, _, verdict) in failed_probes {
+        monitor_state.refusing.clear();
+        for ((cap, _), _, verdict, rejection) in failed_probes {
             match verdict {
                 UnresponsivePeer::Lately => {}
+                _ if rejection.is_some() => monitor_state.refusing.extend(rejection.map(|why| (cap, why))),
                 UnresponsivePeer::OneWay => drop(monitor_state.one_way.insert(cap)),
                 UnresponsivePeer::Silent(since) => {
                     if !previously_unreachable.contains_key(&cap) {
@@ -86,6 +94,7 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
         .iter()
         .map(|(cap, since)| causes::unreachable_peer_finding(&state, cap, *since))
         .collect();
+    findings.extend(context.monitor.lock().refusing.iter().map(|(cap, why)| causes::refusing_peer_finding(cap, why)));
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = context.node.name.to_string();
         findings.push(Finding {

@@ -243,6 +243,11 @@ pub fn peer_list(AgentContext { node, monitor, .. }: &AgentContext) -> Vec<PeerS
                     .message,
             );
         }
+        if let Some(why) = monitor.refusal_of(&peer.list.cap) {
+            status.health = Health::Critical;
+            let finding = crate::decide::operations::causes::refusing_peer_finding(&peer.list.cap, &why);
+            status.health_reasons.push(finding.message);
+        }
         status
     };
     node.state().peers.values().map(status).collect()

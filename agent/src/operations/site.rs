@@ -16,6 +16,7 @@ use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::recovery::{FailbackStart, RestoreStart, RunDetail};
+use landfall_api::shapes::resolution::{SiteResolve, SiteResolved};
 use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
@@ -103,6 +104,10 @@ impl SiteOperations for Agent {
 
     async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
         site::protection::adoption::adopt(&self.context()?, request).await
+    }
+
+    async fn site_resolve(&self, request: SiteResolve) -> Result<SiteResolved, Refusal> {
+        Box::pin(site::resolution::resolve(&self.context()?, request)).await
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {

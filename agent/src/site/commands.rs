@@ -1,10 +1,10 @@
-//! Implements `site failover`, `site failback`, `site drill` and `site cancel`, and starts scheduled drills.
+//! Implements `site failover`, `site failback`, `site drill` and `site cancel`.
 
 use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus};
+use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus, RunVmStatus};
 use landfall_proto::id::{ClusterName, Fqdn, VmId};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
@@ -14,24 +14,25 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::check_start;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::plan::failback::FailbackScope;
 use super::plan::failover::Selection;
 use super::plan::options::{DISCARD_WARNING, ensure_no_new_options, ensure_supported};
+use super::plan::second_versions::overrules_suspect_site;
 use super::plan::{failback, failover, planned_move};
 use super::report::overview;
 use super::run::batching;
-use super::{ask_peer, commit, minutes};
+use super::{ask_peer, commit};
 use crate::codes;
 use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view::{self, format_duration, goal_noun};
 use crate::node::levels::require_level;
-use crate::node::workers::Wake;
 use crate::node::{Node, rpc};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
+use crate::vms::versions;
 
 /// Timeout for the other site's reply, or for a commit to appear in this host's state.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,6 +51,15 @@ fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
 /// connect to.
 pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
     matches_name(text, cap, site_name(state, cap))
+}
+
+/// Returns the site that `text` names unambiguously: this one or a paired one.
+pub(super) fn find_site<'a>(state: &'a State, text: &str) -> Option<&'a Fqdn> {
+    let sites = || state.peers.keys().chain(state.cap());
+    // A match by CAP takes precedence, because a peer can choose any name for itself.
+    let by_cap = sites().find(|cap| matches_name(text, cap, None));
+    let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, text, cap)).collect();
+    by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1))
 }
 
 pub(super) fn join_caps<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
@@ -96,10 +106,7 @@ fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> R
         (Some(Goal::Drill), None) => Ok((Goal::Drill, pick_peer(state, named, "peer", receives)?)),
         (Some(Goal::Failover), Some(site)) => {
             let sites = || state.peers.keys().chain(state.cap());
-            // A match by CAP takes precedence, because a peer can choose any name for itself.
-            let by_cap = sites().find(|cap| matches_name(site, cap, None));
-            let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, site, cap)).collect();
-            match by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1)) {
+            match find_site(state, site) {
                 Some(cap) if state.cap() == Some(cap) => planned_move(),
                 Some(cap) => Ok((Goal::Failover, cap.clone())),
                 None => Err(Refusal::not_found("site", site)
@@ -166,8 +173,10 @@ pub async fn start_run(
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     require_level(node, "a site-wide failover, failback or drill", feature::RUNS)?;
-    let scope =
-        FailbackScope { to, from: request.peer.clone(), with: resolve_all(node, &with).await?, is_remote: false };
+    let keeps_own = request.name.as_ref().zip(state.cap()).is_some_and(|(name, here)| names_site(&state, name, here))
+        && state.failovers().any(|vm| state.is_recovered(vm.id));
+    let with = resolve_all(node, &with).await?;
+    let scope = FailbackScope { to, from: request.peer.clone(), with, is_remote: false, keeps_own };
     let (goal, peer) = resolve_goal(&state, &request, &scope)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
@@ -190,7 +199,8 @@ pub async fn start_run(
     let is_home = goal == Goal::Failback && scope.to.is_none() && scope.departing_vms(&state, &peer).is_empty();
     let site_to_confirm = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
     let site_to_confirm = (goal != Goal::Drill).then(|| site_to_confirm.clone());
-    if let Some(site) = site_to_confirm.as_ref().filter(|_| !request.dry_run) {
+    if let Some(site) = site_to_confirm.as_ref().filter(|_| !(request.dry_run || (keeps_own && goal == Goal::Failback)))
+    {
         confirm_site(&state, site, request.name.as_deref(), request.yes)?;
     }
     let (vms, findings, dry_run) = (Vec::new(), None, request.dry_run);
@@ -209,14 +219,15 @@ pub async fn start_run(
         findings,
     };
     let plan = if is_home {
-        Box::pin(failback_from_home(context, run, &selection, choices.clone(), dry_run)).await?
+        Box::pin(failback_from_home(context, run, (&selection, &scope), choices.clone(), dry_run)).await?
     } else if goal.has_two_halves() {
         Box::pin(planned_move::plan_departure(context, run, (&selection, &scope), choices.clone(), dry_run)).await?
     } else {
         plan_start(context, run, &selection, overcommit, dry_run).await
     };
     if dry_run {
-        return Ok(RunStatus { confirm_with: site_to_confirm, ..plan_status(context, &state, plan) });
+        let own_name = state.cap().filter(|_| overrules_suspect_site(&node.state(), &plan.run)).cloned();
+        return Ok(RunStatus { confirm_with: own_name.or(site_to_confirm), ..plan_status(context, &state, plan) });
     }
     commit_plan(context, plan, &choices).await
 }
@@ -246,11 +257,12 @@ async fn plan_start(
 async fn failback_from_home(
     context: &AgentContext,
     run: SiteRun,
-    selection: &Selection,
+    (selection, scope): (&Selection, &FailbackScope),
     choices: RunChoices,
     dry_run: bool,
 ) -> Result<RunPlan, Refusal> {
-    if let Some(plan) = failback::plan_reprotection(context, &run, selection).await {
+    if let Some((mut plan, old_copies)) = failback::plan_reprotection(context, &run, selection).await {
+        old_copies.apply(context, &mut plan, scope.keeps_own, dry_run).await?;
         if !dry_run && plan.blockers.is_empty() {
             batching::commit_run(&context.node, plan.run.clone(), &choices).await?;
         }
@@ -401,7 +413,15 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
             )
         });
         let (warnings, confirm_with) = (warning.into_iter().collect(), discards_writes.then(|| run.peer.clone()));
-        return Ok(RunStatus { warnings, confirm_with, ..status(context, selector)? });
+        let mut plan = RunStatus { warnings, confirm_with, ..status(context, selector)? };
+        let describe = async |vm: &mut RunVmStatus| {
+            vm.notes.extend(Box::pin(versions::compare(context, vm.uuid, &run.peer)).await.lines);
+        };
+        batching::join_bounded(plan.vms.iter_mut().filter(|_| discards_writes).map(describe).collect()).await;
+        if discards_writes {
+            plan.summary = format!("After the cancellation, start the VMs at {} if they are off there.", run.peer);
+        }
+        return Ok(plan);
     }
     if discards_writes {
         confirm_site(&state, &run.peer, request.name.as_deref(), request.yes)?;
@@ -413,33 +433,4 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
     }
     commit(node, SiteChange::Cancel(number, None)).await?;
     status(context, selector)
-}
-
-/// Starts the worker that runs drills on the leader, as scheduled by the `drill` setting.
-pub(super) fn start_schedule(context: &AgentContext) {
-    let wake = Wake::after(minutes(&context.node, 1) / 6)
-        .while_owner()
-        .only_if(|state| state.resolved_settings().drill.is_some());
-    context.node.start_worker("drills", wake, context, |context, ()| Box::pin(drill_on_schedule(context)));
-}
-
-async fn drill_on_schedule(context: &AgentContext) {
-    let node = &context.node;
-    let state = node.state();
-    let mut was_refused = false;
-    for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall())) {
-        let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
-        if let Err(refusal) =
-            Box::pin(start_run(context, request.into(), RunChoices::default(), "the schedule".to_owned())).await
-        {
-            node.events.record(Happening::warning(
-                "drill_not_begun",
-                format!("could not start the drill scheduled for {peer}: {refusal}; Landfall retries in 15 minutes"),
-            ));
-            was_refused = true;
-        }
-    }
-    if was_refused {
-        sleep(minutes(node, 15)).await;
-    }
 }

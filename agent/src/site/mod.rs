@@ -3,21 +3,25 @@
 //! site, called a *half*.
 //!
 //! - `commands`: starts, shows and cancels runs.
+//! - `drill_schedule`: starts the scheduled drills.
 //! - `plan`: selects the VMs, recovery points and hosts of a run, and checks for blockers.
 //! - `run`: executes runs.
 //! - `protection`: keeps VMs replicated and ready for a failover during normal operation.
 //! - `points`: retains and removes recovery points.
 //! - `report`: site status, charts and free space.
 //! - `consent`: `failover allow`.
+//! - `resolution`: `site resolve`.
 //! - `requests`: handles requests from other hosts and sites.
 
 pub mod commands;
 pub mod consent;
+mod drill_schedule;
 pub mod plan;
 pub mod points;
 pub mod protection;
 pub mod report;
 pub mod requests;
+pub mod resolution;
 pub mod run;
 
 use std::time::Duration;
@@ -45,7 +49,7 @@ pub async fn start_workers(context: AgentContext) {
     );
     node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.monitor_guest_space().await });
-    commands::start_schedule(&context);
+    drill_schedule::start(&context);
     protection::vm_profiles::start(&context);
     protection::pauses::start(&context);
     protection::guest_networks::start(node);

@@ -25,6 +25,7 @@ use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
+use crate::vms::versions;
 
 fn unsupported_error() -> Refusal {
     Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's version of Landfall does not support the request")
@@ -100,6 +101,9 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::EstimateImages(_, vm) => MemberAnswer::Images(Form, context.replicas.estimate_images(vm).await?),
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, context.failover.failed_over.has_test_files(vm, id).await?)
+        }
+        MemberRequest::Activity(_, vm, failover) => {
+            MemberAnswer::Activity(Form, versions::recording::local_activity(context, vm, failover).await)
         }
         _ => return Err(unsupported_error()),
     }))
@@ -182,6 +186,10 @@ pub async fn handle_peer(
         SiteRequest::Takeover(_, vm, is_known) => {
             return takeover::handle_query(node, from, vm, is_known).await.map(Some);
         }
+        SiteRequest::FailedOver(_, vm, id, age) => {
+            return Box::pin(versions::handle_failed_over(context, from, vm, id, age)).await.map(Some);
+        }
+        SiteRequest::Activity(_, vm) => return Box::pin(versions::handle_activity(context, from, vm)).await.map(Some),
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(
                 half(token).map(|(_, run)| super::plan::failback_rounds::half_for_peer(&state, run)),

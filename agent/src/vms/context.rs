@@ -29,6 +29,8 @@ pub struct AgentContext {
     pub identity_files: IdentityFiles,
     /// The monitoring state behind alerts and status output.
     pub monitor: crate::node::monitoring::Monitor,
+    /// When this node's VMs have run.
+    pub run_log: crate::node::run_log::StoredRunLog,
 }
 
 impl AgentContext {

@@ -192,6 +192,7 @@ answers! { fake, asked;
     Vec<RestartedVm> => Vec::new();
     SiteEstimate => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
+    SiteResolved => Self::new(samples::run_status().from);
     SiteProtected => Self {
         protection: samples::site_rule(),
         enabled: Vec::new(),

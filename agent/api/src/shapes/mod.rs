@@ -41,6 +41,7 @@ pub mod readiness;
 pub mod reading;
 pub mod recovery;
 pub mod recovery_points;
+pub mod resolution;
 pub mod restart;
 pub mod rewind;
 pub mod run;

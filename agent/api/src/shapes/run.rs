@@ -209,7 +209,8 @@ pub struct RunVmStatus {
     pub point: Option<u64>,
     /// The root hash of `point`.
     pub root: Option<RootHex>,
-    /// The age of `point` when the run started.
+    /// The age of `point` when the run started. The plan of a failback has it only if the old copy's later writes will
+    /// be saved as a branch.
     pub loss_seconds: Option<u64>,
     /// The data loss if the VM's unreachable site has failed.
     pub loss_if_died: Option<LossIfDied>,

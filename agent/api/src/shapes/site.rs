@@ -21,6 +21,7 @@ use super::pause::VmPause;
 use super::point::{PointRemove, PointStatus, PointsRemoved};
 use super::readiness::SiteOverview;
 use super::recovery::{FailbackStart, RestoreStart, RunDetail};
+use super::resolution::{SiteResolve, SiteResolved};
 use super::restart::{LostHost, Restart, RestartedVm};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};

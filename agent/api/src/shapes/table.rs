@@ -32,6 +32,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::peer::*;
     pub(crate) use crate::shapes::point::*;
     pub(crate) use crate::shapes::recovery::*;
+    pub(crate) use crate::shapes::resolution::*;
     pub(crate) use crate::shapes::restart::*;
     pub(crate) use crate::shapes::rewind::*;
     pub(crate) use crate::shapes::run::*;
@@ -270,6 +271,9 @@ macro_rules! site_operations {
         /// Makes this site the permanent home of VMs that failed over from another site.
         POST "/v1/site/adopt" => "site adopt"
         call site_adopt(body request: SiteAdopt) -> Result<SiteAdopted, Refusal> { Err(not_supported()) }
+        /// Ends a split brain by keeping the versions of the VMs at one site.
+        POST "/v1/site/resolve" => "site resolve"
+        call site_resolve(body request: SiteResolve) -> Result<SiteResolved, Refusal> { Err(not_supported()) }
         /// Enables replication for all current and future VMs.
         PUT "/v1/site/protection" => "site protect"
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;

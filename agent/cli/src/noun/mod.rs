@@ -30,6 +30,7 @@ pub(super) mod site;
 mod site_adopt;
 mod site_connect;
 mod site_estimate;
+mod site_resolve;
 mod site_run;
 mod site_text;
 pub(super) mod status;

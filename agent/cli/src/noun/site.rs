@@ -12,7 +12,7 @@ use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, run_path};
-use super::{site_adopt, site_connect, site_estimate, site_text, vm};
+use super::{site_adopt, site_connect, site_estimate, site_resolve, site_text, vm};
 use crate::amount::{HOUR, WaitArgs};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -73,6 +73,9 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
     },
+    /// End a split brain, in which VMs have run at both sites since a failover, by keeping the versions at one site. The
+    /// other versions are stopped and saved as branches. Run at either site.
+    Resolve(site_resolve::Resolve),
     /// Make this site the home of VMs that failed over from a permanently lost site. Their failovers become final.
     Adopt(site_adopt::Adopt),
     /// Test disaster recovery. Starts copies of all replicas in boot order on an isolated network, and checks that they
@@ -230,6 +233,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 RunRequest { vms: selector_strings(&vms), start_at: start, force, ..request_for(Goal::Failback) };
             (request, PointOptions::default(), common, sure)
         }
+        Verb::Resolve(args) => return site_resolve::run(args, session).await,
         Verb::Adopt(args) => return site_adopt::run(args, session).await,
         Verb::Drill { points, keep, common, .. } => {
             (RunRequest { keep, ..request_for(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })

@@ -101,7 +101,11 @@ fn plan_table(run: &RunStatus) -> Table {
         table.row([
             vm.order.to_string(),
             vm.name.clone(),
-            if run.goal.has_two_halves() { "nothing".to_owned() } else { or_dash(loss_text) },
+            match (run.goal.has_two_halves(), loss_text) {
+                (true, None) => "nothing".to_owned(),
+                (true, Some(_)) => "old copy's writes".to_owned(),
+                (false, loss_text) => or_dash(loss_text),
+            },
             or_dash(vm.node.as_ref()),
             or_dash(vm.memory_bytes.map(bytes)),
             last_boot_check.unwrap_or_else(|| "never".to_owned()),

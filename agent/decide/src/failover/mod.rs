@@ -8,6 +8,7 @@ pub mod network;
 pub mod next_task;
 pub mod own_disks;
 pub mod own_points;
+pub mod peer_vm;
 pub mod pending_start;
 pub mod seed;
 pub mod switch;

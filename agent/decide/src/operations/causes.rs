@@ -2,12 +2,13 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::Replica;
+use landfall_proto::{Refusal, feature};
 use landfall_store::state::State;
 
 use crate::codes;
+use crate::failover::peer_vm::excerpt;
 
 /// Returns the finding for a paired site that has been unreachable `since` the given time.
 pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
@@ -26,13 +27,32 @@ pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) ->
     }
 }
 
+/// Returns the advice for a paired site that is up, but refuses this site.
+pub fn refusing_peer_remedy(cap: &Fqdn) -> String {
+    format!(
+        "run `landfall peer list` at {cap}; if this site is missing there, pair the sites again, starting with `landfall \
+         peer invite --authorize`"
+    )
+}
+
+/// Returns the finding for a paired site that refuses this site with the error `why`.
+pub fn refusing_peer_finding(cap: &Fqdn, why: &Refusal) -> Finding {
+    Finding {
+        level: Level::Critical,
+        code: codes::PEER_REFUSES.to_owned(),
+        about: cap.to_string(),
+        message: format!("the site is up, but refuses this site: {}", excerpt(why)),
+        remedy: refusing_peer_remedy(cap),
+    }
+}
+
 /// Returns `findings` without those that follow from another finding. VMs that may be down come first.
 pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     let subjects_of = |code: &str| {
         findings.iter().filter(|finding| finding.code == code).map(|finding| finding.about.as_str()).collect::<Vec<_>>()
     };
-    let (down_hosts, unreachable_sites, orphaned_vms) =
-        (subjects_of(codes::NODE_DOWN), subjects_of(codes::PEER_SILENT), subjects_of(codes::PRIMARY_SILENT));
+    let (down_hosts, orphaned_vms) = (subjects_of(codes::NODE_DOWN), subjects_of(codes::PRIMARY_SILENT));
+    let unreachable_sites = [codes::PEER_SILENT, codes::PEER_REFUSES].map(subjects_of).concat();
     let peers = state.peers.values().filter(|peer| unreachable_sites.contains(&peer.list.cap.as_str()));
     let unreachable_hosts: Vec<&str> = peers
         .flat_map(|peer| &peer.list.members)
@@ -44,6 +64,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
             let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
             ends.iter().any(|end| unreachable_hosts.contains(&end.as_str()))
         }
+        codes::PRIMARY_REFUSES => !subjects_of(codes::PEER_REFUSES).is_empty(),
         codes::QUORUM_AT_RISK => !down_hosts.is_empty(),
         codes::POINT_LATE => orphaned_vms.contains(&finding.about.as_str()),
         _ => false,

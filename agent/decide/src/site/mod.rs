@@ -23,8 +23,10 @@ use landfall_store::internal::awaits_choice;
 
 use crate::codes;
 use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
+use crate::operations::causes::refusing_peer_remedy;
 use crate::send::disk_size::stall_advice;
 use crate::site::run_view::{format_vm_count, goal_noun, run_state};
+use crate::vms::versions::choice_advice;
 
 /// How late a scheduled drill may still start. Any later, it would use memory during the working day.
 const DRILL_WINDOW_MS: u64 = 6 * 3600 * 1000;
@@ -114,8 +116,8 @@ fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<Site
     Some(SiteStep { need, action, sentence })
 }
 
-/// Returns the suggested next step for one paired site.
-pub fn next_step_for_peer(state: &State, peer: &SitePeer) -> Option<SiteStep> {
+/// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
+pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
     let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
@@ -129,6 +131,7 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer) -> Option<SiteStep> {
     let is_away =
         guests().next().is_some() || related().any(|vm| vm.lineage.is_some() && vm.is_home && vm.replica.is_some());
     let may_take_over = is_unreachable && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
+    let undecided: Vec<VmId> = related().map(|vm| vm.id).filter(|vm| awaits_choice(state, *vm)).collect();
     match state.site.active().find(|(_, run)| run.peer == *cap) {
         _ if may_take_over && peer.failed_over == 0 => suggest_step(
             Need::Due,
@@ -140,12 +143,15 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer) -> Option<SiteStep> {
             SiteAction::Status,
             format!("a {} is under way; run `landfall site status` to see its progress", goal_noun(run.goal)),
         ),
-        None if related().any(|vm| awaits_choice(state, vm.id)) => suggest_step(
+        None if is_refusing => suggest_step(Need::Due, SiteAction::Status, refusing_peer_remedy(cap)),
+        None if !undecided.is_empty() => suggest_step(
             Need::Due,
             SiteAction::Status,
-            "some VMs were started at both sites (split brain); run `landfall failover status VM` to see how to \
-             choose a version"
-                .to_owned(),
+            format!(
+                "both sites have a version of {} (split brain); {}",
+                format_vm_count(undecided.len()),
+                choice_advice(state, *undecided.first()?)?
+            ),
         ),
         None if has_returned => suggest_step(
             if is_unreachable { Need::Waiting } else { Need::Due },

@@ -7,7 +7,7 @@ use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{Goal, Primary, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choices_of, downtime_seconds};
+use landfall_store::internal::{awaits_choice, choices_of, downtime_seconds};
 use landfall_store::state::departure_in;
 
 use super::run::obstacles::{self, stalled_obstacle};
@@ -98,7 +98,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
         Some(row) => restore_summary(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
-        None => run_summary(run, &status),
+        None => run_summary(state, run, &status),
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
     let qualifier = if run.taking_part().count() > 1 { "longest " } else { "" };
@@ -280,7 +280,7 @@ fn restore_summary(
     }
 }
 
-fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
+fn run_summary(state: &State, run: &SiteRun, status: &RunStatus) -> String {
     let count = |results: &[RunResult]| status.vms.iter().filter(|vm| results.contains(&vm.result)).count();
     let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
     let (booted, unproven, failed) =
@@ -311,20 +311,8 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
                 "{booted} of {vm_count} booted, {unproven} unproven, {failed} failed.{warning_text}{keep_hint} Report: {report}"
             )
         }
-        (_, Goal::Failover, _)
-            if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) =>
-        {
-            format!(
-                "{succeeded} of {vm_count} came up here.{warning_text} Once {} is back, run `landfall status` to see how to keep this \
-                 site's version.",
-                run.peer
-            )
-        }
         (_, Goal::Failover, _) => {
-            format!(
-                "{succeeded} of {vm_count} came up here.{warning_text} Once {} is back, run `landfall site failback`.",
-                run.peer
-            )
+            format!("{succeeded} of {vm_count} came up here.{warning_text} {}", after_failover(state, run))
         }
         _ if all_stay_here => format!("{succeeded} of {vm_count} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{succeeded} of {vm_count} moved to {to} without errors."),
@@ -335,6 +323,18 @@ fn run_summary(run: &SiteRun, status: &RunStatus) -> String {
         _ => format!("{vm_count} moved to {to}, protected by {}.", status.from),
     };
     hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence
+}
+
+/// Returns the advice at the end of a failover's summary.
+fn after_failover(state: &State, run: &SiteRun) -> String {
+    let peer = &run.peer;
+    if run.vms.iter().any(|row| awaits_choice(state, row.vm)) {
+        format!("{peer} has its own version too (split brain); run `landfall status` to see how to choose one.")
+    } else if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) {
+        format!("Once {peer} is back, run `landfall status` to see how to keep this site's version.")
+    } else {
+        format!("Once {peer} is back, run `landfall site failback`.")
+    }
 }
 
 /// Returns a sentence for the summary if VMs started with a note, such as one about an unplugged adapter.

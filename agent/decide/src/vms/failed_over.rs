@@ -7,13 +7,15 @@ use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
-use landfall_store::internal::{is_barred_by_takeover, takeover_at_home};
+use landfall_store::internal::{is_barred_by_takeover, second_version, takeover_at_home};
 use landfall_store::state::VmRecord;
 
 use super::next_step::{describe_restart, lost_host_remedy};
 use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict, missing_copy_remedy};
+use super::versions::describe_second;
 use super::view::Reports;
 use crate::codes;
+use crate::failover::peer_vm::excerpt;
 use crate::operations::causes::format_seconds;
 
 /// Number of intervals without a recovery point after which the VM counts as unprotected.
@@ -50,14 +52,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
     if promotion.state.is_over() {
         reasons.warning(codes::FAILED_OVER, "the VM's failover to this site is being cancelled", status);
     } else {
-        if let Some(at) = takeover_at_home(state, vm.id) {
-            let message = format!(
-                "{} started its own version of the VM at {} (split brain), and you must choose which one to keep",
-                replica.primary,
-                Utc(at)
-            );
-            reasons.critical(codes::BRANCHED, message, status.clone());
-        }
+        add_other_versions(&mut reasons, state, replica, reports);
         add_runtime_errors(&mut reasons, state, vm.id, reports);
         let host = host.filter(|_| !is_silent);
         let cost = host.and_then(|host| normal_loss_text(state, replica, host, reports)).unwrap_or_default();
@@ -69,6 +64,22 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
         PromotionState::Completed | PromotionState::Reversing => ReplicationState::FailedOver,
         _ => ReplicationState::FailedOverWaitingCompletion,
     })
+}
+
+/// Adds an alert if another site has a version of the VM that may be in production.
+fn add_other_versions(reasons: &mut Reasons, state: &State, replica: &Replica, reports: &Reports) {
+    let (vm, home) = (replica.vm.id, &replica.primary);
+    let choose = "(split brain), and you must choose which version to keep";
+    let message = match (takeover_at_home(state, vm), second_version(state, vm), &reports.seen.dispute) {
+        (Some(at), ..) => format!("{home} started its own version of the VM at {} {choose}", Utc(at)),
+        (None, Some(second), _) => format!("the VM {} {choose}", describe_second(second, home)),
+        (None, None, Some(why)) => format!(
+            "{home} rejects this failover because it knows of another version of the VM (split brain): {}",
+            excerpt(why)
+        ),
+        (None, None, None) => return,
+    };
+    reasons.critical(codes::BRANCHED, message, format!("landfall failover status {vm}"));
 }
 
 fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &Reports) {

@@ -5,7 +5,10 @@ pub mod health;
 pub mod health_rules;
 pub mod next_step;
 pub mod reason;
+pub mod reversal_status;
+pub mod run_log;
 #[cfg(test)]
 pub(super) mod two_sites_tests;
 pub mod verb;
+pub mod versions;
 pub mod view;

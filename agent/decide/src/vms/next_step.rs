@@ -8,15 +8,16 @@ mod remedies;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
 use landfall_proto::model::{DepartureState, PromotionState, Side};
-use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use landfall_store::internal::awaits_choice;
 use landfall_store::state::{Phase, VmRecord};
 
 pub(super) use self::remedies::step_remedy;
 pub use self::remedies::{describe_restart, force_cancel_remedy, lost_host_remedy, lost_images_remedy};
+use super::reversal_status::ReversalStatus;
 use crate::codes;
 
 /// The observations that determine a VM's next step, in addition to the committed state.
@@ -26,6 +27,10 @@ pub struct Observed {
     pub may_be_down: bool,
     /// Whether the other site is unreachable.
     pub peer_silent: bool,
+    /// At the replica site: the error with which the primary site refuses this site's questions about the VM.
+    pub refusal: Option<Refusal>,
+    /// After an unplanned failover: the error with which the primary site rejects it, knowing of another version.
+    pub dispute: Option<Refusal>,
     /// The current step of the node that carries out the VM's failover.
     pub step: Option<Step>,
     /// The error that blocks the node which carries out the VM's failover.
@@ -44,44 +49,6 @@ pub struct Observed {
     pub sent_percent: Option<u8>,
 }
 
-/// Whether the site that a VM has left would accept reverse replication.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum ReversalStatus {
-    /// The site did not respond.
-    #[default]
-    Silent,
-    /// The site would accept the replica.
-    Open,
-    /// The site's old copy of the VM is or may be running.
-    OldCopyRuns,
-    /// The site refuses with this error.
-    Blocked(Refusal),
-}
-
-impl ReversalStatus {
-    /// Classifies the blockers that the other site reported.
-    pub fn from_blockers(blockers: Vec<Refusal>) -> Self {
-        let is_running =
-            |blocker: &Refusal| matches!(blocker.code.as_str(), codes::PRIMARY_RUNS | codes::PRIMARY_UNKNOWN);
-        // A split brain is more urgent than a missing permission.
-        let can_wait =
-            |blocker| matches!(Code::of(blocker), Some(Code::ReplicationDisabled | Code::UnauthorizedPrimary));
-        if blockers.iter().any(is_running) && blockers.iter().all(|blocker| is_running(blocker) || can_wait(blocker)) {
-            return Self::OldCopyRuns;
-        }
-        blockers.into_iter().find(|blocker| !is_running(blocker)).map_or(Self::Open, Self::Blocked)
-    }
-
-    /// Returns true if the next step of `vm` depends on whether replication can be reversed.
-    pub fn is_relevant(vm: &VmRecord<'_>) -> bool {
-        match vm.phase() {
-            Phase::FailedOver { branch, state: PromotionState::Running } => !branch,
-            Phase::FailedOver { state, .. } => !state.is_over(),
-            _ => false,
-        }
-    }
-}
-
 /// Returns the suggested next step for `vm`, or `None` if nothing can be done now.
 pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Option<NextStep> {
     let Some(peer) = vm.peer() else {
@@ -91,12 +58,16 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
     let advisor = StepAdvisor { state, vm, seen: observed, peer };
     let mut next = match vm.phase() {
         Phase::RightUnknown => advisor.unknown_right_step(),
-        _ if awaits_choice(state, vm.id) => advisor.choose_version(),
+        // The loss of the VM's host is more urgent than a choice.
+        _ if awaits_choice(state, vm.id) && !(vm.is_failed_over() && observed.holder_silent) => {
+            advisor.choose_version()
+        }
         _ if state.site.inbound.contains(&vm.id) => advisor.inbound_failback_step()?,
         Phase::Branched { keep, yielded } => advisor.split_brain_step(keep, yielded),
         Phase::Leaving(departure) => advisor.departure_step(departure),
         Phase::FailedOver { branch, state } => {
-            advisor.priority_step(state).unwrap_or_else(|| advisor.failed_over_step(branch, state))
+            let disputed = || observed.dispute.as_ref().map(|_| advisor.disputed_step());
+            advisor.priority_step(state).or_else(disputed).unwrap_or_else(|| advisor.failed_over_step(branch, state))
         }
         Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting_step(
             "the VM's disks are being saved as a recovery point; the VM then starts from the older point".to_owned(),
@@ -107,6 +78,7 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
             "the VM's old disks at this site are being turned into a replica; {peer} then sends the changes"
         )),
         Phase::Sending => advisor.primary_step()?,
+        Phase::Receiving if observed.refusal.is_some() => advisor.refused_step(),
         Phase::Receiving => advisor.replica_step()?,
         Phase::Detached | Phase::Unprotected => return None,
     };

@@ -1,4 +1,5 @@
-//! The suggested next steps for a failed-over VM that is failing back in rounds or moving to a new replica site.
+//! The suggested next steps for a failed-over VM that is failing back in rounds or moving to a new replica site, and
+//! for a VM about which the sites disagree.
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::next::{Action, NextStep};
@@ -6,6 +7,7 @@ use landfall_proto::model::Side;
 
 use super::{ReversalStatus, StepAdvisor, due_step, waiting_step};
 use crate::failover::own_points::next_destination;
+use crate::vms::versions::{choice_advice, first_choice};
 
 const FAILBACK_UNDER_WAY: &str = "the VM's failback is under way; run `landfall site status` to see its progress";
 
@@ -49,19 +51,32 @@ impl StepAdvisor<'_> {
         Some(waiting_step(format!("the VM keeps its recovery points here until {to} has received one{progress_text}")))
     }
 
-    /// Returns the step for a split brain after a takeover. Either version may be in production, so there is no
-    /// default.
+    /// Returns the step for a split brain in which either version may be in production, so there is no default.
     pub(super) fn choose_version(&self) -> NextStep {
-        let [first, second] = if self.vm.primary.is_some() || self.state.is_recovered(self.vm.id) {
-            [Side::Here, Side::There]
-        } else {
-            [Side::There, Side::Here]
+        let choices = match first_choice(self.state, self.vm.id) {
+            Side::Here => [Action::KeepHere, Action::KeepThere],
+            Side::There => [Action::KeepThere, Action::KeepHere],
         };
-        let action = |side| if side == Side::Here { Action::KeepHere } else { Action::KeepThere };
-        let choice = |side| format!("{} to keep the one at {}", self.command(action(side)), self.describe_site(side));
-        let sentence =
-            format!("choose the version of the VM that is in production: run {}, or {}", choice(first), choice(second));
-        super::with_alternatives(due_step(Side::Here, None, sentence), [action(first), action(second)])
+        let sentence = choice_advice(self.state, self.vm.id).unwrap_or_default();
+        super::with_alternatives(due_step(Side::Here, None, sentence), choices)
+    }
+
+    /// Returns the step for a failover that the home site does not accept, because it knows of another version.
+    pub(super) fn disputed_step(&self) -> NextStep {
+        let sentence = format!(
+            "run {} at {} to find the other version; then, at the site whose version is not in production, run {}",
+            self.command(Action::Other),
+            self.peer,
+            self.command(Action::KeepThere)
+        );
+        super::with_alternatives(due_step(Side::Here, None, sentence), [Action::KeepThere])
+    }
+
+    /// Returns the step for a replica whose primary site refuses this one. That site is up, so it suggests no failover.
+    pub(super) fn refused_step(&self) -> NextStep {
+        let vm = super::vm_argument(self.state, self.vm);
+        let sentence = format!("run `landfall vm show {vm}` at {} to see where the VM replicates now", self.peer);
+        due_step(Side::There, None, sentence)
     }
 
     fn repeat_failback(&self, site: Side) -> NextStep {

@@ -9,18 +9,21 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, last_images};
+use landfall_store::internal::{LastImages, last_images, second_version};
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
 use super::next_step::{Observed, command, next_step, step_remedy};
 use super::reason::{Reasons, Verdict};
+use super::versions::describe_second;
 use crate::codes;
+use crate::failover::peer_vm::describe_refusal;
 use crate::operations::causes::format_seconds;
 use crate::site::run::obstacles::stalled_obstacle;
 
 /// Health codes that only describe a VM's failover phase. Their remedy is the VM's suggested next step.
-const PHASE_CODES: [&str; 6] = [
+const PHASE_CODES: [&str; 7] = [
+    codes::PRIMARY_REFUSES,
     codes::RUNS_TWICE,
     codes::FAILED_OVER,
     codes::BRANCHED,
@@ -200,11 +203,14 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
                 Some(Side::Here) => "and that version is being set aside",
                 Some(Side::There) => "and that version will be kept",
             };
-            reasons.critical(
-                codes::BRANCHED,
-                format!("{peer} has run its own version of the VM since a failover (split brain), {choice}"),
-                status,
-            );
+            let message = match second_version(state, vm.id).zip(state.cap()).filter(|_| keep.is_none()) {
+                Some((second, here)) => {
+                    let what = describe_second(second, here);
+                    format!("the VM {what} to {peer}, so it has two versions (split brain), {choice}")
+                }
+                None => format!("{peer} has run its own version of the VM since a failover (split brain), {choice}"),
+            };
+            reasons.critical(codes::BRANCHED, message, status);
             ReplicationState::Error
         }
         Phase::Leaving(departure) => {
@@ -264,6 +270,9 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
             reasons.vm_command("show"),
             replica.primary
         )));
+    }
+    if let Some(why) = &reports.seen.refusal {
+        reasons.warning(codes::PRIMARY_REFUSES, describe_refusal(&replica.primary, why), reasons.vm_command("show"));
     }
     reasons.extend(replication.details);
     if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.failover_loss) {

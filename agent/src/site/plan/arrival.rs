@@ -27,6 +27,7 @@ use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::member_name;
+use crate::vms::versions;
 
 /// Maximum number of blockers in a plan that is sent to the other site.
 const BLOCKERS_MAX: usize = 8;
@@ -116,6 +117,11 @@ pub(in crate::site) async fn plan_arrival(
     if state.site.half(from, remote.token).is_none() {
         plan.blockers.extend(incoming.iter().filter_map(|vm| refuse_takeover(&state, vm.id).err()).take(BLOCKERS_MAX));
         super::last_run::describe_versions(context, &mut plan.blockers).await;
+        let old_copies = incoming.iter().filter(|vm| vm.primary.is_some() && remote.goal == Goal::Failback);
+        let checks = old_copies.map(|vm| Box::pin(versions::refuse_second_version(context, vm.id)));
+        let second_versions = join_bounded(checks.collect()).await.into_iter().filter_map(Result::err);
+        // Leave space for other blockers, which still apply if the operator gives these versions up.
+        plan.blockers.extend(second_versions.take(BLOCKERS_MAX / 2));
         plan.blockers.extend(failed_over_error(&state, from, &incoming));
         plan.blockers.extend(state.refuse_run(from, remote.goal).err());
     }

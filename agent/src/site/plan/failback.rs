@@ -7,6 +7,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::failover::Selection;
+use super::second_versions::OldCopies;
 use super::{arrival, planned_move};
 use crate::codes;
 use crate::decide::site::{summarize_names, vms_failed_over_home};
@@ -26,6 +27,8 @@ pub(in crate::site) struct FailbackScope {
     pub(in crate::site) with: Vec<VmId>,
     /// Whether the other site requested the failback. That site can only request VMs that it had before.
     pub(in crate::site) is_remote: bool,
+    /// Whether the operator confirmed with this site's name, and so keeps its versions over those of a suspect site.
+    pub(in crate::site) keeps_own: bool,
 }
 
 impl FailbackScope {
@@ -119,7 +122,7 @@ pub(in crate::site) async fn plan_reprotection(
     context: &AgentContext,
     run: &SiteRun,
     selection: &Selection,
-) -> Option<RunPlan> {
+) -> Option<(RunPlan, OldCopies)> {
     let state = context.node.state();
     let row = |vm: VmId| {
         let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).promotion?);
@@ -133,6 +136,7 @@ pub(in crate::site) async fn plan_reprotection(
     let mut run = SiteRun { vms: vms_failed_over_home(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
     run.taking_part().next()?;
     run.vms.sort_by_key(|row| row.boot.order);
+    let old_copies = OldCopies::compare(context, &run).await;
     let checks = run.taking_part().map(|row| planned_move::check_vm(context, &state, row, &run.peer));
     let mut blockers: Vec<Refusal> =
         join_bounded(checks.collect()).await.into_iter().flat_map(|check| check.blockers).collect();
@@ -145,5 +149,5 @@ pub(in crate::site) async fn plan_reprotection(
     let warning = "The VMs will restart at this site to switch from the replica files to their original disk images. \
          Replication then resumes."
         .to_owned();
-    Some(RunPlan { warnings: Vec::from_iter(run.moves_in().then_some(warning)), run, notes, blockers })
+    Some((RunPlan { warnings: Vec::from_iter(run.moves_in().then_some(warning)), run, notes, blockers }, old_copies))
 }

@@ -10,12 +10,14 @@ use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::takeover_here;
+use landfall_store::internal::{choices_of, takeover_here};
 
 use super::failover::{Selection, leave_out};
 use super::planned_move::PLAN_TIMEOUT;
 use crate::codes;
-use crate::node::{rpc, vm_locations};
+use crate::decide::failover::peer_vm::refused_error;
+use crate::node::peers::NoAnswer;
+use crate::node::vm_locations;
 use crate::site::ask_node;
 use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
@@ -89,8 +91,15 @@ pub(in crate::site) async fn add_inbound_vms(
     let peer = plan.run.peer.clone();
     let inbound_vms = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
     let inbound_vms: Vec<_> = inbound_vms.filter(|(primary, _)| primary.to == peer).collect();
-    let is_reachable = !inbound_vms.is_empty()
-        && crate::site::ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await.is_ok();
+    if inbound_vms.is_empty() {
+        return plan.run.vms.sort_by_key(|row| row.boot.order);
+    }
+    let contact = super::primary_site::probe_site(&context.node, state, &peer).await;
+    let is_reachable = contact.is_ok();
+    let rejection = match contact {
+        Err(NoAnswer::Rejected(why)) if !choices_of(state, &plan.run).may_run_twice => Some(refused_error(&peer, &why)),
+        _ => None,
+    };
     for (primary, inbound) in inbound_vms {
         let mut row = selection.row(state, &primary.vm);
         let round = inbound.content.round();
@@ -101,6 +110,8 @@ pub(in crate::site) async fn add_inbound_vms(
                 format!("the VM is failed over to {peer}, which is reachable"),
                 "run `landfall site failback` to move the VM back without data loss",
             )
+        } else if rejection.is_some() {
+            rejection.clone()
         } else if plan.run.options.before.is_some_and(|before| round.is_none_or(|round| round.taken_at > before)) {
             refused(
                 codes::NO_POINT,

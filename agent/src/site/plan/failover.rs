@@ -14,8 +14,6 @@ use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, Vm
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
-use tokio::time::Instant;
 
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
@@ -24,18 +22,17 @@ use crate::decide::site::capacity;
 use crate::decide::site::run::repeated_commands::{EXCEPTED, may_rewind};
 use crate::decide::vms::verb::newer_data_error;
 use crate::failover::admission::Start;
-use crate::node::{member_view, peer_contact, rpc};
+use crate::node::member_view;
+use crate::site::ask_node;
 use crate::site::report::free_space;
 use crate::site::run::batching::join_bounded;
-use crate::site::{ask_node, ask_peer};
-use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::actions::{failover, rewind_points};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copy_reports, member_name};
 use crate::vms::status::history;
 
-/// Timeout for a request to the primary site or a replica host.
+/// Timeout for a request to a replica host.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The VMs that the operator included in or excluded from a run.
@@ -165,7 +162,7 @@ pub(in crate::site) async fn plan_failover(
     let warnings = truncate_to_limit(&state, &mut rows).into_iter().collect();
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
-        check_primary_site(context, &state, &mut plan).await;
+        super::primary_site::check_primary_site(context, &state, &mut plan).await;
         let must_stop =
             |row: &&RunVm| row.progress.point.is_some_and(|point| needs_rollback(&state, row.vm, point.sequence));
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
@@ -326,66 +323,6 @@ pub(in crate::site) async fn low_space_warnings(context: &AgentContext) -> Vec<S
         .into_iter()
         .map(|finding| format!("{}: {}", finding.message, finding.remedy))
         .collect()
-}
-
-/// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
-async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
-    let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
-    let move_remedy = format!(
-        "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
-         would run at both sites (split brain)"
-    );
-    if ask_peer(node, &site, &rpc::clock(), REQUEST_TIMEOUT).await.is_err() {
-        let since = context
-            .monitor
-            .unreachable_since(&site)
-            .map_or("does not answer".to_owned(), |since| format!("has been unreachable since {}", Utc(since)));
-        plan.warnings.push(format!(
-            "{site} {since}. Make sure that the site is down. If only the link has failed, these VMs will run at \
-             both sites (split brain)."
-        ));
-        if !choices_of(state, &plan.run).may_run_twice && peer_contact::is_peer_alive(node, &site, asked_at).await {
-            let message = format!(
-                "{site} does not answer requests, but it just sent data to this site, so its VMs may still be \
-                 running"
-            );
-            plan.blockers.push(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(move_remedy));
-        }
-        return;
-    }
-    let (site, force) = (&site, choices_of(state, &plan.run).may_run_twice);
-    let waiting =
-        plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
-    let queries = waiting.map(|row| async {
-        let question = rpc::runs(row.vm);
-        (tokio::join!(ask_peer(node, site, &question, REQUEST_TIMEOUT), remote_disk_damage(node, site, row.vm)), row)
-    });
-    for ((is_running, damage), row) in join_bounded(queries.collect()).await {
-        let note = match is_running {
-            Ok(Some(true)) if !force => {
-                let running =
-                    Refusal::new(Class::Refused, codes::PRIMARY_RUNS, format!("the VM is still running at {site}"))
-                        .remedy(&move_remedy);
-                leave_out(row, damage.unwrap_or(running));
-                continue;
-            }
-            Ok(Some(true)) => format!("the VM is still running at {site} and will run at both sites (split brain)"),
-            Ok(Some(false)) => damage.map_or_else(
-                || {
-                    format!(
-                        "the VM is shut off, but {site} is reachable, so a planned failover from that site would \
-                     lose nothing"
-                    )
-                },
-                |why| why.message,
-            ),
-            _ => format!(
-                "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
-                 that site"
-            ),
-        };
-        plan.notes.push((row.vm, note));
-    }
 }
 
 /// Assigns a host to each VM that has a replica. Unless `overcommit` is set, fails the VMs that lack memory.

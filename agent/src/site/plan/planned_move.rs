@@ -19,6 +19,7 @@ use landfall_vm::service::PACEMAKER_GROUP;
 use super::arrival::{local_half, truncate_to_frame};
 use super::failback::FailbackScope;
 use super::failover::Selection;
+use super::second_versions::OldCopies;
 use super::{failback, failover, space_check, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
@@ -127,6 +128,7 @@ pub(in crate::site) async fn plan_departure(
     enforce_vm_limit(&state, &mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
     ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await?;
+    let old_copies = OldCopies::compare(context, &run).await;
     let checks = join_bounded(run.taking_part().map(|row| check_vm(context, &state, row, &peer)).collect()).await;
     let unknown_vms = run.taking_part().zip(&checks).filter(|(_, check)| !check.has_old_copy);
     let unknown_vms: Vec<VmId> = unknown_vms.map(|(row, _)| row.vm).collect();
@@ -154,6 +156,7 @@ pub(in crate::site) async fn plan_departure(
         plan.warnings.extend(failback::left_behind_warning(context, &run).await);
         storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
     }
+    Box::pin(old_copies.apply(context, &mut plan, filters.1.keeps_own, dry_run)).await?;
     if !dry_run && plan.blockers.is_empty() {
         place_missing_replicas(context, &run, &unknown_vms).await?;
         let arrive = SiteRequest::Arrive { run: compact_run(&run), check: false };

@@ -127,7 +127,7 @@ fn is_eligible(vm: &UnprotectedVm) -> bool {
 
 /// Returns the VMs to redirect to `to`: those that failed over from another site, or replicate to a lost site.
 fn stranded_vms(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
-    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.monitor.unreachable_since(peer).is_some();
+    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.monitor.is_cut_off(peer);
     let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
     let local = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
     let is_stranded = |vm: &VmRecord<'_>| {

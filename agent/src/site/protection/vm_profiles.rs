@@ -48,7 +48,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let boot = Boot { order: request.order.unwrap_or(before.order), port };
     boot.check()?;
     // Skip an unreachable peer, so that the boot order can be changed during a disaster.
-    if peer_supports_runs(node, peer) && context.monitor.unreachable_since(peer).is_none() {
+    if peer_supports_runs(node, peer) && !context.monitor.is_cut_off(peer) {
         ask_peer(node, peer, &rpc::site_done(SiteRequest::Boot(spec.id, boot)), PEER_TIMEOUT).await?;
     }
     commit(node, SiteChange::Boot(spec.id, boot)).await?;

@@ -57,7 +57,7 @@ async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     };
     let question = rpc::site(SiteRequest::Readiness(Form));
     let ask = async |site: Fqdn| {
-        if context.monitor.unreachable_since(&site).is_some() {
+        if context.monitor.is_cut_off(&site) {
             return (site, None);
         }
         match timeout(PEER_DEADLINE, crate::site::ask_peer(&context.node, &site, &question, PEER_DEADLINE)).await {
@@ -145,6 +145,6 @@ fn peer_status(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {
         drill_overdue_since: site::drill_overdue_since(state, cap, now).map(Into::into),
         next: None,
     };
-    status.next = site::next_step_for_peer(state, &status);
+    status.next = site::next_step_for_peer(state, &status, context.monitor.refusal_of(cap).is_some());
     status
 }

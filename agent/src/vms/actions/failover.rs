@@ -72,7 +72,10 @@ pub async fn run_action(
     if request.point.is_none() && !request.dry_run {
         request.point = pin_newest_point(context, id, request.action, request.force).await;
     }
+    // Compare first, because the verdict can block a reversal.
+    let versions = Box::pin(super::split_brain::describe_versions(context, id, &request)).await;
     let mut prepared = prepare(context, id, &request).await;
+    prepared.plan.warnings.extend(versions);
     prepared.blockers.extend(Box::pin(planned::check_target_host(context, &request, &mut prepared.plan)).await);
     if let Some(branch) = &branch {
         prepared.plan.steps.insert(0, branch.plan_step());

@@ -1,6 +1,6 @@
 //! Plans `failover reverse` and `failover resolve`, which chooses one version of a VM after a split brain.
 
-use landfall_api::shapes::failover::{FailoverPlan, FailoverRequest};
+use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
@@ -18,11 +18,25 @@ use crate::node::{peers, rpc};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
+use crate::vms::versions;
 
 fn not_failed_over_error(vm: VmId) -> Refusal {
     Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("VM {vm} is not failed over to this site"))
         .field("vm")
         .remedy("run the command at the site where the VM runs now; check with `landfall failover status VM`")
+}
+
+/// Describes both versions of `vm` for the plan of a command that gives one of them up.
+pub(crate) async fn describe_versions(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Vec<String> {
+    let is_needed = match request.action {
+        FailoverAction::Reverse => true,
+        FailoverAction::Resolve | FailoverAction::Cancel => request.dry_run,
+        _ => false,
+    };
+    match context.node.state().vm(vm).peer().filter(|_| is_needed) {
+        Some(other) => versions::compare(context, vm, other).await.lines,
+        None => Vec::new(),
+    }
 }
 
 /// Plans the reversal of replication, and collects its blockers from both sites.
@@ -192,5 +206,6 @@ pub(crate) async fn ask_peer_to_yield(
     (id, parent, point): (PromotionId, Option<PromotionId>, PointName),
 ) -> Result<(), Refusal> {
     peers::ask_peer(&context.node, peer, &rpc::branch(vm, id, parent, point)).await??;
-    peers::ask_peer(&context.node, peer, &rpc::give_up(vm, id)).await?
+    peers::ask_peer(&context.node, peer, &rpc::give_up(vm, id)).await??;
+    versions::record_given_up(&context.node, vm, id).await
 }

@@ -10,7 +10,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::refuse_takeover;
+use landfall_store::internal::{refuse_takeover, second_version};
 use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;
@@ -18,10 +18,12 @@ use crate::codes;
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::PlacementRequest;
 use crate::decide::vms::verb::history_command;
+use crate::decide::vms::versions::second_version_error;
 use crate::failover::split_brain::divergence::{commit_peer_step, is_active_branch};
 use crate::node::member_view;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;
+use crate::vms::versions;
 
 async fn commit_step(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
     commit_peer_step(&context.node, vm, step).await
@@ -72,6 +74,12 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
         if let Err(suspect) = state.check_obeyed(vm, &FailoverStep::Resolve { id: back.id, keep: Side::There }) {
             return Ok(vec![suspect]);
         }
+        // `status` repeats the dry run for every VM, so that only reads the committed verdict.
+        blockers.extend(match second_version(&state, vm) {
+            Some(second) => Some(second_version_error(&state, vm, second)),
+            None if dry_run => None,
+            None => Box::pin(versions::refuse_second_version(context, vm)).await.err(),
+        });
         match release::answer_is_running(context, from, vm).await {
             // The VM runs at the requesting site and the old copy here is off, so keep the requester's version.
             ControlAnswer::Runs(Some(false)) => {

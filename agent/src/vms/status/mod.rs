@@ -182,6 +182,9 @@ async fn replica_status(
     // A stop or pause applies to replication from the primary site, so ignore it for a failed-over VM.
     let unpaused = vm.promotion.map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
     let (verdict, holder) = (health::replica_health(unpaused.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
+    if !vm.is_pinned() && !state.site.ended.contains(&vm.id) {
+        reports.seen.refusal = reports::primary_refusal(context, replica, &verdict).await;
+    }
     let settings = state.resolved_settings();
     let verdict = match read_back_at.filter(|_| settings.scrub_rate.is_some()) {
         Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),

@@ -4,15 +4,21 @@ use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::ControlAnswer;
+use landfall_proto::model::Replica;
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::decide::vms::next_step::{Observed, ReversalStatus};
+use crate::decide::failover::peer_vm::PeerVmState;
+use crate::decide::vms::next_step::Observed;
+use crate::decide::vms::reason::Verdict;
+use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
-use crate::node::{peers, rpc};
+use crate::failover::split_brain::divergence::is_active_branch;
+use crate::node::peers;
 use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};
@@ -30,41 +36,50 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
     };
     let reversal = async {
         let promotion = vm.promotion?;
-        if !ReversalStatus::is_relevant(vm) {
-            let runs_at_home =
-                silent_since.is_none() && !promotion.state.is_over() && runs_at_peer(context, state, vm).await;
-            return Some((runs_at_home, ReversalStatus::default()));
-        }
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
+        let may_answer = silent_since.is_none() || ReversalStatus::is_relevant(vm);
         let deadline = if silent_since.is_some() { FAILBACK_CHECK_TIMEOUT / 3 } else { FAILBACK_CHECK_TIMEOUT };
-        match timeout(deadline, request_reverse_replica(&context.node, state, vm.id, promotion, true)).await.ok()? {
-            Ok(blockers) => Some((
-                blockers.iter().any(|blocker| blocker.code == codes::PRIMARY_RUNS),
-                ReversalStatus::from_blockers(blockers),
-            )),
-            Err(refusal) if refusal.class == landfall_proto::Class::Unreachable => None,
-            Err(refusal) => Some((false, ReversalStatus::Blocked(refusal))),
-        }
+        let request = may_answer.then(|| request_reverse_replica(&context.node, state, vm.id, promotion, true));
+        timeout(deadline, request.filter(|_| !promotion.state.is_over())?).await.ok()
+    };
+    let runs_at_home = async {
+        let home = vm.peer().filter(|_| silent_since.is_none() && vm.promotion.is_some_and(is_active_branch))?;
+        timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::query_vm_state(&context.node, home, vm.id)).await.ok()
     };
     let old_copy_runs = async {
         let Some(rival) = vm.rival.filter(|rival| !rival.yielded) else { return false };
         answer_is_running(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
-    let (run, reversal, verified_percent, runs_here) =
-        tokio::join!(run, reversal, background_percent(context, vm), old_copy_runs);
-    let (runs_at_home, reversal) = reversal.unwrap_or_default();
-    let observed = Observed { reversal, verified_percent, ..Observed::default() };
-    Reports { seen: observed, run, silent_since, runs_twice: runs_here || runs_at_home, ..Reports::default() }
+    let (run, reversal, runs_at_home, verified_percent, runs_here) =
+        tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs);
+    let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
+    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.promotion.is_some_and(is_active_branch));
+    let dispute = dispute.and_then(find_dispute);
+    let reversal = match reversal.filter(|_| ReversalStatus::is_relevant(vm)) {
+        Some(Ok(blockers)) => ReversalStatus::from_blockers(blockers),
+        Some(Err(refusal)) if refusal.class != Class::Unreachable => ReversalStatus::Blocked(refusal),
+        _ => ReversalStatus::Silent,
+    };
+    let observed = Observed { reversal, dispute, verified_percent, ..Observed::default() };
+    let runs_twice = runs_here || runs_at_home == Some(PeerVmState::Running);
+    Reports { seen: observed, run, silent_since, runs_twice, ..Reports::default() }
+}
+
+/// Returns the error with which the primary site refuses questions about `replica`. That site is asked only if the
+/// replica's points are late, which would otherwise suggest a failover.
+pub(super) async fn primary_refusal(context: &AgentContext, replica: &Replica, verdict: &Verdict) -> Option<Refusal> {
+    if context.monitor.is_cut_off(&replica.primary) {
+        return context.monitor.refusal_of(&replica.primary);
+    }
+    verdict.details.iter().find(|detail| detail.code == codes::POINT_LATE)?;
+    let query = peers::query_vm_state(&context.node, &replica.primary, replica.vm.id);
+    match timeout(FAILBACK_CHECK_TIMEOUT / 3, query).await {
+        Ok(PeerVmState::Refused(why)) => Some(why),
+        _ => None,
+    }
 }
 
 /// Returns the next step for a VM that is assumed to be down, for use as an error's remedy.
 pub(crate) async fn remedy_if_down(context: &AgentContext, vm: VmId) -> Option<String> {
     Some(super::replicated_status(context, vm, true).await?.next?.sentence)
-}
-
-/// Returns true if the site that `vm` was failed over from reports that its own copy is running.
-async fn runs_at_peer(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> bool {
-    let Some(peer) = vm.peer().and_then(|site| state.peers.get(site)) else { return false };
-    let answer = timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::ask_peer(&context.node, peer, &rpc::runs(vm.id))).await;
-    matches!(answer, Ok(Ok(Ok(Some(true)))))
 }

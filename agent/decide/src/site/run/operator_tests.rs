@@ -9,7 +9,8 @@ use landfall_store::state::{Phase, VmRecord};
 use super::world_tests::{VMS, World};
 use super::*;
 use crate::site::{next_step_for_peer, vms_failed_over_home};
-use crate::vms::next_step::{Observed, ReversalStatus, next_step};
+use crate::vms::next_step::{Observed, next_step};
+use crate::vms::reversal_status::ReversalStatus;
 use crate::vms::two_sites_tests::Sites;
 
 fn refused(code: &str) -> Refusal {
@@ -137,7 +138,7 @@ impl World {
             drill_overdue_since: None,
             next: None,
         };
-        next_step_for_peer(state, &peer).filter(|step| step.need == Need::Due).map(|step| step.action)
+        next_step_for_peer(state, &peer, false).filter(|step| step.need == Need::Due).map(|step| step.action)
     }
 
     /// Gives the command that `failover status` calls due for a VM, if there is one.

@@ -6,7 +6,7 @@ use landfall_proto::internal::UNSTORED;
 use landfall_proto::level::Since;
 use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
 use landfall_proto::planted::{self, Bug};
-use landfall_store::internal::{images_to_resume, refuse_takeover};
+use landfall_store::internal::{images_to_resume, refuse_takeover, second_version};
 use landfall_store::state::departure_in;
 
 use super::obstacles::peer_obstacle;
@@ -16,6 +16,7 @@ use super::{
 };
 use crate::codes;
 use crate::failover::admission;
+use crate::vms::versions::second_version_error;
 
 impl RunContext<'_> {
     /// Returns true if the other site has handed back the VM of `row` and has not restarted it.
@@ -79,6 +80,9 @@ impl RunContext<'_> {
         let vm = self.state.vm(row.vm);
         if let Some(rival) = vm.rival.filter(|rival| rival.keep != Some(Side::There)) {
             let resolve = FailoverStep::Resolve { id: rival.id, keep: Side::There };
+            if let Some(second) = second_version(self.state, row.vm) {
+                return self.fail(row, second_version_error(self.state, row.vm, second));
+            }
             return match refuse_takeover(self.state, row.vm).and_then(|()| self.state.check_obeyed(row.vm, &resolve)) {
                 Ok(()) => advance(row, row.progress.clone(), Some(resolve)),
                 Err(why) => self.fail(row, why),

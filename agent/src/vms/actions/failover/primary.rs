@@ -8,9 +8,10 @@ use tokio::time::Instant;
 
 use super::PreparedAction;
 use crate::codes;
+use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::decide::operations::unreachable_peer;
 use crate::node::peer_contact::is_peer_alive;
-use crate::node::{peers, rpc};
+use crate::node::peers;
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
 
@@ -24,32 +25,36 @@ pub(super) async fn check_primary_site(
 ) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
-    let Some(peer) = state.peers.get(site) else { return };
+    if !state.peers.contains(site) {
+        return;
+    }
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let runs = peers::ask_peer(&context.node, peer, &rpc::runs(replica.vm.id)).await;
-    let damage = if matches!(runs, Ok(Ok(Some(_)))) && !force {
+    let runs = peers::query_vm_state(&context.node, site, replica.vm.id).await;
+    let damage = if matches!(runs, PeerVmState::Running | PeerVmState::Off) && !force {
         remote_disk_damage(&context.node, site, replica.vm.id).await
     } else {
         None
     };
     let verdict = match runs {
-        Ok(Ok(Some(true))) if force => {
+        PeerVmState::Running if force => {
             Ok(format!("the VM is still running at {site} and will run at both sites (split brain)"))
         }
-        Ok(Ok(Some(true))) => {
+        PeerVmState::Running => {
             Err(refusal(codes::PRIMARY_RUNS, format!("{name} is still running at {site}, which is reachable")).remedy(
                 "run `landfall failover planned VM` at the primary site; with --force, the VM runs at both sites \
                  (split brain)",
             ))
         }
-        Ok(Ok(Some(false))) => Ok(format!(
+        PeerVmState::Off => Ok(format!(
             "the VM is off, but {site} is reachable, so a planned failover from that site would lose no data"
         )),
-        Ok(_) => Ok(format!(
+        PeerVmState::Refused(why) if force => Ok(describe_refusal(site, &why)),
+        PeerVmState::Refused(why) => Err(refused_error(site, &why)),
+        PeerVmState::Unknown => Ok(format!(
             "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
              that site"
         )),
-        Err(_) if !force && is_peer_alive(&context.node, site, asked_at).await => {
+        PeerVmState::Unreachable if !force && is_peer_alive(&context.node, site, asked_at).await => {
             let message = format!(
                 "{site} does not answer requests, but it just sent data to this site, so {name} may still be running"
             );
@@ -58,7 +63,7 @@ pub(super) async fn check_primary_site(
                  --force",
             ))
         }
-        Err(_) => {
+        PeerVmState::Unreachable => {
             estimate_loss_if_dead(context, site, prepared);
             Ok(format!(
                 "{site} does not answer; make sure that the VM is off at that site, or it will run at both sites"

@@ -1,0 +1,191 @@
+//! A host's record of when its VMs ran.
+//!
+//! A site learns of an unplanned failover only when the link returns, perhaps weeks later. By then, nothing else shows
+//! whether a VM kept running, or was off and merely started with its host. The record needs no quorum and no other site.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::{FailoverTime, VersionActivity};
+use serde::{Deserialize, Serialize};
+
+/// The most periods that are retained for one VM. A VM that restarts daily is a second version long before that.
+const PERIODS_MAX: usize = 32;
+/// Observations that are at most this far apart belong to one period.
+const CONTINUOUS_MILLIS: u64 = 3_000;
+/// How long a VM must have outlasted the start of a failover to have run through it. Covers a stop that is observed late.
+const OUTLASTING_MILLIS: u64 = 5_000;
+
+/// The periods in which the VMs of one host ran, by that host's wall clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunLog {
+    /// The boot of the host in which the VMs were last observed.
+    boot_id: String,
+    observed_at: UnixMillis,
+    /// The end of the last period in which the host was up, but its VMs were not observed.
+    unobserved_until: UnixMillis,
+    vms: BTreeMap<VmId, VmLog>,
+    /// False until this process has made an observation.
+    #[serde(skip)]
+    is_observing: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct VmLog {
+    /// Oldest first.
+    periods: Vec<Period>,
+    /// The VM service's number for the last period, while that period continues.
+    open_run: Option<u64>,
+    /// The capture time of the last point that this host has replicated to another site.
+    replicated_at: Option<UnixMillis>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Period {
+    from: UnixMillis,
+    /// When the VM was last seen running.
+    to: UnixMillis,
+    /// False if the VM was already running when observation began, and its uptime has not been asked for since.
+    is_dated: bool,
+    /// The guest's write counter when its replication stopped, and at the last sample.
+    counters: Option<(u64, u64)>,
+}
+
+/// One VM as the VM service reports it.
+#[derive(Clone, Copy, Debug)]
+pub struct ObservedVm {
+    /// The VM.
+    pub vm: VmId,
+    /// The VM service's number for the VM's current run, or `None` if the VM is off.
+    pub run: Option<u64>,
+    /// The capture time of the last point that another site has acknowledged, if this host sends the VM.
+    pub replicated_at: Option<UnixMillis>,
+}
+
+/// The counters of a running VM.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// How long ago the VM started.
+    pub uptime_millis: u64,
+    /// How much the guest has written since then.
+    pub written_bytes: u64,
+}
+
+impl RunLog {
+    /// Records the `vms` that the host has at `now`. Returns true if one has started or stopped.
+    ///
+    /// A pause in the observations that is longer than `gap_millis` is recorded as a gap, unless the host was restarted.
+    pub fn observe(&mut self, now: UnixMillis, boot_id: &str, vms: &[ObservedVm], gap_millis: u64) -> bool {
+        let is_same_boot = self.boot_id == boot_id;
+        let pause = now.0.saturating_sub(self.observed_at.0);
+        let is_continuous = self.is_observing && is_same_boot && pause <= CONTINUOUS_MILLIS;
+        if self.observed_at == UnixMillis(0) || (is_same_boot && pause > gap_millis) {
+            self.unobserved_until = now;
+        }
+        boot_id.clone_into(&mut self.boot_id);
+        self.observed_at = now;
+        self.is_observing = true;
+
+        let mut were_open: BTreeMap<VmId, u64> =
+            self.vms.iter_mut().filter_map(|(vm, log)| Some((*vm, log.open_run.take()?))).collect();
+        let mut has_started = false;
+        for observed in vms {
+            let log = self.vms.entry(observed.vm).or_default();
+            log.note_replication(observed.replicated_at);
+            let Some(run) = observed.run else { continue };
+            log.open_run = Some(run);
+            let continues =
+                were_open.remove(&observed.vm).is_some_and(|last| is_continuous || (is_same_boot && last == run));
+            match log.periods.last_mut().filter(|_| continues) {
+                Some(period) => period.to = period.to.max(now),
+                None => {
+                    log.periods.push(Period { from: now, to: now, is_dated: is_continuous, counters: None });
+                    log.periods.drain(..log.periods.len().saturating_sub(PERIODS_MAX));
+                    has_started = true;
+                }
+            }
+        }
+        has_started || !were_open.is_empty()
+    }
+
+    /// Returns the running VMs whose start is unknown, or whose writes are not replicated according to `is_diverging`.
+    pub fn vms_to_sample(&self, is_diverging: impl Fn(VmId) -> bool) -> Vec<VmId> {
+        let is_undated = |log: &VmLog| log.periods.last().is_some_and(|period| !period.is_dated);
+        let running = self.vms.iter().filter(|(_, log)| log.open_run.is_some());
+        running.filter(|(vm, log)| is_undated(log) || is_diverging(**vm)).map(|(vm, _)| *vm).collect()
+    }
+
+    /// Records the counters of the running `vm`, or that the VM service has none.
+    pub fn record_sample(&mut self, now: UnixMillis, vm: VmId, sample: Option<Sample>, is_diverging: bool) {
+        let Some(log) = self.vms.get_mut(&vm).filter(|log| log.open_run.is_some()) else { return };
+        let Some(mut period) = log.periods.pop() else { return };
+        if let Some(sample) = sample.filter(|_| !period.is_dated) {
+            period.from = period.from.min(UnixMillis(now.0.saturating_sub(sample.uptime_millis)));
+            // The VM outlived the agent or the VM service.
+            while let Some(earlier) = log.periods.pop_if(|earlier| earlier.to > period.from) {
+                period = Period { from: earlier.from.min(period.from), counters: earlier.counters, ..period };
+            }
+        }
+        if let Some(Sample { written_bytes, .. }) = sample.filter(|_| is_diverging) {
+            let was_replicated = log.replicated_at.is_some_and(|at| at >= period.from);
+            let first = period.counters.map_or(if was_replicated { written_bytes } else { 0 }, |(first, _)| first);
+            period.counters = Some((first, written_bytes));
+        }
+        log.periods.push(Period { is_dated: true, ..period });
+    }
+
+    /// Returns true if any VM was running at the last observation.
+    pub fn has_running_vms(&self) -> bool {
+        self.vms.values().any(|log| log.open_run.is_some())
+    }
+
+    /// Forgets the VMs that last ran before `time`, unless `is_needed`.
+    pub fn prune(&mut self, time: UnixMillis, is_needed: impl Fn(VmId) -> bool) {
+        self.vms.retain(|vm, log| is_needed(*vm) || log.periods.last().is_some_and(|period| period.to >= time));
+    }
+
+    /// Returns what `vm` has done on this host since a failover.
+    ///
+    /// If only a bound of the failover's time is known, the VM has run through it if one period spans both its last
+    /// replication and that bound.
+    pub fn activity(&self, vm: VmId, failover: FailoverTime) -> VersionActivity {
+        let log = self.vms.get(&vm);
+        let (earliest, latest) = match failover {
+            FailoverTime::At(time) => (Some(time), time),
+            FailoverTime::Before(time) => (log.and_then(|log| log.replicated_at), time),
+        };
+        let mut activity = VersionActivity::default();
+        let mut written = Some(0_u64);
+        for period in log.iter().flat_map(|log| &log.periods) {
+            let is_later = earliest.is_some_and(|earliest| period.from > earliest);
+            let from = if is_later { period.from } else { period.from.max(latest) };
+            if period.to < from {
+                continue;
+            }
+            let spans_failover = earliest.is_some() && !is_later && period.to.0 >= latest.0 + OUTLASTING_MILLIS;
+            activity.ran_through |= spans_failover;
+            activity.ran_millis += period.to.0 - from.0;
+            written = written.zip(period.counters).map(|(sum, (first, last))| sum + last.saturating_sub(first));
+        }
+        VersionActivity {
+            written_bytes: written,
+            is_running: log.is_some_and(|log| log.open_run.is_some()),
+            has_gaps: !activity.ran_through && (earliest != Some(latest) || self.unobserved_until > latest),
+            ..activity
+        }
+    }
+}
+
+impl VmLog {
+    fn note_replication(&mut self, taken_at: Option<UnixMillis>) {
+        if taken_at.is_some() && taken_at != self.replicated_at {
+            self.replicated_at = taken_at;
+            let replicated = self.periods.iter_mut().filter(|period| Some(period.from) <= taken_at);
+            replicated.for_each(|period| period.counters = None);
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "run_log_tests.rs"]
+mod tests;

@@ -1,0 +1,109 @@
+use std::ops::Range;
+
+use super::*;
+
+const VM: VmId = VmId(uuid::Uuid::from_u128(1));
+const GAP_MILLIS: u64 = 150_000;
+
+fn at(second: u64) -> UnixMillis {
+    UnixMillis(1_000_000 + second * 1000)
+}
+
+/// Observes the VM once a second. It was last replicated at second 50.
+fn watch(log: &mut RunLog, seconds: Range<u64>, boot_id: &str, run: Option<u64>) {
+    for second in seconds {
+        let vms = [ObservedVm { vm: VM, run, replicated_at: Some(at(second.min(50))) }];
+        log.observe(at(second), boot_id, &vms, GAP_MILLIS);
+    }
+}
+
+/// Returns the log of a VM that has run for the first 100 seconds, as a restarted agent reads it.
+fn stored_log() -> RunLog {
+    let mut log = RunLog::default();
+    watch(&mut log, 0..101, "first", Some(1));
+    serde_json::from_str(&serde_json::to_string(&log).unwrap()).unwrap()
+}
+
+#[test]
+fn a_vm_that_outlasts_the_failover_has_run_through_it_even_after_a_shutdown() {
+    let mut log = stored_log();
+    watch(&mut log, 5000..5010, "second", None);
+    let activity = log.activity(VM, FailoverTime::At(at(80)));
+    assert_eq!((activity.ran_through, activity.ran_millis, activity.is_running), (true, 20_000, false));
+    assert!(!log.activity(VM, FailoverTime::At(at(98))).ran_through, "it was stopping");
+}
+
+#[test]
+fn an_old_copy_that_starts_with_its_host_has_not_run_through_the_failover() {
+    let mut log = stored_log();
+    // The numbers of a VM service may repeat after a reboot.
+    watch(&mut log, 5000..5061, "second", Some(1));
+    log.record_sample(at(5060), VM, Some(Sample { uptime_millis: 70_000, written_bytes: 9 }), true);
+    let expected = VersionActivity {
+        ran_through: false,
+        ran_millis: 70_000,
+        written_bytes: Some(9),
+        is_running: true,
+        has_gaps: false,
+    };
+    assert_eq!(log.activity(VM, FailoverTime::At(at(2000))), expected);
+    assert_eq!(log.activity(VM, FailoverTime::Before(at(5020))), VersionActivity { has_gaps: true, ..expected });
+}
+
+#[test]
+fn a_vm_that_outlives_the_agent_is_recognized_by_its_run_or_its_uptime() {
+    let mut log = stored_log();
+    watch(&mut log, 5000..5001, "first", Some(1));
+    assert!(log.activity(VM, FailoverTime::At(at(2000))).ran_through);
+
+    let mut log = stored_log();
+    watch(&mut log, 5000..5001, "first", Some(2));
+    assert_eq!(log.vms_to_sample(|_| false), [VM]);
+    log.record_sample(at(5000), VM, Some(Sample { uptime_millis: 5_000_000, written_bytes: 9 }), false);
+    let activity = log.activity(VM, FailoverTime::At(at(80)));
+    assert_eq!((activity.ran_through, activity.ran_millis), (true, 4_920_000));
+    assert_eq!(log.vms_to_sample(|_| false), []);
+}
+
+#[test]
+fn a_vm_that_stopped_while_nothing_observed_it_leaves_a_gap() {
+    let mut log = stored_log();
+    watch(&mut log, 5000..5001, "first", None);
+    let activity = log.activity(VM, FailoverTime::At(at(2000)));
+    assert_eq!((activity.ran_through, activity.has_gaps), (false, true));
+    assert!(!log.activity(VM, FailoverTime::At(at(5000))).has_gaps);
+}
+
+#[test]
+fn without_the_time_of_the_failover_only_an_unbroken_run_counts() {
+    let mut log = stored_log();
+    assert!(log.activity(VM, FailoverTime::Before(at(90))).ran_through);
+    watch(&mut log, 101..103, "first", None);
+    watch(&mut log, 103..200, "first", Some(2));
+    assert!(!log.activity(VM, FailoverTime::Before(at(150))).ran_through);
+}
+
+#[test]
+fn only_writes_that_were_not_replicated_are_counted() {
+    let mut log = stored_log();
+    for (second, written_bytes) in [(101, 700), (160, 1000)] {
+        watch(&mut log, second..second + 1, "first", Some(1));
+        log.record_sample(at(second), VM, Some(Sample { uptime_millis: second * 1000, written_bytes }), true);
+    }
+    assert_eq!(log.activity(VM, FailoverTime::At(at(120))).written_bytes, Some(300));
+    log.observe(at(161), "first", &[ObservedVm { vm: VM, run: Some(1), replicated_at: Some(at(161)) }], GAP_MILLIS);
+    assert_eq!(log.activity(VM, FailoverTime::At(at(120))).written_bytes, None);
+}
+
+#[test]
+fn the_log_is_bounded() {
+    let mut log = RunLog::default();
+    for second in 0..1000 {
+        watch(&mut log, second..second + 1, "first", (second % 2 == 0).then_some(second));
+    }
+    assert_eq!(log.vms[&VM].periods.len(), PERIODS_MAX);
+    log.prune(at(2000), |_| true);
+    assert_eq!(log.vms.len(), 1);
+    log.prune(at(2000), |_| false);
+    assert!(log.vms.is_empty());
+}

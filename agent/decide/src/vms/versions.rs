@@ -1,0 +1,144 @@
+//! Judges and describes the two versions of a VM after an unplanned failover (invariant R23).
+
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::{FailoverTime, SecondVersion, VersionActivity};
+use landfall_proto::model::Side;
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::{choice_remedy, divergence};
+
+use crate::codes;
+use crate::replica_host::quota::format_size;
+use crate::site::run_view::format_duration;
+
+/// How long ago a failover is assumed to have begun at the latest, if a failback arrives before any notice of it.
+const UNREPORTED_MILLIS: u64 = 10_000;
+
+/// Returns when the unplanned failover of `vm` began, by this site's clock. `None` if this site has handed the VM over, or
+/// has no version of it. Call this only if the VM is known to have been failed over.
+pub fn failover_time(state: &State, vm: VmId, now: UnixMillis) -> Option<FailoverTime> {
+    let record = state.vm(vm);
+    if let Some(promotion) = record.promotion {
+        return Some(FailoverTime::At(promotion.started_at));
+    }
+    record.primary.filter(|_| !record.is_released() && record.rival.is_none_or(|rival| !rival.yielded))?;
+    let reported = divergence(state, vm).and_then(|known| known.failed_over_at).map(FailoverTime::At);
+    let noticed_at = record.rival.map_or(UnixMillis(now.0.saturating_sub(UNREPORTED_MILLIS)), |rival| rival.since);
+    Some(reported.unwrap_or(FailoverTime::Before(noticed_at)))
+}
+
+/// Adds up the reports of a site's hosts. `None` stands for a host that did not answer.
+pub fn sum_activities(hosts: impl IntoIterator<Item = Option<VersionActivity>>) -> VersionActivity {
+    let nothing = VersionActivity { written_bytes: Some(0), ..VersionActivity::default() };
+    hosts.into_iter().fold(nothing, |sum, host| {
+        let host = host.unwrap_or(VersionActivity { has_gaps: true, ..nothing });
+        VersionActivity {
+            ran_through: sum.ran_through || host.ran_through,
+            ran_millis: sum.ran_millis.saturating_add(host.ran_millis),
+            written_bytes: sum.written_bytes.zip(host.written_bytes).map(|(sum, more)| sum.saturating_add(more)),
+            is_running: sum.is_running || host.is_running,
+            has_gaps: sum.has_gaps || host.has_gaps,
+        }
+    })
+}
+
+/// Returns why the version that a failover left behind may be in production, or `None` if it is only an old copy.
+pub fn judge(activity: &VersionActivity, day_ms: u64) -> Option<SecondVersion> {
+    match activity {
+        _ if planted::is(Bug::RunningVmIsOldCopy) => None,
+        VersionActivity { ran_through: true, .. } => Some(SecondVersion::RanThrough),
+        VersionActivity { ran_millis, .. } => (*ran_millis > day_ms).then_some(SecondVersion::RanLong),
+    }
+}
+
+/// Completes a sentence about a VM with the reason why it has a second version at `site`.
+pub fn describe_second(second: SecondVersion, site: &Fqdn) -> String {
+    match second {
+        SecondVersion::RanThrough => format!("kept running at {site} through the failover"),
+        SecondVersion::RanLong => format!("ran at {site} for more than a day after the failover"),
+    }
+}
+
+/// Describes what the version at `site` has done since the failover.
+pub fn describe_activity(site: &Fqdn, activity: &VersionActivity) -> String {
+    let duration = format_duration(activity.ran_millis.div_ceil(1000));
+    let ran = match (activity.ran_through, activity.has_gaps) {
+        (true, _) => format!("kept running through the failover, and has run for {duration} since"),
+        (false, false) if activity.ran_millis == 0 && !activity.is_running => {
+            return format!("the version at {site} has not run since the failover");
+        }
+        (false, true) if activity.ran_millis == 0 && !activity.is_running => {
+            return format!(
+                "the version at {site} was not seen running since the failover, but not every host there has a record \
+                 of that whole time"
+            );
+        }
+        (false, false) => format!("has run for {duration} since the failover"),
+        (false, true) => format!("has run for at least {duration} since the failover"),
+    };
+    let written = match activity.written_bytes {
+        Some(bytes) if bytes < 1 << 20 => "has written less than 1 MiB, and ".to_owned(),
+        Some(bytes) => format!("has written about {}, and ", format_size(bytes)),
+        None => String::new(),
+    };
+    let power = if activity.is_running { "running" } else { "off" };
+    format!("the version at {site} {ran}; it {written}is {power} now")
+}
+
+/// Returns the advice for choosing a version of `vm`. The site that recovered a VM from a suspect site names itself first.
+pub fn choice_advice(state: &State, vm: VmId) -> Option<String> {
+    let record = state.vm(vm);
+    let (here, there) = (state.cap()?, record.peer()?);
+    Some(match first_choice(state, vm) {
+        Side::Here => choice_remedy(here, there),
+        Side::There => choice_remedy(there, here),
+    })
+}
+
+/// Returns the side that advice names first: the site that `vm` was failed over from, unless that site is suspect.
+pub fn first_choice(state: &State, vm: VmId) -> Side {
+    if state.vm(vm).primary.is_some() || state.is_recovered(vm) { Side::Here } else { Side::There }
+}
+
+/// Returns the error for replacing the `second` version of `vm` at this site. Its `field` is the VM's ID.
+pub fn second_version_error(state: &State, vm: VmId, second: SecondVersion) -> Refusal {
+    let what = state.cap().map(|here| describe_second(second, here)).unwrap_or_default();
+    let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
+    let message = format!("{name} has two versions (split brain), because it {what}");
+    let refusal = Refusal::new(Class::Refused, codes::SECOND_VERSION, message).field(&vm.to_string());
+    refusal.remedy(choice_advice(state, vm).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY_MS: u64 = 86_400_000;
+
+    fn ran(ran_millis: u64) -> VersionActivity {
+        VersionActivity { ran_millis, written_bytes: Some(3 << 30), ..VersionActivity::default() }
+    }
+
+    #[test]
+    fn the_day_is_counted_over_all_hosts() {
+        let half = Some(ran(DAY_MS / 2));
+        assert_eq!(judge(&sum_activities([half, half]), DAY_MS), None);
+        assert_eq!(judge(&sum_activities([half, half, Some(ran(1))]), DAY_MS), Some(SecondVersion::RanLong));
+    }
+
+    #[test]
+    fn a_description_claims_only_what_was_observed() {
+        let site = "home.example.com".parse().unwrap();
+        let text = |hosts: &[Option<VersionActivity>]| describe_activity(&site, &sum_activities(hosts.iter().copied()));
+        assert_eq!(
+            text(&[Some(ran(90_000))]),
+            "the version at home.example.com has run for 1 min 30 s since the failover; it has written about 3.0 GiB, \
+             and is off now"
+        );
+        assert!(text(&[Some(ran(90_000)), None]).contains("at least 1 min 30 s"));
+        assert!(text(&[Some(ran(0))]).ends_with("has not run since the failover"));
+        assert!(text(&[Some(ran(0)), None]).contains("not every host there has a record"));
+        assert!(text(&[Some(VersionActivity { written_bytes: None, ..ran(1) })]).ends_with("; it is off now"));
+    }
+}

@@ -1,0 +1,139 @@
+//! Implements `site resolve`, which runs `failover resolve` for the VMs of a site.
+
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
+use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::Side;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::awaits_choice;
+use landfall_store::state::VmRecord;
+
+use super::commands::{confirm_site, find_site, join_caps, resolve_all};
+use super::run::batching::join_bounded;
+use crate::codes;
+use crate::decide::site::summarize_names;
+use crate::failover::split_brain::divergence::is_active_branch;
+use crate::vms::actions::failover;
+use crate::vms::context::AgentContext;
+use crate::vms::versions::{self, Comparison};
+
+/// A VM in a split brain, and the side whose version the operator wants to keep.
+struct Choice<'a> {
+    vm: VmRecord<'a>,
+    name: String,
+    keep: Side,
+    comparison: Comparison,
+}
+
+impl Choice<'_> {
+    /// Returns true if the version to keep is the one that the failover left behind.
+    fn undoes_failover(&self) -> bool {
+        (self.keep == Side::Here) == self.vm.rival.is_some()
+    }
+
+    /// Returns true if that version is only an old copy. Keeping it would set production back.
+    fn keeps_old_copy(&self, state: &State) -> bool {
+        let is_chosen = self.vm.rival.is_some_and(|rival| rival.keep == Some(Side::Here));
+        self.undoes_failover() && !(is_chosen || self.comparison.second.is_some() || awaits_choice(state, self.vm.id))
+    }
+
+    fn request(&self) -> FailoverRequest {
+        FailoverRequest { keep: Some(self.keep), yes: true, ..FailoverAction::Resolve.into() }
+    }
+
+    fn name_error(&self, why: Refusal) -> Refusal {
+        Refusal { message: format!("{}: {}", self.name, why.message), ..why }
+    }
+}
+
+/// Keeps the versions of the selected VMs at one site. Changes nothing unless the checks of all VMs pass.
+pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<SiteResolved, Refusal> {
+    let state = context.node.state();
+    let keep = find_site(&state, &request.keep).ok_or_else(|| {
+        let sites = join_caps(state.cap().into_iter().chain(state.peers.keys()));
+        Refusal::invalid("keep", &request.keep, &format!("specify the site whose versions are in production: {sites}"))
+    })?;
+    let mut result = SiteResolved::new(keep.clone());
+    let mut choices = select(context, &state, &request, keep).await?;
+    let is_listed = !request.vms.is_empty();
+    let old_copies: Vec<Choice<'_>> =
+        choices.extract_if(.., |choice| !is_listed && choice.keeps_old_copy(&state)).collect();
+    if let Some(first) = old_copies.first() {
+        let names: Vec<String> = old_copies.iter().map(|choice| choice.name.clone()).collect();
+        let message =
+            format!("{keep} has only an old copy of {}, which is kept only if you name it", summarize_names(&names));
+        if choices.is_empty() {
+            return Err(Refusal::new(Class::Refused, codes::NO_BRANCH, message).field("keep").remedy(format!(
+                "run `landfall site failback` to move the VMs there with their current data; to return to an old copy \
+                 instead, see `landfall site resolve --keep {keep} {} --dry-run`",
+                first.vm.id
+            )));
+        }
+        result.warnings.push(message);
+    }
+    let check = async |choice: &Choice<'_>| {
+        let request = FailoverRequest { dry_run: true, ..choice.request() };
+        let blocker = failover::blockers(context, choice.vm.id, &request).await.into_iter().next();
+        blocker.map_or(Ok(()), |why| Err(choice.name_error(why)))
+    };
+    join_bounded(choices.iter().map(check).collect()).await.into_iter().collect::<Result<(), _>>()?;
+    if !request.dry_run {
+        confirm_site(&state, keep, request.name.as_deref(), request.yes)?;
+        let apply = async |choice: &Choice<'_>| {
+            let request = FailoverRequest { wait_seconds: request.wait_seconds, ..choice.request() };
+            let vm: VmSelector = choice.vm.id.to_string().parse()?;
+            let answer = Box::pin(failover::run_action(context, &vm, request)).await;
+            answer.map(drop).map_err(|why| choice.name_error(why))
+        };
+        join_bounded(choices.iter().map(apply).collect()).await.into_iter().collect::<Result<(), _>>()?;
+    }
+    if choices.iter().any(Choice::undoes_failover) {
+        result
+            .next
+            .push(format!("direct your users to {keep}, and run `landfall vm start VM` there for a VM that is off"));
+    }
+    if !choices.iter().all(Choice::undoes_failover) {
+        result.next.push("run `landfall site failback` to protect the VMs again and return them home".to_owned());
+    }
+    let to_resolved = |choice: Choice<'_>| ResolvedVm::new(choice.vm.id, choice.name, choice.comparison.lines);
+    result.vms = choices.into_iter().map(to_resolved).collect();
+    Ok(result)
+}
+
+/// Returns the VMs that `request` selects among those with a version at `keep` and another one. Fails if there are none.
+async fn select<'a>(
+    context: &AgentContext,
+    state: &'a State,
+    request: &SiteResolve,
+    keep: &Fqdn,
+) -> Result<Vec<Choice<'a>>, Refusal> {
+    let only = resolve_all(&context.node, &request.vms).await?;
+    let except = resolve_all(&context.node, &request.except).await?;
+    let side = if state.cap() == Some(keep) { Side::Here } else { Side::There };
+    let is_split = |vm: &VmRecord<'_>| {
+        (vm.rival.is_some() || vm.promotion.is_some_and(is_active_branch))
+            && (side == Side::Here || vm.peer() == Some(keep))
+    };
+    if let Some((text, _)) = request.vms.iter().zip(&only).find(|(_, vm)| !is_split(&state.vm(**vm))) {
+        return Err(no_split_brain_error(&format!("{text} has no version at {keep} that is in a split brain")));
+    }
+    let is_selected = |vm: VmId| !except.contains(&vm) && (only.is_empty() || only.contains(&vm));
+    let choose = async |vm: VmRecord<'a>| {
+        let comparison = Box::pin(versions::compare(context, vm.id, vm.peer()?)).await;
+        Some(Choice { name: vm.spec()?.name.to_string(), vm, keep: side, comparison })
+    };
+    let vms = state.failovers().filter(|vm| is_split(vm) && is_selected(vm.id));
+    let mut choices: Vec<Choice<'a>> = join_bounded(vms.map(choose).collect()).await.into_iter().flatten().collect();
+    choices.sort_by(|a, b| a.name.cmp(&b.name));
+    if choices.is_empty() {
+        return Err(no_split_brain_error("this site knows of no split brain, so there is nothing to resolve"));
+    }
+    Ok(choices)
+}
+
+fn no_split_brain_error(message: &str) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NO_BRANCH, message)
+        .remedy("run `landfall status` at each site for the next step")
+}
