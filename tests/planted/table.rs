@@ -190,6 +190,7 @@ fn of_failbacks() -> Vec<Found> {
     vec![
         seeded("1", line(LastRoundNotAwaited, "R21", Simulation, STORY, "does not start with what it wrote")),
         seeded("1", line(TakeoverIsOldCopy, "R15", Simulation, TAKEOVER, "replaces production")),
+        seeded("1", line(RunningVmIsOldCopy, "R23", Simulation, "sites::stories::second_versions::a_failback_does_not_replace_production_that_never_stopped", "replaces production")),
         seeded("2..3", line(TargetNotPinned, "R22", Simulation, DISASTERS, "the clean point is lost")),
         seeded("3..4", line(LastImagesIgnored, "R22", Simulation, DISASTERS, "ignores the newer images")),
         seeded("1", line(UnsentNotKept, "R15", Simulation, STORY, "are lost")),

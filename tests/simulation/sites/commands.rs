@@ -293,6 +293,13 @@ impl History {
             _ if is("site failover") && !is_own_site => {
                 (self.vms().filter(|vm| named != Some(*vm)).collect(), Permit::Failover { site, before })
             }
+            _ if is("site resolve") => {
+                // Keeping the version that counts chooses no old copy.
+                let kept = self.world.sites().find(|kept| word_after(line, "--keep") == Some(&cap(*kept)));
+                let is_changed = |vm: &usize| kept != Some(self.hypervisors().ledger.counts_at(*vm).0);
+                let is_selected = |vm: &usize| named.is_none_or(|named| (named == *vm) != line.contains("--except"));
+                (self.vms().filter(|vm| is_changed(vm) && is_selected(vm)).collect(), Permit::Return)
+            }
             _ if is("site cancel") => (self.vms().collect(), Permit::Return),
             _ if is("failover unplanned") => (Vec::from_iter(named), Permit::Failover { site, before }),
             _ if is("vm restore") => (Vec::from_iter(named), Permit::Restore { before }),

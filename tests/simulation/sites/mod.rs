@@ -17,6 +17,7 @@ mod expectations;
 mod failbacks;
 mod ground;
 mod losses;
+mod partitions;
 mod people;
 mod proportions;
 mod restores_in_place;
@@ -58,6 +59,8 @@ struct History {
     watch: Watch,
     random: SeededRandom,
     seed: u64,
+    /// How many steps are drawn.
+    steps: usize,
     vms: Vec<VmId>,
     /// What they need of their hosts, if those differ.
     needs: Vec<Needs>,
@@ -95,6 +98,7 @@ impl History {
             watch,
             random,
             seed,
+            steps: STEPS,
             vms,
             needs: Vec::new(),
             typed_at: Duration::ZERO,
@@ -269,7 +273,7 @@ async fn history_of(seed: u64, draw: impl AsyncFn(&mut History) -> bool) -> Stri
 
 async fn steps_of(history: History, draw: impl AsyncFn(&mut History) -> bool) -> String {
     live(history, async |history| {
-        for _ in 0..STEPS {
+        for _ in 0..history.steps {
             history.step(&draw).await;
         }
         history.end().await;

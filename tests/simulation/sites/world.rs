@@ -73,6 +73,8 @@ pub struct World {
     /// Those of them that cannot reach each other.
     pub cut_lines: BTreeSet<[usize; 2]>,
     pub net: SimNet,
+    /// The length of a day for the agents, if it is shortened.
+    pub day: Option<Duration>,
     seed: u64,
 }
 
@@ -111,7 +113,7 @@ impl World {
             ground.add_storage(&host.root.join("data"));
         }
         let net = SimNet::new(seed, Weather::CALM);
-        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, seed }
+        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, day: None, seed }
     }
 
     pub fn sites(&self) -> std::ops::Range<usize> {
@@ -149,7 +151,7 @@ impl World {
         let (agent_life, config) = {
             let own = &mut self.hypervisors.lock().hosts[host];
             own.agent_life += 1;
-            (own.agent_life, node_file(node, own))
+            (own.agent_life, node_file(node, own, self.day))
         };
         std::fs::create_dir_all(&config.data_dir).unwrap();
         let random = SeededRandom::named(self.seed, &format!("{} life {agent_life}", node.name));
@@ -250,7 +252,7 @@ impl World {
     }
 }
 
-fn node_file(node: &Node, host: &Host) -> NodeConfig {
+fn node_file(node: &Node, host: &Host, day: Option<Duration>) -> NodeConfig {
     let kind = VmServiceKind::Libvirt(LibvirtConfig { uri: String::new(), networks: [].into() });
     NodeConfig {
         data_dir: host.root.join("data"),
@@ -260,7 +262,7 @@ fn node_file(node: &Node, host: &Host) -> NodeConfig {
             interval: Some(INTERVAL),
             point_interval: Some(4 * INTERVAL),
             minute: Some(MINUTE),
-
+            day,
             ..Testing::default()
         },
         ..config(&node.name, node.address)

@@ -37,7 +37,7 @@ fn a_failback_does_not_overwrite_the_version_that_home_has_started() {
                 let said = answer.stdout + &answer.stderr;
                 assert!(
                     answer.code == Some(3)
-                        && ["failover resolve", "is running", "last ran at"].iter().all(|words| said.contains(words)),
+                        && ["site resolve", "is running", "last ran at"].iter().all(|words| said.contains(words)),
                     "the failback chooses a version: {said}"
                 );
             }

@@ -1,0 +1,166 @@
+//! Only the link fails, and somebody fails over although the VMs keep running at Home.
+
+use std::time::Duration;
+
+use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
+use crate::sites::world::{SiteShape, cap};
+use crate::sites::{History, live};
+
+const WEB: usize = 1;
+
+fn two_sites(seed: u64, home: SiteShape) -> History {
+    History::new(seed, &[home, ONE_HOST], vec![[0, 1]])
+}
+
+impl History {
+    async fn fail_over_without_link(&mut self) {
+        self.cut_link(0, 1);
+        self.pass(A_WHILE).await;
+        self.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
+        self.pass(A_WHILE).await;
+    }
+
+    async fn repair_all(&mut self) {
+        self.repair(1, true).await;
+        self.pass(A_WHILE).await;
+    }
+
+    fn sites_running(&self, vm: usize) -> Vec<usize> {
+        self.hypervisors().running(self.id(vm)).into_iter().map(|host| self.world.nodes[host].site).collect()
+    }
+
+    /// Both sites advise a choice, and refuse a failback.
+    async fn expect_choice(&mut self) {
+        for site in [1, 0] {
+            let answer = self.type_at(self.world.agents_of(site)[0], "site failback --yes", false).await;
+            assert_eq!(answer.failure()["code"], "second_version", "the failback replaces production: {answer:?}");
+            assert!(answer.remedy().contains("site resolve"), "{answer:?}");
+            let status = self.world.read(self.world.agents_of(site)[0], "status").await.to_string();
+            assert!(status.contains("site resolve") && !status.contains("site failback"), "{status}");
+        }
+    }
+}
+
+#[test]
+fn a_failback_does_not_replace_production_that_never_stopped() {
+    tell(1, |seed| async move {
+        live(two_sites(seed, SHARED), async |history| {
+            history.fail_over_without_link().await;
+            // The failback is typed before Home has heard of the failover.
+            history.repair(1, true).await;
+            let answer = history.type_at(3, "site failback --yes", false).await;
+            assert!(answer.code != Some(0), "the failback replaces production: {answer:?}");
+            history.pass(A_WHILE).await;
+            history.expect_choice().await;
+            let plan = history.expect(0, &format!("site resolve --keep {} --dry-run", cap(0)), 0).await;
+            assert!(plan.contains("kept running through the failover") && plan.contains("has run for"), "{plan}");
+            assert_eq!(history.sites_running(DB), [0, 1]);
+
+            history.expect(0, &format!("site resolve --keep {}", cap(0)), 3).await;
+            history.expect(0, &format!("site resolve --keep {} --yes", cap(0)), 0).await;
+            history.end().await;
+            assert_eq!([DB, WEB].map(|vm| history.sites_running(vm)), [[0], [0]]);
+        })
+        .await
+    });
+}
+
+#[test]
+fn the_evidence_survives_a_shutdown_and_each_vm_can_be_kept_at_another_site() {
+    tell(1, |seed| async move {
+        live(two_sites(seed, ONE_HOST), async |history| {
+            history.fail_over_without_link().await;
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.lose(0).await;
+            history.repair_all().await;
+            history.expect_choice().await;
+
+            // The recovery site can still restart its VMs.
+            history.expect(1, "vm stop db", 0).await;
+            history.expect(1, "vm start db", 0).await;
+            history.expect(1, &format!("site resolve --keep {} web --yes", cap(0)), 0).await;
+            history.expect(1, &format!("site resolve --keep {} --yes", cap(1)), 0).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, "vm start web", 0).await;
+            let plan = history.world.read(1, "site failback --dry-run").await;
+            assert!(plan["vms"][0]["point"].is_u64(), "the failback does not use rounds: {plan}");
+            assert!(plan["vms"][0]["loss_seconds"].is_u64(), "the plan says that nothing is lost: {plan}");
+            history.expect(1, "site failback --yes", 0).await;
+            history.end().await;
+            assert_eq!([DB, WEB].map(|vm| history.sites_running(vm)), [[0], [0]]);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_vm_that_outlived_the_agent_is_a_second_version_until_the_failover_is_cancelled() {
+    tell(1, |seed| async move {
+        live(two_sites(seed, ONE_HOST), async |history| {
+            history.world.kill_agent(0).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.repair_all().await;
+            history.expect_choice().await;
+            let plan = history.expect(1, "site cancel --dry-run", 0).await;
+            assert!(plan.contains("kept running through the failover"), "{plan}");
+            history.expect(1, "site cancel --yes", 0).await;
+            history.pass(A_WHILE).await;
+
+            // The verdict does not outlive its failover.
+            history.after_an_outage().await;
+            history.expect(1, "site failback --yes", 0).await;
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn an_old_copy_needs_a_choice_only_after_it_has_run_for_a_day() {
+    const DAY: Duration = Duration::from_secs(150);
+    tell(1, |seed| async move {
+        let mut history = two_sites(seed, ONE_HOST);
+        history.world.day = Some(DAY);
+        live(history, async |history| {
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = true);
+            history.after_an_outage().await;
+            assert_eq!(history.sites_running(DB), [0, 1]);
+            let plan = history.expect(1, "site failback --dry-run", 0).await;
+            assert!(plan.contains(&format!("the version at {} has run for", cap(0))), "{plan}");
+            let said = history.expect(1, &format!("site resolve --keep {} --yes", cap(0)), 3).await;
+            assert!(said.contains("only an old copy"), "{said}");
+
+            history.pass(DAY).await;
+            history.expect_choice().await;
+            history.expect(0, &format!("site resolve --keep {} --yes", cap(1)), 0).await;
+            history.expect(0, "site failback --yes", 0).await;
+            history.end().await;
+        })
+        .await
+    });
+}
+
+#[test]
+fn the_report_of_a_suspect_home_needs_a_confirmation_but_stops_nothing() {
+    tell(1, |seed| async move {
+        live(two_sites(seed, ONE_HOST), async |history| {
+            history.expect(1, &format!("site failover {} --force --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.sites_running(DB), [0, 1]);
+            let plan = history.world.read(1, "site failback --dry-run").await;
+            assert!(plan["warnings"].to_string().contains("may be in production"), "{plan}");
+            assert_eq!((&plan["confirm_with"], &plan["blockers"]), (&cap(1).into(), &serde_json::json!([])));
+            history.expect(1, "site failback --yes", 3).await;
+            history.expect(1, &format!("site failback --name {}", cap(0)), 3).await;
+            history.expect(0, &format!("site resolve --keep {} --yes", cap(0)), 3).await;
+            assert_eq!(history.sites_running(DB), [0, 1]);
+
+            history.expect(1, &format!("site failback --name {}", cap(1)), 0).await;
+            history.end().await;
+            assert_eq!(history.sites_running(DB), [0]);
+        })
+        .await
+    });
+}
