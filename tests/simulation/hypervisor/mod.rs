@@ -80,6 +80,8 @@ pub struct Host {
     /// Counts the lives of its agent. Only the present one is answered.
     pub agent_life: u64,
     pub is_service_down: bool,
+    /// Whether its VM service answers, but is still waiting for libvirt's first list of VMs.
+    pub awaits_vm_list: bool,
     pub is_storage_full: bool,
     /// Whether its guests take until further notice to shut down.
     pub holds_shutdowns: bool,

@@ -155,7 +155,12 @@ impl VmService for Service {
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
-        self.with(|host| Ok(host.domains.values().map(|domain| host.report(domain)).collect()))
+        self.with(|host| {
+            if host.awaits_vm_list {
+                return Err(Refusal::new(Class::Unreachable, "libvirt_silent", "libvirt has not listed its VMs yet"));
+            }
+            Ok(host.domains.values().map(|domain| host.report(domain)).collect())
+        })
     }
 
     async fn apply_settings(&self, _: &SettingsView) -> Result<(), Refusal> {

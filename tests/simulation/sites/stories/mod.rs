@@ -15,6 +15,7 @@ mod second_versions;
 mod stopping;
 mod takeovers;
 mod three_sites;
+mod unlisted_vms;
 
 use std::time::Duration;
 

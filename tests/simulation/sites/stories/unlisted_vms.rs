@@ -1,0 +1,46 @@
+//! A VM service that has not listed its VMs says nothing about which VMs its host has.
+
+use std::fs;
+
+use landfall_replica::folder::run::has_failovers;
+
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use crate::sites::watching::entries;
+use crate::sites::{History, live};
+
+#[test]
+fn leftover_failover_images_are_not_closed_before_the_vms_are_listed() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(2 * A_WHILE).await;
+            let lost = history.lose_host_of_db().await;
+            history.pass(2 * A_WHILE).await;
+
+            // The host first returns without the VM, so that no other task competes with the cleanup later.
+            let db = history.id(DB);
+            let folder = history.hypervisors().hosts[lost].storage().join(db.to_string());
+            let unmounted = history.hypervisors().hosts[lost].root.join("unmounted");
+            let domain = history.hypervisors().hosts[lost].domains.remove(&db).unwrap();
+            fs::rename(&folder, &unmounted).unwrap();
+            history.repair_host(lost).await;
+            history.pass(A_WHILE).await;
+
+            history.world.kill_agent(lost).await;
+            _ = fs::remove_dir_all(&folder);
+            fs::rename(&unmounted, &folder).unwrap();
+            history.hypervisors().hosts[lost].domains.insert(db, domain);
+            history.hypervisors().hosts[lost].awaits_vm_list = true;
+            history.world.start_agent(lost).await;
+            history.pass(2 * A_WHILE).await;
+            assert!(has_failovers(&folder), "the images were closed while a definition refers to them");
+
+            history.hypervisors().hosts[lost].awaits_vm_list = false;
+            history.pass(A_WHILE).await;
+            assert!(!has_failovers(&folder), "the images were never closed");
+            // A branch that is a link counts as in use, and keeps the host from receiving a second copy.
+            assert!(!entries(&folder).iter().any(|entry| entry.is_symlink()));
+        })
+        .await
+    });
+}
