@@ -165,8 +165,9 @@ impl FailedOverVms {
         let Some(replica) = state.replicas.get(&vm).filter(|_| self.has_no_local_run(&state, vm)) else {
             return Ok(());
         };
-        // If the VM is still on this host, `abandoned_runs` must stop it first.
-        if self.node.vms.vm(vm).is_some_and(|report| report.role != VmRole::Replica) {
+        // If the VM is still on this host, `abandoned_runs` must stop it first. Ask the service, because a host that
+        // has just started has no report yet.
+        if self.node.vms.service()?.list_vm(vm).await?.iter().any(|report| report.role != VmRole::Replica) {
             return Ok(());
         }
         let uses = file_uses(&self.node, vm).await?;
