@@ -118,6 +118,11 @@ impl Host {
         self.locked.clear();
     }
 
+    /// Blocks `vm` from starting, as after a failover that the site has forgotten.
+    pub fn add_bar(&mut self, vm: VmId) {
+        self.locked.insert(vm);
+    }
+
     pub fn bars(&self, vm: VmId) -> bool {
         self.locked.contains(&vm)
     }

@@ -44,3 +44,28 @@ fn leftover_failover_images_are_not_closed_before_the_vms_are_listed() {
         .await
     });
 }
+
+#[test]
+fn a_vm_that_may_run_at_another_site_stays_blocked_while_the_vms_are_not_listed() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, "site protect --off", 0).await;
+            let vm = history.hypervisors().create(0, "mail", &["vda"], true);
+            history.pass(A_WHILE / 3).await;
+            history.hypervisors().hosts[0].add_bar(vm);
+            history.pass(A_WHILE / 3).await;
+            assert!(history.hypervisors().hosts[0].bars(vm), "only an operator may lift this block");
+
+            history.hypervisors().hosts[0].awaits_vm_list = true;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.hypervisors().start(0, vm), Err("it is barred".to_owned()));
+
+            // The block ends once the service confirms that the VM is gone.
+            history.hypervisors().undefine(0, vm).unwrap();
+            history.hypervisors().hosts[0].awaits_vm_list = false;
+            history.pass(A_WHILE / 3).await;
+            assert!(!history.hypervisors().hosts[0].bars(vm));
+        })
+        .await
+    });
+}
