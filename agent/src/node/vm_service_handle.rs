@@ -292,12 +292,17 @@ impl VmSide {
         }
     }
 
-    /// Returns this host's VMs, or `None` if there is no valid report.
+    /// Returns this host's VMs, or `None` if they are unknown: there is no valid report, or the service could not list
+    /// its hypervisor's VMs.
     pub fn vms(&self) -> Option<Arc<[VmReport]>> {
-        self.valid_report().map(|report| Arc::clone(&report.vms))
+        let report = self.valid_report()?;
+        // A report has no field for a failed listing, which arrives as an error with an empty list.
+        let may_have_hypervisor = self.abilities.get().is_none_or(|abilities| abilities.defines_vms);
+        let is_unlisted = may_have_hypervisor && report.degraded.is_some() && report.vms.is_empty();
+        (!is_unlisted).then(|| Arc::clone(&report.vms))
     }
 
-    /// Returns this host's VMs in the form sent to other nodes. Empty if there is no valid report.
+    /// Returns this host's VMs in the form sent to other nodes. Empty if they are unknown.
     pub fn local(&self) -> Vec<LocalVm> {
         self.vms().unwrap_or_default().iter().map(local).collect()
     }
@@ -305,14 +310,15 @@ impl VmSide {
     /// Queries the service for this host's VMs, since one may have arrived after the last report. Returns `None` if the
     /// service is unavailable.
     pub async fn query_local_vms(&self) -> Option<Vec<LocalVm>> {
-        let reported_vms = self.vms()?;
+        self.valid_report()?;
+        let reported_vms = || self.vms().map(|vms| vms.iter().map(local).collect::<Vec<_>>());
         // Only a hypervisor's VMs can appear at any moment. A new directory is not a VM until it has been reported.
         if !self.abilities.get().is_some_and(|abilities| abilities.defines_vms) {
-            return Some(reported_vms.iter().map(local).collect());
+            return reported_vms();
         }
         match tokio::time::timeout(LIST_TIMEOUT, self.service.as_ref()?.list()).await {
             Ok(listed) => Some(listed.ok()?.iter().map(local).collect()),
-            Err(_) => (self.state() == VmServiceState::Running).then(|| reported_vms.iter().map(local).collect()),
+            Err(_) => reported_vms().filter(|_| self.state() == VmServiceState::Running),
         }
     }
 
