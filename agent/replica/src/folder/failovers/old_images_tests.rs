@@ -283,3 +283,39 @@ fn a_volume_is_read_back_from_the_disk_and_hashed_again_unless_it_was_held_and_i
     home.volumes = Volumes::default();
     assert!(home.refused().message.contains("was changed"), "between two tries");
 }
+
+/// The `iostats` setting of a loop device, with its earlier value. The setting outlasts the device's attachment.
+struct IoStatistics(String, String);
+
+impl Drop for IoStatistics {
+    fn drop(&mut self) {
+        _ = fs::write(&self.0, &self.1);
+    }
+}
+
+#[test]
+fn a_volume_whose_writes_are_not_counted_is_not_taken_for_unchanged() {
+    let Some(mut home) = Home::new() else { return };
+    let attached = Command::new("losetup").args(["--find", "--show"]).arg(&home.image.path).output();
+    let Some(attached) = attached.ok().filter(|output| output.status.success()) else {
+        return landfall_kit::say_skipped("uncounted volumes", "it needs a loop device");
+    };
+    let device = LoopDevice(String::from_utf8(attached.stdout).unwrap().trim().to_owned());
+    let setting = format!("/sys/block/{}/queue/iostats", &device.0["/dev/".len()..]);
+    let statistics = IoStatistics(setting.clone(), fs::read_to_string(&setting).unwrap());
+    home.image.path = device.0.clone().into();
+    home.leave();
+    home.update().unwrap();
+
+    if fs::write(&statistics.0, "0").is_err() {
+        return landfall_kit::say_skipped("uncounted volumes", "it needs to write to /sys");
+    }
+    home.scribble();
+    let refusal = home.refused();
+    assert!(refusal.message.contains("iostats"), "{refusal}");
+
+    // The counters from before the gap prove nothing once counting resumes.
+    fs::write(&statistics.0, "1").unwrap();
+    let refusal = home.refused();
+    assert!(refusal.message.contains("was changed"), "{refusal}");
+}
