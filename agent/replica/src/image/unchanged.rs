@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,11 +15,14 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, Mode, OFlags, major, minor};
 use rustix::io::Errno;
 
+use super::direct::AlignedBuffer;
 use super::durable::fault;
 use super::indirect::is_indirect;
 use super::nbd::{self, Export, NbdClient};
 use super::qemu::is_device;
+use super::tree::BLOCK_BYTES;
 use super::{FileStamp, links};
+use crate::codes;
 use crate::evidence::IN_USE;
 
 /// Volumes held open exclusively, so that nothing on this host can mount them. Dropping the last clone releases them.
@@ -53,11 +56,44 @@ impl Volume {
     /// as `dd`, which an exclusive open does not stop.
     fn write_counters(&self) -> Option<String> {
         self.file.sync_all().ok()?;
-        let device = self.file.metadata().ok()?.rdev();
-        let counts = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device))).ok()?;
+        let counts = fs::read_to_string(sysfs_folder(&self.file)?.join("stat")).ok()?;
         let counts: Vec<&str> = counts.split_whitespace().collect();
         Some(format!("{} {}", counts.get(6)?, counts.get(13).unwrap_or(&"")))
     }
+}
+
+fn sysfs_folder(device: &File) -> Option<PathBuf> {
+    let number = device.metadata().ok()?.rdev();
+    Some(format!("/sys/dev/block/{}:{}", major(number), minor(number)).into())
+}
+
+/// Fails if the kernel's counters stand still for `device`, which is the open volume at `path`.
+fn ensure_writes_are_counted(path: &Path, device: &File) -> Result<(), Refusal> {
+    let Some(folder) = sysfs_folder(device) else { return Ok(()) };
+    // A partition follows the setting of its disk.
+    let setting = folder.join(if folder.join("partition").exists() { "../queue/iostats" } else { "queue/iostats" });
+    if !fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "0") {
+        return Ok(());
+    }
+    // Some drivers count regardless of the setting. A read shows that without changing the volume.
+    let sectors_read = || fs::read_to_string(folder.join("stat")).ok()?.split_whitespace().nth(2).map(str::to_owned);
+    let before = sectors_read();
+    let direct = File::options().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path);
+    let mut block = AlignedBuffer::default();
+    direct
+        .and_then(|file| file.read_at(block.slice_mut(BLOCK_BYTES as usize), 0))
+        .map_err(|error| fault("read", path, &error))?;
+    if sectors_read() != before {
+        return Ok(());
+    }
+    // The command is part of the message, because a plan that falls back to a new image shows no remedy.
+    let message = format!(
+        "the volume {} has its I/O statistics turned off, so writes by other programs cannot be detected (run `echo 1 \
+         > {}` to turn them on)",
+        quoted(&path.to_string_lossy()),
+        setting.display()
+    );
+    Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message))
 }
 
 impl Volumes {
@@ -77,11 +113,16 @@ impl Volumes {
         self.0.lock().exports.get(path).map(|served| served.export.clone())
     }
 
-    /// Opens the volumes of the image at `path` exclusively. Fails if a volume is mounted or is part of another device.
+    /// Opens the volumes of the image at `path` exclusively. Fails if a volume is mounted or is part of another device,
+    /// or if the kernel does not count its writes.
     pub fn hold(&mut self, path: &Path) -> Result<(), Refusal> {
         let mut volumes = self.0.lock();
         for path in links::written(path)?.into_iter().filter(|path| is_device(path)) {
-            if volumes.devices.contains_key(&path) {
+            if let Some(volume) = volumes.devices.get_mut(&path) {
+                if let Err(why) = ensure_writes_are_counted(&path, &volume.file) {
+                    volume.recorded_writes = None;
+                    return Err(why);
+                }
                 continue;
             }
             let file = match rustix::fs::open(&path, OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()) {
@@ -91,7 +132,9 @@ impl Volumes {
                 }
                 opened => opened.map_err(|error| fault("open", &path, &error.into()))?,
             };
-            volumes.devices.insert(path, Volume { file: file.into(), recorded_writes: None });
+            let file = File::from(file);
+            ensure_writes_are_counted(&path, &file)?;
+            volumes.devices.insert(path, Volume { file, recorded_writes: None });
         }
         Ok(())
     }
