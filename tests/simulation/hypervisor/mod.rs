@@ -83,6 +83,10 @@ pub struct Host {
     /// Whether its VM service answers, but is still waiting for libvirt's first list of VMs.
     pub awaits_vm_list: bool,
     pub is_storage_full: bool,
+    /// Whether a search for the files in use waits after reading the definitions, as it does for a hung mount.
+    pub holds_file_searches: bool,
+    /// Whether a search has had to wait.
+    pub has_held_file_search: bool,
     /// Whether its guests take until further notice to shut down.
     pub holds_shutdowns: bool,
     /// Whether its guests write only when they start or shut down.

@@ -410,7 +410,14 @@ impl VmService for Service {
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
-        self.with(|host| host.uses())
+        let uses = self.with(|host| {
+            host.has_held_file_search |= host.holds_file_searches;
+            host.uses()
+        })?;
+        while self.with(|host| Ok(host.holds_file_searches))? {
+            sleep(CALL).await;
+        }
+        Ok(uses)
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {

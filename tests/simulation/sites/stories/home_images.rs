@@ -2,6 +2,7 @@
 
 use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
 use crate::hypervisor::Definition;
+use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 #[test]
@@ -70,6 +71,38 @@ fn a_failback_leaves_an_image_alone_that_a_vm_on_another_host_uses() {
             let before = std::fs::read(&used).unwrap();
             let said = history.expect(1, "site failback --yes", 0).await;
             assert!(std::fs::read(&used).unwrap() == before && !history.images_of_db().contains(&used), "{said}");
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_failback_through_a_replica_finds_a_vm_that_is_defined_during_its_search() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, db) = (history.host_of_db(), history.id(DB));
+            let disks = history.hypervisors().hosts[host].domains[&db].definition.disks.clone();
+            let used = history.images_of_db();
+            let read = || used.iter().map(|image| std::fs::read(image).unwrap()).collect::<Vec<_>>();
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.begin_rounds().await;
+
+            // The last search before the images are written follows the shutdown.
+            history.hypervisors().hosts[host].holds_file_searches = true;
+            history.hold_shutdowns(false);
+            let is_searching = |history: &History| history.hypervisors().hosts[host].has_held_file_search;
+            assert!(history.wait_until(2 * A_WHILE, is_searching).await);
+            history.pass(A_WHILE / 2).await;
+            let other = history.other_host(host);
+            let id = landfall_proto::id::VmId(uuid::Uuid::from_u128(7));
+            history.hypervisors().define(other, Definition { id, name: "clone".to_owned(), disks, autostart: false });
+            let before = read();
+            history.hypervisors().hosts[host].holds_file_searches = false;
+
+            assert!(history.wait_until(4 * A_WHILE, |history| history.hypervisors().hosts[host].runs(db)).await);
+            assert!(read() == before, "an image of the clone was overwritten");
+            assert!(history.images_of_db().iter().all(|image| !used.contains(image)));
         })
         .await
     });
