@@ -6,7 +6,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{PointName, PromotionId};
 
+use crate::folder::export::Progress;
 pub use crate::folder::fold_counter::{FoldCounter, count_folds};
+use crate::folder::old_images::{OldImages, Writing};
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
@@ -22,6 +24,11 @@ pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
     // The folder is renamed twice. Checking its names in the order of the renames cannot miss it.
     let is_partial = |test| folder.join(partial_name(id, test)).exists();
     is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
+}
+
+/// Runs the checks with which [`OldImages::update`] begins, and writes nothing. Performs blocking I/O.
+pub fn check_old_images(old: &mut OldImages, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
+    old.check(writing, progress)
 }
 
 /// Lists the recovery point `from` again as the newest, with the given `number` and time. Idempotent. Performs blocking

@@ -5,13 +5,14 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{DiskSpec, PromotionId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
-use landfall_replica::evidence::{ONLY_COPY, Uses};
+use landfall_replica::evidence::{IN_USE, ONLY_COPY, Uses};
 use landfall_replica::folder::old_images::{OldImages, Writing};
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::folder::{PinnedPoint, PointsDisk};
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, room};
+use landfall_replica::internal::check_old_images;
 use landfall_store::State;
 use landfall_vm::service::Terms;
 use landfall_vm::site::Reservation;
@@ -269,7 +270,8 @@ impl Failbacks {
         let service = self.node.vms.service()?;
         let terms = self.local.start_terms(replica).await?;
         let PlannedWrite { plan, uses, volumes } = planned;
-        let mut images: Vec<Image> = plan.overwritten_images().cloned().collect();
+        let all_images: Vec<Image> = plan.overwritten_images().cloned().collect();
+        let mut images = all_images.clone();
         let growth = blocking(move || ReservedGrowth::reserve(&plan)).await?;
         // New images need no reservation, because no VM definition refers to them yet.
         let new = source.old.new_images();
@@ -283,16 +285,50 @@ impl Failbacks {
             Ok(()) => self.disks.open_for_writing(vm, &images, &terms, volumes).await,
             Err(why) => Err(why),
         };
-        let written = match opened {
+        let (source, checked) = match opened {
+            Ok(volumes) => self.check_images(vm, pass, source, uses, volumes).await?,
+            Err(why) => (source, Err(why.into())),
+        };
+        let written = match checked {
             Ok(volumes) => {
+                // Search again: the plan may have waited for a hung mount, and the check can take hours.
+                let uses = self.disks.search_uses(vm, all_images).await;
                 let this = self.clone();
                 let pass = pass.clone();
                 blocking(move || Ok(this.copy_changes(vm, &pass, source, &uses, volumes, growth))).await?
             }
-            Err(why) => PassResult { old: source.old, outcome: Err(why.into()) },
+            Err(why) => PassResult { old: source.old, outcome: Err(why) },
         };
         let release_result = self.release_complete_images(vm, pass, &written, shared, terms).await;
         written.outcome.and(release_result.map_err(WriteError::from))
+    }
+
+    /// Verifies that the images may be overwritten, and returns `volumes` if so.
+    async fn check_images(
+        &self,
+        vm: VmId,
+        pass: &WritePass,
+        mut source: WriteSource,
+        uses: Uses,
+        mut volumes: Volumes,
+    ) -> Result<(WriteSource, Result<Volumes, WriteError>), Refusal> {
+        let this = self.clone();
+        let pass = pass.clone();
+        blocking(move || {
+            this.disks.update_state(vm, |write_state| {
+                write_state.status.written_percent = write_state.status.written_percent.max(Some(0))
+            });
+            let mut progress =
+                |_: u64| if pass.is_wanted(&this.node.state(), vm) { Ok(()) } else { Err(run_ended_error()) };
+            let mut writing = Writing { to: &source.to, earlier: &source.earlier, uses: &uses, volumes: &mut volumes };
+            let outcome = match check_old_images(&mut source.old, &mut writing, &mut progress) {
+                Ok(()) => Ok(volumes),
+                Err(why) if why.code == codes::ENDED => Err(WriteError::RunEnded),
+                Err(why) => Err(WriteError::Refused(why)),
+            };
+            Ok((source, outcome))
+        })
+        .await
     }
 
     /// Copies the changed blocks into the images and reports progress. Performs blocking I/O.
@@ -338,6 +374,8 @@ impl Failbacks {
                 Ok(())
             }
             Err(_) if has_run_ended => Err(WriteError::RunEnded),
+            // The plan did not know this user. Retry, because the next plan gives the disk a new image.
+            Err(why) if why.code == IN_USE => Err(WriteError::Refused(Refusal { class: Class::Failed, ..why })),
             Err(why) => Err(WriteError::Refused(why)),
         };
         PassResult { old, outcome }

@@ -203,6 +203,13 @@ impl OwnImages {
         Ok(volumes)
     }
 
+    /// Returns the current users of this host's files other than `vm`, including other hosts' users of `images`.
+    pub(super) async fn search_uses(&self, vm: VmId, images: Vec<Image>) -> Uses {
+        let (uses, remote) = tokio::join!(file_uses_by_others(&self.node, vm), self.remote_uses(vm, images.clone()));
+        let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
+        blocking(move || with_neighbours(uses, &images)).await
+    }
+
     /// Locks `vm`, blocks all VMs of the site from using the images on behalf of the operation `token`, and opens them.
     /// Fails if another VM uses an image. `volumes` are the volumes still held from an earlier write.
     pub(in crate::failover::own_disks) async fn hold_images(
@@ -214,11 +221,9 @@ impl OwnImages {
     ) -> Result<(Uses, Volumes), Refusal> {
         let Reservation { images, terms } = &reservation;
         self.local.lock(vm, true).await?;
-        let (uses, remote) = tokio::join!(file_uses_by_others(&self.node, vm), self.remote_uses(vm, images.clone()));
-        let uses = uses.and_then(|uses| Ok([uses, remote?.uses].concat()));
+        let uses = self.search_uses(vm, images.clone()).await;
         let held_images = images.clone();
         let (uses, volumes) = blocking(move || {
-            let uses = with_neighbours(uses, &held_images);
             let disks = held_images.iter().map(|image| DiskSpec { target: image.target.clone(), bytes: image.bytes });
             refuse_unfit(&held_images, &Vec::from_iter(disks), &uses, &mut volumes).map(|()| (uses, volumes))
         })

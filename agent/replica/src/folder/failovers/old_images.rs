@@ -276,9 +276,8 @@ impl OldImages {
         Some(self.images.iter().find(|old| old.image.target == *target)?.holds?.0)
     }
 
-    /// Writes the ranges that differ from the target point into the images. `progress` receives a percentage and can
-    /// abort. If there is no evidence that an image may be overwritten, the error's field names the disk.
-    pub fn update(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
+    /// Fails unless all images may be overwritten. The first call can take hours, and later ones reuse its results.
+    pub(crate) fn check(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
         let to = writing.to.entry();
         let disks: Vec<_> =
             to.disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes }).collect();
@@ -290,12 +289,22 @@ impl OldImages {
             }
             self.unverified = None;
         }
+        for at in 0..self.images.len() {
+            if to.disk(&self.images[at].image.target).is_some() {
+                self.overwrite_evidence(at, writing, &mut |_| progress(0))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the ranges that differ from the target point into the images. `progress` receives a percentage and can
+    /// abort. If there is no evidence that an image may be overwritten, the error's field names the disk.
+    pub fn update(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
+        // Check all images before writing any, so that a VM that cannot return keeps its images unchanged.
+        self.check(writing, progress)?;
+        let to = writing.to.entry();
         let pending = (0..).zip(&self.images).filter_map(|(at, old)| Some((at, to.disk(&old.image.target)?)));
         let pending: Vec<(usize, &DiskEntry)> = pending.collect();
-        // Check all images before writing any, so that a VM that cannot return keeps its images unchanged.
-        for (at, _) in &pending {
-            self.overwrite_evidence(*at, writing, &mut |_| progress(0))?;
-        }
         let total_bytes = pending.iter().map(|(_, disk)| disk.bytes).sum::<u64>().max(1);
         let mut done = 0;
         for (at, disk) in pending {
