@@ -85,6 +85,8 @@ pub struct Host {
     pub is_storage_full: bool,
     /// Whether a search for the files in use waits after reading the definitions, as it does for a hung mount.
     pub holds_file_searches: bool,
+    /// Whether a search for the files in use fails, as it does while libvirt restarts.
+    pub fails_file_searches: bool,
     /// Whether a search has had to wait.
     pub has_held_file_search: bool,
     /// Whether its guests take until further notice to shut down.
@@ -129,6 +131,11 @@ impl Host {
 
     pub fn bars(&self, vm: VmId) -> bool {
         self.locked.contains(&vm)
+    }
+
+    /// Blocks every start from `image`, as a failback of `vm` does before it writes.
+    pub fn add_reservation(&mut self, vm: VmId, image: PathBuf) {
+        self.reserved.entry(vm).or_default().push(image);
     }
 
     pub fn has_reserved(&self, vm: VmId) -> bool {

@@ -411,6 +411,9 @@ impl VmService for Service {
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
         let uses = self.with(|host| {
+            if host.fails_file_searches {
+                return Err(Refusal::new(Class::Unreachable, "libvirt_silent", "libvirt does not answer"));
+            }
             host.has_held_file_search |= host.holds_file_searches;
             host.uses()
         })?;

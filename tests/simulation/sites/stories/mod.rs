@@ -1,6 +1,7 @@
 //! Fixed histories, for what a random one does not ask or seldom meets: which host, which images, which words.
 
 mod going_back;
+mod half_written;
 mod home_images;
 mod hosts;
 mod old_copies;

@@ -1,0 +1,53 @@
+//! An image that a failback left half written stays blocked until it is known to be complete, or has been renamed.
+
+use std::fs;
+use std::path::PathBuf;
+
+use landfall_proto::model::PromotionId;
+use landfall_replica::image::ImageFormat;
+use serde_json::json;
+
+use super::{A_WHILE, DB, ONE_HOST, tell};
+use crate::sites::{History, live};
+
+impl History {
+    /// Leaves on Home's host what an interrupted failback of the database does. Returns the image and its record.
+    fn leave_half_written_image(&self, left_by: PromotionId) -> (PathBuf, PathBuf) {
+        let db = self.id(DB);
+        let image = self.hypervisors().hosts[0].images.join("old.raw");
+        let folder = self.hypervisors().hosts[0].storage().join(db.to_string());
+        let described = json!({ "target": "vda", "path": image, "format": ImageFormat::Raw, "bytes": 512 });
+        let images = json!([{ "image": described, "holds": null }]);
+        // A JSON value cannot hold the ID's 128 bits.
+        let content = format!(r#"{{"left_by":{},"unheld":null,"is_held":true,"images":{images}}}"#, left_by.0);
+        let record = folder.join("old-images");
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(&image, [0_u8; 512]).unwrap();
+        fs::write(&record, content).unwrap();
+        self.hypervisors().hosts[0].add_reservation(db, image.clone());
+        (image, record)
+    }
+
+    fn is_image_blocked(&self) -> bool {
+        let db = self.id(DB);
+        self.hypervisors().hosts[0].has_reserved(db)
+    }
+}
+
+#[test]
+fn an_abandoned_image_stays_blocked_until_its_users_are_known() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            // The VM is back at home on other images, so no failback will complete this one.
+            history.hypervisors().hosts[0].fails_file_searches = true;
+            let (image, _) = history.leave_half_written_image(PromotionId(1));
+            history.pass(A_WHILE / 2).await;
+            assert!(history.is_image_blocked(), "a VM could start from the half-written image");
+
+            history.hypervisors().hosts[0].fails_file_searches = false;
+            assert!(history.wait_until(4 * A_WHILE, |history| !history.is_image_blocked()).await);
+            assert!(!image.exists() && image.with_extension("raw.half-written").exists());
+        })
+        .await
+    });
+}
