@@ -161,7 +161,8 @@ impl Failover {
     async fn abandon_images(&self, vm: VmId, old: OldImages) -> Result<(), Refusal> {
         // If the VM is back at this site and uses one of these paths, the file is a new image and must stay.
         let is_home = self.node.state().vm(vm).primary.is_some() || self.node.state().vm(vm).is_failed_over();
-        let uses = if is_home { file_uses(&self.node, vm).await } else { Ok(Vec::new()) };
+        // Fail while the users are unknown. Otherwise every image would keep its name and lose its block.
+        let uses = Ok(if is_home { file_uses(&self.node, vm).await? } else { Vec::new() });
         let images = blocking(move || {
             let mut images = old.unfinished();
             images.retain(|image| refuse_used(&image.path, &uses, |_| true).is_ok());
