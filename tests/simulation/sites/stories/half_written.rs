@@ -8,6 +8,7 @@ use landfall_replica::image::ImageFormat;
 use serde_json::json;
 
 use super::{A_WHILE, DB, ONE_HOST, tell};
+use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 impl History {
@@ -47,6 +48,41 @@ fn an_abandoned_image_stays_blocked_until_its_users_are_known() {
             history.hypervisors().hosts[0].fails_file_searches = false;
             assert!(history.wait_until(4 * A_WHILE, |history| !history.is_image_blocked()).await);
             assert!(!image.exists() && image.with_extension("raw.half-written").exists());
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_half_written_image_stays_blocked_while_its_record_cannot_be_read() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            let left_by = history.world.state(0).unwrap().left_by(history.id(DB)).unwrap();
+            let (_, record) = history.leave_half_written_image(left_by);
+            history.pass(A_WHILE / 3).await;
+            assert!(history.is_image_blocked(), "a failback can still complete the image");
+
+            let folder = record.parent().unwrap().to_owned();
+            let unmounted = history.hypervisors().hosts[0].root.join("unmounted");
+            history.world.kill_agent(0).await;
+            fs::rename(&folder, &unmounted).unwrap();
+            history.world.start_agent(0).await;
+            history.pass(A_WHILE).await;
+            assert!(history.is_image_blocked(), "the block ended while the storage was not mounted");
+
+            history.world.kill_agent(0).await;
+            _ = fs::remove_dir_all(&folder);
+            fs::rename(&unmounted, &folder).unwrap();
+            fs::write(&record, "{").unwrap();
+            history.world.start_agent(0).await;
+            history.pass(A_WHILE).await;
+            assert!(history.is_image_blocked(), "the block ended while the record was damaged");
+
+            // A replica without a record shows that no image is being written.
+            fs::remove_file(&record).unwrap();
+            assert!(history.wait_until(2 * A_WHILE, |history| !history.is_image_blocked()).await);
         })
         .await
     });
