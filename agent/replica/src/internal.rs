@@ -8,7 +8,8 @@ use landfall_proto::model::{PointName, PromotionId};
 
 use crate::folder::export::Progress;
 pub use crate::folder::fold_counter::{FoldCounter, count_folds};
-use crate::folder::old_images::{OldImages, Writing};
+use crate::folder::layout::MANIFEST;
+use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
@@ -24,6 +25,12 @@ pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
     // The folder is renamed twice. Checking its names in the order of the renames cannot miss it.
     let is_partial = |test| folder.join(partial_name(id, test)).exists();
     is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
+}
+
+/// Returns true if the replica in `folder` is available and has no [`OldImages`] record, not even an unreadable one.
+/// Performs blocking I/O.
+pub fn has_no_old_images(folder: &Path) -> bool {
+    folder.join(MANIFEST).exists() && folder.join(RECORD_FILE).try_exists().is_ok_and(|exists| !exists)
 }
 
 /// Runs the checks with which [`OldImages::update`] begins, and writes nothing. Performs blocking I/O.

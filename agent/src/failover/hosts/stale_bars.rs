@@ -19,6 +19,7 @@ use landfall_proto::refusal::quoted;
 use landfall_replica::evidence::refuse_used;
 use landfall_replica::folder::old_images::OldImages;
 use landfall_replica::image::{Image, durable};
+use landfall_replica::internal::has_no_old_images;
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{Terms, VmRole};
@@ -94,6 +95,10 @@ impl Failover {
         let is_being_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
         for vm in bars.reserved.into_iter().filter(|vm| remote_bar(vm).is_none() && !is_being_restored(vm)) {
             let Ok(old) = self.disks.old_images(vm).await else { continue };
+            if old.is_none() && self.may_have_unread_record(vm).await {
+                notes.insert(vm, unread_record_note(vm));
+                continue;
+            }
             match old.filter(|old| can_still_fail_back(&state, vm, old.left_by)).map(|old| old.unfinished()) {
                 Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
                 Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written_note(&state, vm, &images)),
@@ -137,12 +142,29 @@ impl Failover {
         Ok(())
     }
 
+    /// Returns true if `vm` can still fail back through its replica on this host, and that replica's folder does not
+    /// rule out a record of half-written images. The storage may be unmounted, or the record damaged.
+    async fn may_have_unread_record(&self, vm: VmId) -> bool {
+        let state = self.node.state();
+        let can_fail_back = state.left_by(vm).is_some_and(|left_by| can_still_fail_back(&state, vm, left_by));
+        let Some(replica) = state.replicas.get(&vm).filter(|replica| can_fail_back && replica.holder == self.node.me)
+        else {
+            return false;
+        };
+        let Ok(folder) = self.replicas.folder(&replica.storage, vm) else { return true };
+        blocking(move || Ok(!has_no_old_images(&folder))).await.unwrap_or(true)
+    }
+
     async fn remove_stale_reservation(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         if self.node.state().site.is_being_restored(vm) {
             return Ok(());
         }
-        if let Some(old) = self.disks.old_images(vm).await?.filter(|old| !old.unfinished().is_empty()) {
+        let old = self.disks.old_images(vm).await?;
+        if old.is_none() && self.may_have_unread_record(vm).await {
+            return Ok(());
+        }
+        if let Some(old) = old.filter(|old| !old.unfinished().is_empty()) {
             if can_still_fail_back(&self.node.state(), vm, old.left_by) {
                 return Ok(());
             }
@@ -203,6 +225,20 @@ fn half_written_note(state: &State, vm: VmId, images: &[Image]) -> Note {
         format_paths(images)
     );
     Note { vm, code: HALF_WRITTEN_CODE.to_owned(), message, remedy }
+}
+
+fn unread_record_note(vm: VmId) -> Note {
+    Note {
+        vm,
+        code: HALF_WRITTEN_CODE.to_owned(),
+        message: "a failback may have left the VM's old images half written. The file `old-images` in its replica's \
+             directory cannot be read, so VMs stay blocked from starting from those images"
+            .to_owned(),
+        remedy: format!(
+            "mount or repair the replica's storage on this host. If the file is lost, run `landfall vm disable {vm}` \
+             at this site to lift the block, and do not start a VM from the old images"
+        ),
+    }
 }
 
 fn half_restored_note(vm: VmId) -> Note {

@@ -30,7 +30,7 @@ use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
 use crate::image::{FileStamp, Image, ImageFormat, Source, links, mounts};
 
-const RECORD_FILE: &str = "old-images";
+pub(crate) const RECORD_FILE: &str = "old-images";
 
 /// The record of the images that a VM left behind on this node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
