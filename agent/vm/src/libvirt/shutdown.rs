@@ -137,7 +137,7 @@ impl Obstacles {
             let may_move = |role| matches!(role, VmRole::Primary | VmRole::FailedOver);
             let ids = catalog.all().into_iter().filter(|entry| may_move(entry.domain.role));
             let ids: Vec<VmId> = ids.map(|entry| entry.domain.id).collect();
-            if let Ok(mut obstacles) = find_obstacles(host, &ids).await {
+            if let Ok(mut obstacles) = find_obstacles(&host.virsh, &ids).await {
                 obstacles.retain(|note| note.code != MIGRATED_AWAY);
                 *self.0.lock() = obstacles;
             }
@@ -153,7 +153,7 @@ impl Obstacles {
 }
 
 /// Queries libvirt for the current obstacles to a planned failover of `vms`.
-pub(super) async fn find_obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
+pub(super) async fn find_obstacles(virsh: &Virsh, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
     let ids: Vec<(VmId, String)> = vms.iter().map(|vm| (*vm, vm.to_string())).collect();
     let mut notes = Vec::new();
     for batch in ids.chunks(MAX_VMS_PER_CALL) {
@@ -169,7 +169,7 @@ pub(super) async fn find_obstacles(host: &Host, vms: &[VmId]) -> Result<Vec<Note
         let commands: Vec<Vec<&str>> = commands.collect();
         let commands: Vec<&[&str]> = commands.iter().map(Vec::as_slice).collect();
         // A VM that has disappeared yields empty output.
-        let (answers, _) = host.virsh.each_undiagnosed(ASK, &commands).await?;
+        let (answers, _) = virsh.each_undiagnosed(ASK, &commands).await?;
         for ((vm, _), answers) in batch.iter().zip(answers.chunks(4)) {
             if let [information, state, live, persistent] = answers {
                 notes.extend(state_obstacle(*vm, information, state.trim()));
@@ -241,7 +241,32 @@ fn disk_obstacles(vm: VmId, live: &str, persistent: &str) -> Vec<Note> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_failed_query_means_no_obstacle_only_if_the_vm_is_gone() {
+        let folder = tempfile::tempdir().unwrap();
+        let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
+        for (name, defined, is_known) in [("defined", vm.to_string(), false), ("gone", String::new(), true)] {
+            // The four queries fail, as when libvirt restarts. The lists of running and defined VMs then succeed.
+            let script = format!(
+                r#"#!/bin/sh
+case "$*" in
+*dominfo*) printf '\036\036\036'; echo 'error: Disconnected from qemu:///system' >&2; exit 1;;
+*) printf '\036%s' '{defined}';;
+esac
+"#
+            );
+            let program = folder.path().join(name);
+            fs::write(&program, script).unwrap();
+            fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+            let found = find_obstacles(&Virsh::with_program(program.to_str().unwrap()), &[vm]).await;
+            assert_eq!(found.ok().map(|notes| notes.len()), is_known.then_some(0), "{name}");
+        }
+    }
 
     /// The other states are in `tests/libvirt/states.rs`: this one takes a guest that writes.
     #[test]
