@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
-use super::daemon::virsh::{ASK, CHANGE, MIGRATED, Virsh};
+use super::daemon::virsh::{ASK, CHANGE, MIGRATED, Trouble, Virsh};
 use super::domain::Domain;
 use super::host::{Host, output_field};
 use super::machine::Definitions;
@@ -168,8 +168,12 @@ pub(super) async fn find_obstacles(virsh: &Virsh, vms: &[VmId]) -> Result<Vec<No
         });
         let commands: Vec<Vec<&str>> = commands.collect();
         let commands: Vec<&[&str]> = commands.iter().map(Vec::as_slice).collect();
-        // A VM that has disappeared yields empty output.
-        let (answers, _) = virsh.each_undiagnosed(ASK, &commands).await?;
+        let (answers, failure) = virsh.each(ASK, &commands).await?;
+        // A failed query yields empty output, which rules out an obstacle only if the VM has disappeared.
+        let is_incomplete = answers.iter().any(|answer| answer.trim().is_empty());
+        if let Some(failure) = failure.filter(|failure| is_incomplete && failure.trouble != Trouble::NoDomain) {
+            return Err(failure.into());
+        }
         for ((vm, _), answers) in batch.iter().zip(answers.chunks(4)) {
             if let [information, state, live, persistent] = answers {
                 notes.extend(state_obstacle(*vm, information, state.trim()));
