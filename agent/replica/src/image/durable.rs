@@ -129,6 +129,13 @@ pub(crate) fn none_if_missing<T>(action: &str, path: &Path, outcome: io::Result<
     }
 }
 
+/// Opens a directory for listing. Tests can make this fail.
+pub(crate) fn read_folder(folder: &Path) -> io::Result<fs::ReadDir> {
+    #[cfg(test)]
+    faults::listing()?;
+    fs::read_dir(folder)
+}
+
 /// Opens `path` for reading. Returns `None` if the file does not exist.
 pub fn open_if_there(path: &Path) -> Result<Option<File>, Refusal> {
     none_if_missing("open", path, File::open(path))
@@ -261,6 +268,7 @@ pub(crate) mod faults {
         static FAIL_FROM: Cell<Option<u64>> = const { Cell::new(None) };
         static KILL_AT: Cell<Option<u64>> = const { Cell::new(None) };
         static OUTSIDE: Cell<bool> = const { Cell::new(false) };
+        static FAILS_LISTINGS: Cell<bool> = const { Cell::new(false) };
         static NUMBER: Cell<i32> = const { Cell::new(0) };
         static NAMES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     }
@@ -284,6 +292,18 @@ pub(crate) mod faults {
         let done = work();
         OUTSIDE.set(false);
         done
+    }
+
+    /// Runs `work` while directories cannot be listed. Other steps are not affected.
+    pub(crate) fn without_listings<T>(work: impl FnOnce() -> T) -> T {
+        FAILS_LISTINGS.set(true);
+        let done = work();
+        FAILS_LISTINGS.set(false);
+        done
+    }
+
+    pub(super) fn listing() -> io::Result<()> {
+        if FAILS_LISTINGS.get() { Err(rustix::io::Errno::MFILE.into()) } else { Ok(()) }
     }
 
     fn taken_as(name: String) -> io::Result<()> {

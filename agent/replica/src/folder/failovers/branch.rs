@@ -118,7 +118,7 @@ fn folder_name(id: PromotionId) -> String {
 }
 
 fn list_names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let entries = durable::read_folder(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::folder::copying::import::Import;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
+use crate::image::durable::faults;
 
 const RUN: PromotionId = PromotionId(0xabc);
 const OTHER: PromotionId = PromotionId(0xdef);
@@ -95,4 +96,35 @@ fn a_copy_that_takes_the_place_of_the_replica_leaves_its_branches_beside_it() {
     assert!(!remove_from(&here, RUN, &evidence).unwrap());
     assert_eq!((former_folders(&here).len(), store.branches().len()), (0, 0));
     check_points(&store, &site.primary.history);
+}
+
+#[test]
+fn a_copy_does_not_replace_a_folder_whose_branches_cannot_be_listed() {
+    let mut site = Site::new();
+    let mut store = site.with_branch();
+    let (here, there) = (site.replica(), site.folder.path().join("there"));
+    fs::create_dir(&there).unwrap();
+    copied(&mut store, &there.join("r"));
+    drop(store);
+    let mut elsewhere = ReplicaStore::open(&there.join("r"), VM).unwrap();
+    let mut source = elsewhere.copy_source(false).unwrap();
+    let mut import = Import::begin(&here, VM, source.listing().clone()).unwrap();
+    while let Some(step) = import.next_step() {
+        import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
+    }
+    let finished = faults::without_listings(|| import.finish());
+    assert_eq!(all_of(&here), [RUN], "the branch was deleted with the old folder");
+    assert!(finished.is_err());
+}
+
+#[test]
+fn a_branch_keeps_its_point_if_it_cannot_be_listed_at_a_restart() {
+    let mut site = Site::new();
+    drop(site.with_branch());
+    let replica = site.replica();
+    let open = || ReplicaStore::open(&replica, VM);
+    let mut store = faults::without_listings(open).or_else(|_| open()).unwrap();
+    store.set_recovery_points(1).unwrap();
+    site.point(&mut store);
+    assert_eq!(listed(&store)[0], 1, "the point below the branch was pruned");
 }
