@@ -28,7 +28,7 @@ use super::check::CopyVerifier;
 use crate::codes;
 use crate::folder::chains::chain;
 use crate::folder::damage::proofs::{Damage, Proofs};
-use crate::folder::failovers::branch::{branches_in, ensure_no_vm_images, new_former_path};
+use crate::folder::failovers::branch::{ensure_no_vm_images, list_branches, new_former_path};
 use crate::folder::failovers::old_images;
 use crate::folder::failovers::run::remove_folder;
 use crate::folder::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
@@ -300,7 +300,7 @@ impl Import {
         let _lock = FolderLock::acquire(&Layout::new(to))?;
         ensure_no_vm_images(to)?;
         old_images::copy_record(to, from)?;
-        if !branches_in(to).is_empty() {
+        if !list_branches(to)?.is_empty() {
             // Branches must survive, and they need the old folder's files. The two renames are not atomic, but an
             // importing node does not count as an up-to-date copy yet, so a crash between them only repeats the import.
             let former_folder = new_former_path(to);

@@ -18,12 +18,14 @@ use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
-use super::run::{has_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name};
+use super::run::{
+    check_for_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name,
+};
 use crate::evidence::{self, Data, Evidence, Uses};
 use crate::folder::layout::Layout;
 use crate::folder::pins::{BranchPin, FolderLock, Shared};
 use crate::folder::store::ReplicaStore;
-use crate::image::durable::{self, fault};
+use crate::image::durable::{self, fault, none_if_missing};
 
 /// The name prefix of a branch folder.
 const BRANCH_PREFIX: &str = "branch-";
@@ -91,7 +93,8 @@ pub(in crate::folder) fn branch_folder(replica: &Path, id: PromotionId) -> PathB
 
 /// Fails if a VM's definition may refer to images in the replica `folder`, which then must not be replaced.
 pub(in crate::folder) fn ensure_no_vm_images(folder: &Path) -> Result<(), Refusal> {
-    if !has_failovers(folder) && !branches_in(folder).into_iter().any(|id| folder.join(folder_name(id)).is_symlink()) {
+    let is_in_place = |id| folder.join(folder_name(id)).is_symlink();
+    if !check_for_failovers(folder)? && !list_branches(folder)?.into_iter().any(is_in_place) {
         return Ok(());
     }
     let message = format!("{} contains disk images that a VM may still be using", quoted(&folder.to_string_lossy()));
@@ -104,7 +107,7 @@ pub(in crate::folder) type Branches = BTreeMap<PromotionId, Option<BranchPin>>;
 
 /// Finds the branches in a replica's folder and retains their base points.
 pub(in crate::folder) fn load_branches(shared: &Arc<Shared>) -> Result<Branches, Refusal> {
-    let ids = branches_in(shared.layout.folder());
+    let ids = list_branches(shared.layout.folder())?;
     ids.into_iter().map(|id| Ok((id, retain_base(shared, id)?))).collect()
 }
 
@@ -117,14 +120,21 @@ fn folder_name(id: PromotionId) -> String {
     format!("{BRANCH_PREFIX}{id}")
 }
 
-fn list_names(folder: &Path) -> Vec<String> {
-    let entries = durable::read_folder(folder).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+/// Returns the names in `folder`, or none if it does not exist.
+pub(super) fn list_names(folder: &Path) -> Result<Vec<String>, Refusal> {
+    let listed = durable::read_folder(folder).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
+    let entries = none_if_missing("list", folder, listed)?.unwrap_or_default();
+    Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+/// Like [`branches_in`], but fails if `folder` cannot be listed. Use this before deleting what a branch may need.
+pub(in crate::folder) fn list_branches(folder: &Path) -> Result<Vec<PromotionId>, Refusal> {
+    Ok(list_names(folder)?.iter().filter_map(|name| name.strip_prefix(BRANCH_PREFIX)?.parse().ok()).collect())
 }
 
 /// Returns the ids of the branches in `folder`. Does not need an open store.
 pub fn branches_in(folder: &Path) -> Vec<PromotionId> {
-    list_names(folder).iter().filter_map(|name| name.strip_prefix(BRANCH_PREFIX)?.parse().ok()).collect()
+    list_branches(folder).unwrap_or_default()
 }
 
 /// Returns the former folders of the replica in `folder` that a copy replaced but that still contain branches.
@@ -133,7 +143,7 @@ pub(super) fn former_folders(folder: &Path) -> Vec<PathBuf> {
     let parent = durable::folder_of(folder);
     let is_former =
         |name: &String| name.strip_prefix(replica_name).is_some_and(|rest| rest.starts_with(FORMER_FOLDER_SUFFIX));
-    list_names(parent).into_iter().filter(is_former).map(|name| parent.join(name)).collect()
+    list_names(parent).unwrap_or_default().into_iter().filter(is_former).map(|name| parent.join(name)).collect()
 }
 
 /// Fails if a folder that may contain a branch of the replica in `folder` cannot be listed.
@@ -183,7 +193,7 @@ fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result
 pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
     if let Some(former) = former_folders(folder).into_iter().find(|former| branches_in(former).contains(&id)) {
         remove_branch(&former, id, evidence)?;
-        if branches_in(&former).is_empty() && !has_failovers(&former) {
+        if list_branches(&former)?.is_empty() && !check_for_failovers(&former)? {
             remove_folder(&former)?;
         }
         durable::sync_folder(durable::folder_of(folder))?;

@@ -59,7 +59,7 @@ fn a_branch_keeps_its_point_over_a_restart_until_it_is_removed() {
     assert!(!store.drop_branch(RUN, &evidence).unwrap());
     assert_eq!((store.branches().len(), listed(&store).len()), (0, 2), "its point goes with it");
     check_points(&store, &site.primary.history);
-    assert!(!list_names(&site.replica()).iter().any(|name| name.contains(&RUN.to_string())));
+    assert!(!list_names(&site.replica()).unwrap().iter().any(|name| name.contains(&RUN.to_string())));
 }
 
 /// Copies what `store` has to `target`, where a replica may be.

@@ -24,7 +24,7 @@ use landfall_proto::id::{DiskTarget, UnixMillis};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 
-use super::branch::{EXPIRY_FILE, branches_in};
+use super::branch::{EXPIRY_FILE, list_branches, list_names};
 use super::branch_disks::{origin_branch, origin_file};
 pub use super::own_disks::OwnDisks;
 use super::own_disks::{OWN_DISKS_FILE, read_own_disks};
@@ -74,10 +74,9 @@ fn parse_run_name(name: &str) -> Option<(PromotionId, bool)> {
 }
 
 /// Returns the runs in a replica's folder, each with whether it is a test. Skips runs kept in place as branches.
-fn list_runs(folder: &Path) -> Vec<(PromotionId, bool)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let runs = entries.filter_map(|entry| parse_run_name(entry.file_name().to_str()?));
-    runs.filter(|(id, _)| !branches_in(folder).contains(id)).collect()
+fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bool)>, Refusal> {
+    let (names, branches) = (list_names(folder)?, list_branches(folder)?);
+    Ok(names.iter().filter_map(|name| parse_run_name(name)).filter(|(id, _)| !branches.contains(id)).collect())
 }
 
 /// Returns the name of a run's folder while it is being created or deleted.
@@ -87,12 +86,17 @@ pub(crate) fn partial_name(id: PromotionId, is_test: bool) -> String {
 
 /// Returns the tests that have images in the replica `folder`. Does not need an open store.
 pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
-    list_runs(folder).into_iter().filter(|(_, is_test)| *is_test).map(|(id, _)| id).collect()
+    list_runs(folder).unwrap_or_default().into_iter().filter(|(_, is_test)| *is_test).map(|(id, _)| id).collect()
 }
 
 /// Returns true if the replica `folder` contains the images of a failover. Does not need an open store.
 pub fn has_failovers(folder: &Path) -> bool {
-    list_runs(folder).iter().any(|(_, is_test)| !is_test)
+    check_for_failovers(folder).unwrap_or(false)
+}
+
+/// Like [`has_failovers`], but fails if `folder` cannot be listed.
+pub(super) fn check_for_failovers(folder: &Path) -> Result<bool, Refusal> {
+    Ok(list_runs(folder)?.iter().any(|(_, is_test)| !is_test))
 }
 
 /// Returns the path of the images folder of failover `id` within the replica `folder`.
@@ -162,7 +166,7 @@ pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) ->
 pub(in crate::folder) fn load_runs(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
     let layout = &shared.layout;
     let mut runs = Runs::new();
-    let branches = branches_in(layout.folder());
+    let branches = list_branches(layout.folder())?;
     for name in list_folder(layout)? {
         if name.strip_suffix(PARTIAL_SUFFIX).and_then(parse_run_name).is_some() {
             remove_folder(&layout.path(&name))?;
