@@ -17,6 +17,7 @@ mod stopping;
 mod takeovers;
 mod three_sites;
 mod unlisted_vms;
+mod unreadable_replicas;
 
 use std::time::Duration;
 

@@ -1,0 +1,55 @@
+//! Recovery points that exist, but that no host can read when a command asks for them.
+
+use std::path::PathBuf;
+
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use crate::sites::{History, live};
+
+impl History {
+    /// Returns the directory of the database's replica on `host`, and the place where it is hidden.
+    fn replica_and_hiding_place(&self, host: usize) -> [PathBuf; 2] {
+        let storage = self.hypervisors().hosts[host].storage();
+        [storage.join(self.id(DB).to_string()), storage.join("unmounted")]
+    }
+
+    /// Makes the database's replica on `host` disappear, as if its file system were not mounted.
+    fn unmount_replica(&self, host: usize) {
+        let [folder, hidden] = self.replica_and_hiding_place(host);
+        std::fs::rename(folder, hidden).unwrap();
+    }
+
+    /// Brings the replica back. Like a mount, it replaces whatever was created in its place.
+    fn mount_replica(&self, host: usize) {
+        let [folder, hidden] = self.replica_and_hiding_place(host);
+        _ = std::fs::remove_dir_all(&folder);
+        std::fs::rename(hidden, folder).unwrap();
+    }
+}
+
+#[test]
+fn cluster_recover_keeps_a_replica_whose_storage_is_not_mounted() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose(0).await;
+            history.pass(A_WHILE).await;
+            let (db, state) = (history.id(DB), history.world.state(1).unwrap());
+            let holder = state.members.get(&state.replicas.get(&db).unwrap().holder).unwrap().node.to_string();
+            let survivor = history.world.nodes.iter().position(|node| node.name == holder).unwrap();
+            let others: Vec<usize> = history.world.hosts_of(1).into_iter().filter(|host| *host != survivor).collect();
+            history.world.power_off(&others).await;
+            history.pass(A_WHILE).await;
+
+            history.unmount_replica(survivor);
+            let plan = history.world.read(survivor, "cluster recover --dry-run").await;
+            history.expect(1, "cluster recover --yes", 0).await;
+            history.pass(A_WHILE).await;
+            history.mount_replica(survivor);
+            history.pass(A_WHILE).await;
+
+            let state = history.world.state(1).unwrap();
+            assert!(state.replicas.get(&db).unwrap().acknowledged, "the only replica can no longer fail over");
+            assert!(plan["lost"].to_string().contains("db: this host cannot read"), "{plan}");
+        })
+        .await
+    });
+}
