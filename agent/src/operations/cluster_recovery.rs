@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::Survivor;
@@ -39,8 +40,10 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
         other_members: state.members.keys().filter(|member| **member != node.me).count(),
     };
     let blockers = recovery::blockers(&conditions);
-    let survivor =
-        Survivor { member: node.me, points: vms_with_points(context, &state).await, at: node.outside.clock.wall() };
+    let mut points = vms_with_points(context, &state).await;
+    let unreadable = unreadable_replicas(&state, node.me, &points);
+    points.extend(unreadable.iter().map(|replica| replica.vm.id));
+    let survivor = Survivor { member: node.me, points, at: node.outside.clock.wall() };
     let losses = state.given_up(&survivor);
     let mut answer = ClusterRecovered {
         node: node.name.clone(),
@@ -48,7 +51,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
         recovered: false,
         incarnation: state.incarnation.saturating_add(1),
         removed: losses.members.clone(),
-        lost: recovery::describe_losses(&losses),
+        lost: recovery::describe_losses(&losses).into_iter().chain(describe_unreadable(&unreadable)).collect(),
         next: recovery::follow_up_steps(&losses),
         blockers: Vec::new(),
     };
@@ -113,4 +116,25 @@ async fn vms_with_points(context: &AgentContext, state: &State) -> BTreeSet<VmId
         }
     }
     vms
+}
+
+/// Returns the replicas that the committed state places on the host `me`, but that are not among the `readable` ones.
+///
+/// Their storage may only be unmounted. A recovery that recorded them as empty could not be undone, and the VMs could
+/// not fail over until their primary site had sent them again.
+fn unreadable_replicas<'a>(state: &'a State, me: MemberId, readable: &BTreeSet<VmId>) -> Vec<&'a Replica> {
+    let is_stored_here =
+        |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.in_sync.contains(&me);
+    state.replicas.values().filter(is_stored_here).filter(|replica| !readable.contains(&replica.vm.id)).collect()
+}
+
+fn describe_unreadable(replicas: &[&Replica]) -> Option<String> {
+    let names: Vec<&str> = replicas.iter().map(|replica| replica.vm.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "{}: this host cannot read its recovery points of the VM; the replica is kept, and is usable once its \
+             storage is mounted or repaired (see `landfall vm show VM`)",
+            names.join(", ")
+        )
+    })
 }
