@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use crate::sites::world::cap;
 use crate::sites::{History, live};
+
+const WEB: usize = 1;
 
 impl History {
     /// Returns the directory of the database's replica on `host`, and the place where it is hidden.
@@ -49,6 +52,34 @@ fn cluster_recover_keeps_a_replica_whose_storage_is_not_mounted() {
             let state = history.world.state(1).unwrap();
             assert!(state.replicas.get(&db).unwrap().acknowledged, "the only replica can no longer fail over");
             assert!(plan["lost"].to_string().contains("db: this host cannot read"), "{plan}");
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_site_failover_does_not_succeed_without_a_vm_whose_replica_is_unreadable() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.lose(0).await;
+            history.world.kill_agent(1).await;
+            history.unmount_replica(1);
+            history.world.start_agent(1).await;
+            history.pass(A_WHILE).await;
+
+            let failover = format!("site failover {} --yes", cap(0));
+            let plan = history.world.read(1, &format!("site failover {} --dry-run", cap(0))).await;
+            let answer = history.type_at(1, &failover, false).await;
+            assert_ne!(answer.code, Some(0), "{answer:?}");
+            assert!(plan.to_string().contains("cannot read the VM's replica"), "{plan}");
+            assert_eq!(history.hypervisors().running(history.id(WEB)), [1]);
+
+            history.world.kill_agent(1).await;
+            history.mount_replica(1);
+            history.world.start_agent(1).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, &failover, 0).await;
+            assert_eq!(history.host_of_db(), 1);
         })
         .await
     });
