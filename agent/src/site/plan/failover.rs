@@ -15,6 +15,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use super::storage_faults::{lacks_readable_points, points_of_copy, unreadable_error};
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::site;
@@ -29,7 +30,7 @@ use crate::site::run::batching::join_bounded;
 use crate::vms::actions::{failover, rewind_points};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copy_reports, member_name};
+use crate::vms::status::census::member_name;
 use crate::vms::status::history;
 
 /// Timeout for a request to a replica host.
@@ -77,8 +78,12 @@ async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) 
             .unwrap_or_default());
     }
     match release::holder_report(context, state, replica).await {
+        // A host that cannot open the replica reports an error and no points.
+        Ok(holder) if holder.points.is_empty() && holder.fault.is_some() => {
+            Err(unreadable_error(state, replica, points_of_copy(context, replica).await.is_some()))
+        }
         Ok(holder) => Ok(holder.points),
-        Err(error) => copy_reports(context, replica).await.pop().map(|(_, copy)| copy.points).ok_or(error),
+        Err(error) => points_of_copy(context, replica).await.ok_or(error),
     }
 }
 
@@ -176,7 +181,7 @@ pub(in crate::site) async fn plan_failover(
         super::failback_rounds::add_inbound_vms(context, &state, &mut plan, selection).await;
     }
     plan.warnings.extend(low_space_warnings(context).await);
-    if plan.run.taking_part().next().is_none() {
+    if plan.run.taking_part().all(lacks_readable_points) {
         let first_error = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let no_replicas = Refusal::new(
             Class::NotFound,
@@ -252,6 +257,9 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
                     vm.id
                 );
                 leave_out(&mut row, why.remedy(remedy));
+            }
+            Err(why) if why.code == codes::REPLICA_FAULT => {
+                (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why));
             }
             Err(error) => row.progress.obstacle = Some((error, run.begun_at)),
         },
