@@ -27,6 +27,20 @@ impl History {
         _ = std::fs::remove_dir_all(&folder);
         std::fs::rename(hidden, folder).unwrap();
     }
+
+    /// Kills the agent on the host that runs the database at Away, and unmounts the other copies of its replica.
+    async fn put_points_of_db_out_of_reach(&mut self) {
+        let running = self.host_of_db();
+        self.world.kill_agent(running).await;
+        for host in self.world.agents_of(1) {
+            if self.replica_and_hiding_place(host)[0].exists() {
+                self.world.kill_agent(host).await;
+                self.unmount_replica(host);
+                self.world.start_agent(host).await;
+            }
+        }
+        self.pass(A_WHILE).await;
+    }
 }
 
 #[test]
@@ -80,6 +94,27 @@ fn a_site_failover_does_not_succeed_without_a_vm_whose_replica_is_unreadable() {
             history.pass(A_WHILE).await;
             history.expect(1, &failover, 0).await;
             assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_repeated_failover_does_not_advise_a_cancellation_because_a_host_is_silent() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let clean = history.a_time().await;
+            history.lose(0).await;
+            history.pass(A_WHILE).await;
+            let failover = format!("site failover {} --before {clean} --yes", cap(0));
+            history.expect(1, &failover, 0).await;
+            history.pass(A_WHILE).await;
+
+            history.put_points_of_db_out_of_reach().await;
+            let answer = history.world.call(history.world.agents_of(1)[0], &failover).await;
+            assert!(answer.is_refused() && !answer.remedy().contains("cancel"), "{answer:?}");
+            assert!(answer.error().contains("cannot tell whether"), "{answer:?}");
         })
         .await
     });
