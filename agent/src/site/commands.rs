@@ -302,7 +302,10 @@ async fn before_conflict_error(context: &AgentContext, state: &State, run: &Site
     let unrewound_rows = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
     for vm in unrewound_rows.map(|row| state.vm(row.vm)) {
         let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
-        let wanted_point = failover::find_point(context, state, replica, Some(before), None).await.unwrap_or_default();
+        let wanted_point = match failover::find_point(context, state, replica, Some(before), None).await {
+            Ok(point) => point,
+            Err(why) => return Some(failover::unknown_age_error(replica, before, &why)),
+        };
         if wanted_point.is_none_or(|wanted_point| wanted_point.sequence < promotion.point.sequence) {
             let (name, point) = (&replica.vm.name, promotion.point.sequence);
             let message = format!(

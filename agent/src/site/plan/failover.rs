@@ -68,6 +68,17 @@ pub(in crate::site) fn no_point_error(before: Option<UnixMillis>) -> Refusal {
         .remedy("run `landfall point list VM` to see the VM's recovery points")
 }
 
+/// Returns the error for a failed-over VM whose recovery point cannot be compared with `before`. Does not advise
+/// cancelling the failover, which may well be the wanted one.
+pub(in crate::site) fn unknown_age_error(replica: &Replica, before: UnixMillis, why: &Refusal) -> Refusal {
+    let (name, before) = (&replica.vm.name, Utc(before));
+    let message =
+        format!("cannot tell whether {name} was failed over to a point from before {before}: {}", why.message);
+    Refusal::new(Class::Refused, codes::FAILED_OVER, message)
+        .field("before")
+        .remedy(format!("check the VM with `landfall failover status {name}`, or skip it with --except"))
+}
+
 /// Returns the recovery points of a replica. Falls back to the second copy if the replica host does not answer.
 async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
     if !state.replicas.contains(&replica.vm.id) {
