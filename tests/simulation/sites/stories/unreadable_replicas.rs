@@ -119,3 +119,22 @@ fn a_repeated_failover_does_not_advise_a_cancellation_because_a_host_is_silent()
         .await
     });
 }
+
+#[test]
+fn a_failover_to_an_earlier_time_names_a_moved_vm_whose_old_points_are_out_of_reach() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.keep_trails().await;
+            let clean = history.a_time().await;
+            history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+
+            history.put_points_of_db_out_of_reach().await;
+            let line = format!("site failover {} --before {clean} --dry-run -o json", cap(0));
+            let answer = history.world.call(history.world.agents_of(1)[0], &line).await;
+            let said = answer.stdout + &answer.stderr;
+            assert!(said.contains("the VM keeps its present data"), "{said}");
+        })
+        .await
+    });
+}
