@@ -15,7 +15,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::storage_faults::{lacks_readable_points, points_of_copy, unreadable_error};
+use super::storage_faults::{lacks_readable_points, points_of_copy, row_without_points, unreadable_error};
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::site;
@@ -169,12 +169,14 @@ pub(in crate::site) async fn plan_failover(
     let has_moved =
         |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
     let vm_ids = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
-    let sources =
-        vm_ids.filter(|vm| state.vm(**vm).peer() == Some(&run.peer)).map(|vm| source_replica(context, &state, *vm));
+    let mut vm_ids: Vec<VmId> = vm_ids.copied().filter(|vm| state.vm(*vm).peer() == Some(&run.peer)).collect();
+    let sources = vm_ids.iter().map(|vm| source_replica(context, &state, *vm));
     let mut replicas: Vec<Replica> = join_bounded(sources.collect()).await.into_iter().flatten().collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let mut rows =
         join_bounded(replicas.iter().map(|replica| row(context, &state, &run, replica, selection)).collect()).await;
+    vm_ids.retain(|vm| run.goal == Goal::Failover && replicas.iter().all(|replica| replica.vm.id != *vm));
+    rows.extend(vm_ids.into_iter().filter_map(|vm| row_without_points(&state, selection, vm)));
     let warnings = truncate_to_limit(&state, &mut rows).into_iter().collect();
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {

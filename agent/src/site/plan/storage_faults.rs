@@ -9,7 +9,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::images_to_resume;
 
-use super::failover::leave_out;
+use super::failover::{Selection, leave_out};
 use super::options::DISCARD_WARNING;
 use crate::codes;
 use crate::site::run::batching::join_bounded;
@@ -78,7 +78,24 @@ pub(super) fn unreadable_error(state: &State, replica: &Replica, has_copy: bool)
         .remedy("mount or repair that host's storage (see `landfall vm show VM`), then repeat this command")
 }
 
+/// Returns the row of a VM that has moved to this site and should be rolled back, but whose earlier recovery points no
+/// host reports. The row fails: without it, the run would report success while the VM keeps running on bad data.
+pub(super) fn row_without_points(state: &State, selection: &Selection, vm: VmId) -> Option<RunVm> {
+    // A VM in an unfinished failback gets its row from `add_inbound_vms`.
+    let mut row = selection.row(state, state.vm(vm).spec().filter(|_| !state.site.inbound.contains(&vm))?);
+    if row.progress.step != RunStep::LeftOut {
+        let message = "the VM keeps its present data, because no reachable host here has its earlier recovery points";
+        let remedy = "start the hosts that are down and repeat this command, or run `landfall vm restore VM`";
+        let why = Refusal::new(Class::NotFound, codes::NO_REPLICA, message).remedy(remedy);
+        (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why));
+    }
+    Some(row)
+}
+
 /// Returns true if the plan has failed the VM of `row` because its recovery points cannot be read.
 pub(super) fn lacks_readable_points(row: &RunVm) -> bool {
-    row.progress.fault.as_ref().is_some_and(|fault| fault.code == codes::REPLICA_FAULT)
+    row.progress
+        .fault
+        .as_ref()
+        .is_some_and(|fault| [codes::REPLICA_FAULT, codes::NO_REPLICA].contains(&fault.code.as_str()))
 }
