@@ -138,3 +138,21 @@ fn a_failover_to_an_earlier_time_names_a_moved_vm_whose_old_points_are_out_of_re
         .await
     });
 }
+
+#[test]
+fn an_unreadable_second_copy_is_not_reported_as_missing_after_a_host_is_lost() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(2 * A_WHILE).await;
+            let lost = history.world.nodes[history.host_of_db()].name.clone();
+
+            history.put_points_of_db_out_of_reach().await;
+            let line = format!("site failover --lost-host {lost} --dry-run -o json");
+            let answer = history.world.call(history.world.agents_of(1)[0], &line).await;
+            let said = answer.stdout + &answer.stderr;
+            assert!(said.contains("has a copy of the VM, but cannot read it"), "{said}");
+        })
+        .await
+    });
+}
