@@ -130,8 +130,12 @@ async fn choose_host_and_point(
     let is_since_failover =
         |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
     let mut best: Option<(MemberId, Point)> = None;
+    let mut unreadable_on = None;
     for host in recovered_host.into_iter().chain(in_sync).chain(out_of_sync) {
         let Some(copy) = fetch_replica_report(context, host, vm).await else { continue };
+        if copy.points.is_empty() && copy.fault.is_some() && host != replica.holder && replica.in_sync.contains(&host) {
+            unreadable_on = Some(host);
+        }
         let newest_own_point = newest_reachable(&copy.points).filter(is_since_failover);
         let start = state
             .runs_from(vm)
@@ -145,10 +149,21 @@ async fn choose_host_and_point(
             best = Some((host, point.clone()));
         }
     }
-    let remedy = format!("start the hosts that are down; if no copy is left, {}", force_cancel_remedy(vm));
-    best.ok_or_else(|| {
-        Refusal::new(Class::Refused, codes::NO_COPY, "no other reachable host has a copy of the VM").remedy(remedy)
-    })
+    best.ok_or_else(|| no_copy_error(vm, unreadable_on.map(|host| member_name(state, host))))
+}
+
+/// Returns the error for a VM that no host can restart. A copy that is only unreadable must be named, because the last
+/// resort discards the writes that it holds.
+fn no_copy_error(vm: VmId, unreadable_on: Option<NodeName>) -> Refusal {
+    let (message, first_step) = match unreadable_on {
+        Some(host) => (
+            format!("{host} has a copy of the VM, but cannot read it"),
+            "mount or repair that host's storage, and repeat this command",
+        ),
+        None => ("no other reachable host has a copy of the VM".to_owned(), "start the hosts that are down"),
+    };
+    Refusal::new(Class::Refused, codes::NO_COPY, message)
+        .remedy(format!("{first_step}; if no copy is left, {}", force_cancel_remedy(vm)))
 }
 
 async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, selection: &Selection) -> RunVm {
