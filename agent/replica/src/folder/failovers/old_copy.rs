@@ -186,3 +186,7 @@ impl Upload {
         durable::sync_folder(&self.folder)
     }
 }
+
+#[cfg(test)]
+#[path = "old_copy_tests.rs"]
+mod tests;
