@@ -197,8 +197,12 @@ impl Receiver {
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let this = self.clone();
         blocking(move || {
-            let upload =
-                store.begin_upload(disks, start, base_hint.map(|point| point.sequence), this.branch_expiry())?;
+            let begun = store.begin_upload(disks, start, base_hint.map(|point| point.sequence), this.branch_expiry());
+            // The error of the space check names the option that needs no space.
+            let upload = begun.map_err(|why| match why.code == codes::DISK_FULL {
+                true => this.replicas.check_upload(&replica, SPACE_CHECK_BYTES).err().unwrap_or(why),
+                false => why,
+            })?;
             this.replicas.refresh_stats(vm, replica.epoch, &store);
             let mut session = session.lock();
             (session.offer, session.live) = (Some(Offer::new(store.pin(Some(upload.base()))?)), None);
@@ -241,14 +245,23 @@ impl Receiver {
         }
     }
 
-    /// Commits that the home site may overwrite its old copy. Fails unless the branch is fully uploaded, or the
-    /// operator chose to discard the old copy in this failback.
-    pub(super) async fn allow_overwrite(&self, replica: &Replica, branch: PromotionId) -> Result<RoundAnswer, Refusal> {
+    /// Commits that the home site may overwrite its old copy. Fails unless the branch is fully uploaded, a recovery
+    /// point stands in for it, or the operator chose to discard the old copy in this failback.
+    pub(super) async fn allow_overwrite(
+        &self,
+        replica: &Replica,
+        mut branch: PromotionId,
+    ) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
         if branch != NO_BRANCH.id || !self.failback_choices(vm).discard_old_copy {
             let store = self.replicas.store(replica).await?.lock_owned().await;
             let until = self.branch_expiry();
-            blocking(move || store.require_uploaded(branch, until)).await?;
+            let id = branch;
+            let has_branch =
+                blocking(move || store.require_uploaded(id, until).map(|()| store.branches().contains(&id))).await?;
+            if !has_branch {
+                branch = NO_BRANCH.id;
+            }
         }
         self.node
             .proposer

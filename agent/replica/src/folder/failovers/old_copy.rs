@@ -1,7 +1,8 @@
 //! Saves a VM's old copy (the disks left at its home site) as a branch before a failback overwrites them.
 //!
 //! The home site uploads only the differences from a recovery point. The images appear in the branch only after all of
-//! them have been verified. All functions perform blocking I/O.
+//! them have been verified. An old copy that equals the failover's start point does without a branch if none can be
+//! created. All functions perform blocking I/O.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,9 +11,10 @@ use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::message::rounds::OldCopyBranch;
 use landfall_proto::model::{DiskSpec, PointName, PromotionId};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 
-use super::branch::{branch_folder, set_expiry};
+use super::branch::{branch_folder, described_in, set_expiry};
+use super::closing::{End, Host};
 use super::run::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::codes;
 use crate::evidence::{self, Data, Evidence};
@@ -32,6 +34,8 @@ pub struct Upload {
     /// The state of the branch, as reported to the home site.
     pub branch: OldCopyBranch,
     folder: PathBuf,
+    /// Whether `base` stands in for a branch that could not be created.
+    is_point_only: bool,
     disks: Vec<(DiskSpec, Root)>,
     base: PinnedPoint,
     expires_at: UnixMillis,
@@ -49,12 +53,24 @@ fn disk_image(folder: &Path, disk: &DiskSpec) -> Image {
     Image { target: disk.target.clone(), path, format: ImageFormat::Qcow2, bytes: disk.bytes }
 }
 
+/// Derives a branch's id from its content, so that a later connection resumes the same upload.
+fn branch_id(start: Root, content: Root) -> PromotionId {
+    let digest = blake3::keyed_hash(&start.0, &content.0);
+    PromotionId(u128::from_be_bytes(std::array::from_fn(|at| digest.as_bytes()[at])))
+}
+
+/// Returns the id under which `point` stands in for a branch.
+fn stand_in_id(point: &PointEntry) -> PromotionId {
+    branch_id(point.root, Root([0; 32]))
+}
+
 impl ReplicaStore {
     /// Starts or resumes the upload of a branch with these `disks`.
     ///
     /// The branch is based on a point with identical disks if there is one, otherwise on the point numbered `near` or
     /// the newest. `start` is the point from which the failed-over VM started. The branch expires at `expires_at` if it
-    /// is never completed, or if `start` already has its content.
+    /// is never completed, or if `start` already has its content. In that case `start` itself stands in for a branch
+    /// that cannot be created.
     pub fn begin_upload(
         &mut self,
         disks: Vec<(DiskSpec, Root)>,
@@ -65,6 +81,43 @@ impl ReplicaStore {
         if !disks.is_empty() {
             tree::check_disks(&disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
         }
+        let id = branch_id(start.root, tree::content_root_of(&disks));
+        let why = match self.begin_branch(id, disks.clone(), start, near, expires_at) {
+            Ok(upload) => return Ok(upload),
+            Err(why) => why,
+        };
+        // A fork may have listed the start point again under another number.
+        let has_old_copy = |point: &&PointEntry| {
+            point.root == start.root && !self.is_damaged(point) && disks.iter().all(|disk| point.specs().contains(disk))
+        };
+        let Some(point) = self.manifest.points.iter().find(has_old_copy).cloned() else { return Err(why) };
+        let base = self.pin(Some(point.sequence))?;
+        tracing::info!(vm = %self.manifest.vm, %why, "the old copy gets no branch; a recovery point has its content");
+        if let Err(refusal) = self.remove_incomplete_branch(id) {
+            tracing::warn!(%id, %refusal, "failed to remove the incomplete branch of an old copy");
+        }
+        let branch = OldCopyBranch { id: stand_in_id(&point), was_sent: true, is_whole: true };
+        let folder = self.folder().to_owned();
+        Ok(Upload { branch, folder, is_point_only: true, disks, base, expires_at, open_image: None })
+    }
+
+    /// Removes what a failed `begin_branch` has left. It has no expiry time yet, and would retain its base point.
+    fn remove_incomplete_branch(&mut self, id: PromotionId) -> Result<(), Refusal> {
+        self.close_run(id, &End::Unmade, &Host { uses: Ok(Vec::new()), own_disks: &[] })?;
+        match described_in(self.folder()).into_iter().find(|branch| branch.id == id && branch.files.is_empty()) {
+            Some(branch) => self.drop_branch(id, &branch.discarded(&Ok(Vec::new()))?).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    fn begin_branch(
+        &mut self,
+        id: PromotionId,
+        disks: Vec<(DiskSpec, Root)>,
+        start: PointName,
+        near: Option<u64>,
+        expires_at: UnixMillis,
+    ) -> Result<Upload, Refusal> {
         let has_disks = |point: &&PointEntry| disks.iter().all(|disk| point.specs().contains(disk));
         let matching_start = self.manifest.point(start.sequence).filter(has_disks);
         let identical = matching_start.or_else(|| self.manifest.points.iter().find(has_disks));
@@ -72,9 +125,6 @@ impl ReplicaStore {
         let base = base.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let base = PointName { sequence: base.sequence, root: base.root };
         let was_sent = matching_start.is_some();
-        // Derive the id from the content, so that a later connection resumes the same upload.
-        let digest = blake3::keyed_hash(&start.root.0, &tree::content_root_of(&disks).0);
-        let id = PromotionId(u128::from_be_bytes(std::array::from_fn(|at| digest.as_bytes()[at])));
         if !self.branches.contains_key(&id) {
             if self.branches.len() >= BRANCHES_MAX {
                 let message =
@@ -89,8 +139,8 @@ impl ReplicaStore {
         }
         let folder = branch_folder(self.folder(), id);
         let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES_FOLDER).exists() };
-        let upload =
-            Upload { branch, base: self.pin(read_base_point(&folder)?)?, folder, disks, expires_at, open_image: None };
+        let base = self.pin(read_base_point(&folder)?)?;
+        let upload = Upload { branch, folder, is_point_only: false, disks, base, expires_at, open_image: None };
         if !branch.is_whole {
             upload.create_images()?;
             set_expiry(&upload.folder, Some(expires_at))?;
@@ -98,13 +148,21 @@ impl ReplicaStore {
         Ok(upload)
     }
 
-    /// Fails unless the branch `id` is complete. If the branch has an expiry time, postpones it to `until`.
+    /// Fails unless the branch `id` is complete, or an intact point stands in for it. If the branch has an expiry time,
+    /// postpones it to `until`.
     pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
+        if self.manifest.points.iter().any(|point| stand_in_id(point) == id && !self.is_damaged(point)) {
+            return Ok(());
+        }
         let folder = branch_folder(self.folder(), id);
         if !self.branches.contains_key(&id) || !folder.join(IMAGES_FOLDER).exists() {
             return Err(Refusal::not_found("branch", &id.to_string()));
         }
-        set_expiry(&folder, folder.join(super::branch::EXPIRY_FILE).exists().then_some(until))
+        match set_expiry(&folder, folder.join(super::branch::EXPIRY_FILE).exists().then_some(until)) {
+            // A complete branch expires only if the start point has its content, and never during a failback.
+            Err(refusal) if Code::of(&refusal) == Some(Code::DiskFull) => Ok(()),
+            postponed => postponed,
+        }
     }
 }
 
@@ -161,6 +219,9 @@ impl Upload {
 
     /// Verifies every disk and completes the branch. If a root hash differs, the upload must start over.
     pub fn verify(mut self) -> Result<(), Refusal> {
+        if self.is_point_only {
+            return self.base.verify(&mut |_| Ok(()));
+        }
         self.open_image = None;
         let folder = self.images_folder();
         for (disk, root) in &self.disks {
