@@ -250,3 +250,30 @@ fn a_log_that_does_not_make_the_point_is_never_written() {
     sites.write();
     assert!(sites.images() == before);
 }
+
+#[test]
+fn hashes_that_are_lost_or_damaged_are_rebuilt_from_the_data() {
+    for is_lost in [true, false] {
+        let mut sites = Sites::new(&[(9 << 20) + 512], 1);
+        sites.write_at_home(70_000, &[7; 100]);
+        sites.guest.disks[0].1[5000] ^= 1;
+        sites.guest.replicate(&mut sites.away.store).unwrap();
+        let store = &sites.away.store;
+        for point in &store.manifest().points {
+            let path = store.folder().join(&point.disks[0].leaves);
+            if is_lost {
+                crate::image::durable::remove(&path).unwrap();
+                continue;
+            }
+            let first_hash = crate::image::HashIndex::open(&path).unwrap().unwrap().read(0, 1).unwrap()[0];
+            let at = fs::read(&path).unwrap().windows(32).position(|bytes| bytes == first_hash).unwrap();
+            crate::image::durable::set_read_only(&path, false).unwrap();
+            fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0xa5; 32], at as u64).unwrap();
+        }
+        let old_copy = sites.images();
+        assert_eq!(sites.log(&Scope::Whole), Ok(true));
+        sites.write();
+        assert!(sites.is_in_a_branch(&old_copy));
+        assert!(sites.images()[0] == sites.guest.disks[0].1);
+    }
+}
