@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use landfall_proto::id::DiskTarget;
+use landfall_proto::id::{DiskTarget, Root};
 
 use crate::image::qcow2::InspectionCache;
 use crate::image::{durable, hash_log};
@@ -101,6 +101,11 @@ pub(super) fn hash_log_name(leaves: &str) -> String {
 /// Returns the name of a disk's unused leaf hash file, which the next point recycles.
 pub(super) fn spare_leaves_name(target: &DiskTarget) -> String {
     format!("{target}.spare.leaves")
+}
+
+/// Returns the name of the leaf hash file that was rebuilt from a disk's content with the hash `root`.
+pub(super) fn rebuilt_leaves_name(target: &DiskTarget, root: Root) -> String {
+    format!("{target}.{:016x}.rebuilt.leaves", u64::from_be_bytes(std::array::from_fn(|at| root.0[at])))
 }
 
 /// Parses the disk target from the name of a leaf hash file.

@@ -106,6 +106,8 @@ pub(super) struct Shared {
     policy: Arc<dyn Wants>,
     state: Mutex<PinState>,
     rename_lock: RwLock<()>,
+    /// Held while a reader rebuilds leaf hashes.
+    pub(super) rebuild_lock: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -131,7 +133,13 @@ struct PinState {
 impl Shared {
     pub(super) fn new(mut layout: Layout, wants: Arc<dyn Wants>) -> Arc<Self> {
         layout.pulse = wants.pulse();
-        Arc::new(Self { layout, policy: wants, state: Mutex::default(), rename_lock: RwLock::default() })
+        Arc::new(Self {
+            layout,
+            policy: wants,
+            state: Mutex::default(),
+            rename_lock: RwLock::default(),
+            rebuild_lock: Mutex::default(),
+        })
     }
 
     fn lock_state(&self) -> MutexGuard<'_, PinState> {

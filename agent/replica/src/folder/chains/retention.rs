@@ -15,7 +15,8 @@ use landfall_proto::{Class, Refusal};
 use super::chain;
 use crate::codes;
 use crate::folder::layout::{
-    LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name, spare_leaves_name,
+    LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name,
+    rebuilt_leaves_name, spare_leaves_name,
 };
 use crate::folder::manifest::{PointEntry, RECOVERY_POINTS_MAX};
 use crate::folder::store::{ReplicaStore, list_folder};
@@ -174,6 +175,9 @@ impl ReplicaStore {
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
             needed_files.extend(names);
             needed_files.extend([disk.leaves.clone(), hash_log_name(&disk.leaves)]);
+            // A reader may be rebuilding the leaf hashes right now.
+            let rebuilt = rebuilt_leaves_name(&disk.target, disk.root);
+            needed_files.extend([format!("{rebuilt}{}", durable::TEMPORARY), rebuilt]);
         }
         for disk in self.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
             needed_files.insert(index_name(&disk.target));

@@ -21,7 +21,7 @@ use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::diff::disk_difference;
 use crate::folder::reading::export::{PinnedPoint, Progress};
-use crate::folder::reading::read_back::{self, open_valid_leaves};
+use crate::folder::reading::read_back;
 use crate::folder::store::ReplicaStore;
 use crate::image::damage::{check_header, is_damage};
 use crate::image::durable::{self, fault};
@@ -356,8 +356,7 @@ impl OldImages {
         Writing { to, earlier, volumes, .. }: &Writing<'_>,
         progress: Progress<'_>,
     ) -> Result<(), Refusal> {
-        let no_hashes_error = || to.damaged_error(disk, 0..disk.bytes, "the block hashes are lost");
-        let leaves = open_valid_leaves(to.layout(), disk).ok_or_else(no_hashes_error)?;
+        let leaves = to.valid_leaf_hashes(disk)?;
         let source = to.open_disk(disk)?;
         if self.images[index].image.bytes < disk.bytes {
             self.images[index].holds = None;

@@ -10,7 +10,6 @@ use landfall_proto::message::rewind::FetchPlace;
 use landfall_proto::model::SameDisk;
 
 use super::export::PinnedPoint;
-use super::read_back::open_valid_leaves;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
@@ -35,13 +34,7 @@ struct VerifiedDisk<'a> {
 impl<'a> VerifiedDisk<'a> {
     fn open(point: &'a PinnedPoint, target: &DiskTarget) -> Result<Self, Refusal> {
         let entry = point.entry().disk(target).ok_or_else(|| Refusal::not_found("disk", target.as_str()))?;
-        let no_hashes_error = || point.damaged_error(entry, 0..entry.bytes, "the block hashes are lost");
-        Ok(Self {
-            point,
-            entry,
-            content: point.open_disk(entry)?,
-            leaves: open_valid_leaves(point.layout(), entry).ok_or_else(no_hashes_error)?,
-        })
+        Ok(Self { point, entry, content: point.open_disk(entry)?, leaves: point.valid_leaf_hashes(entry)? })
     }
 
     fn read_leaf(&self, leaf: u64, stored: Hash) -> Result<Vec<u8>, Refusal> {

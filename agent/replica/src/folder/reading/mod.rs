@@ -3,6 +3,7 @@
 pub mod changes;
 pub mod diff;
 pub mod export;
+mod leaf_hashes;
 pub mod offer;
 pub mod overlap;
 pub(super) mod read_back;

@@ -9,7 +9,6 @@ use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
 
 use super::changes::blocks_to_extents;
 use super::export::PinnedPoint;
-use super::read_back::open_leaves;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
@@ -51,11 +50,6 @@ impl Offer {
         Ok(Self { point, disks, open_disk: None })
     }
 
-    fn open_leaves(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
-        open_leaves(self.point.layout(), disk)?
-            .ok_or_else(|| self.point.damaged_error(disk, 0..disk.bytes, "the block hashes are lost"))
-    }
-
     /// Returns the next batch of a disk's hashes, starting at node `first`. `node_bytes` selects sections (1 GiB),
     /// pages (8 MiB) or leaves (64 KiB).
     pub fn hashes(&self, target: &DiskTarget, node_bytes: u64, first: u64) -> Result<Vec<Hash>, Refusal> {
@@ -63,7 +57,7 @@ impl Offer {
             return Err(Refusal::invalid("node_bytes", &node_bytes.to_string(), "request leaves, pages or sections"));
         }
         let Some((_, disk)) = self.disks.iter().find(|(name, _)| name == target) else { return Ok(Vec::new()) };
-        let leaves = self.open_leaves(disk)?;
+        let leaves = self.point.leaf_hashes(disk)?;
         let nodes = first..first.saturating_add(HASHES).min(tree::node_count(disk.bytes, node_bytes));
         if node_bytes == LEAF_BYTES && !nodes.is_empty() {
             return leaves.read(first, HASHES);
@@ -89,7 +83,9 @@ impl Offer {
         let (_, disk) = disk.ok_or_else(invalid)?;
         let open = match self.open_disk.take().filter(|open| open.index == number) {
             Some(open) => open,
-            None => OpenDisk { index: number, content: self.point.open_disk(disk)?, leaves: self.open_leaves(disk)? },
+            None => {
+                OpenDisk { index: number, content: self.point.open_disk(disk)?, leaves: self.point.leaf_hashes(disk)? }
+            }
         };
         let open = self.open_disk.insert(open);
         let mut extents = Vec::new();
@@ -102,7 +98,11 @@ impl Offer {
             let hashes = block_hashes::hash_data(range.start, &data);
             let local = Entry::from_hashes(disk.bytes, &hashes);
             if open.leaves.read(*leaf, 1)? != [local.hash] {
-                return Err(self.point.damaged_error(disk, range, "the data does not match its checksum"));
+                // The damage may be in the stored hash instead of the data.
+                open.leaves = self.point.valid_leaf_hashes(disk)?;
+                if open.leaves.read(*leaf, 1)? != [local.hash] {
+                    return Err(self.point.damaged_error(disk, range, "the data does not match its checksum"));
+                }
             }
             let blocks: Vec<usize> = (0..hashes.len()).filter(|block| local.block_differs(&remote, *block)).collect();
             extents.extend(blocks_to_extents(number, range.start, &data, &blocks));
