@@ -337,3 +337,41 @@ fn a_flag_that_discards_data_is_confirmed_by_name() {
         .await
     });
 }
+
+#[test]
+fn a_cancelled_failover_keeps_the_last_images_of_a_full_site() {
+    let name = "sites::disasters::a_cancelled_failover_keeps_the_last_images_of_a_full_site";
+    each_seed(name, 2, |seed| async move {
+        live(small_history(seed).with_busy_guests(1), async |history| {
+            if !history.world.ground.is_mounted() {
+                return;
+            }
+            history.failback_from_a_full_site(2).await;
+            history.hypervisors().hosts.iter_mut().for_each(|host| host.are_guests_idle = true);
+            let writes = |history: &History| -> Content {
+                let host = history.host_of_db();
+                history.hypervisors().ledger.disks_on(DB, host).values().flatten().copied().collect()
+            };
+            let unreplicated = &writes(history) - &history.replicated_writes();
+            history.pass(A_WHILE).await;
+            history.lose(HOME).await;
+            history.pass(6 * A_WHILE).await;
+            let (failover, cancel) = match seed % 2 {
+                0 => (format!("site failover {}", cap(HOME)), "site cancel --yes --wait"),
+                _ => ("failover unplanned db".to_owned(), "failover cancel db --yes --wait"),
+            };
+            for attempt in 1..=3 {
+                if attempt > 1 {
+                    history.expect(AWAY, cancel, 0).await;
+                    history.find_writes();
+                    history.pass(A_WHILE).await;
+                }
+                history.persist(AWAY, &failover).await;
+                history.until_db_runs_at(AWAY).await;
+                assert!(!writes(history).is_disjoint(&unreplicated), "failover {attempt} ignores the newer images");
+                history.pass(A_WHILE).await;
+            }
+        })
+        .await
+    });
+}
