@@ -55,6 +55,17 @@ pub fn resume_branch(run: &crate::folder::run::RunFolder, branch: PromotionId) -
     run.resume(branch)
 }
 
+/// Undoes [`resume_branch`]: ends the failover `run`, whose images become `branch` again. Does nothing if the branch
+/// still has its images, or if a VM uses them. Performs blocking I/O.
+pub fn return_branch(
+    store: &mut crate::folder::ReplicaStore,
+    run: PromotionId,
+    branch: PromotionId,
+    uses: &crate::evidence::Uses,
+) -> Result<(), Refusal> {
+    store.return_images(run, branch, uses)
+}
+
 /// Creates a spool that is not synced when it is sealed. A power failure may lose any page of the file, which
 /// [`inspect`](crate::image::inspect) then reports as incomplete. Performs blocking I/O.
 pub fn create_unsynced(path: &Path) -> Result<ChangeSetWriter, Refusal> {

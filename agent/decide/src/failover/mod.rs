@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod guest_answers;
 pub mod hosts;
+pub mod last_images;
 pub mod log_space;
 pub mod network;
 pub mod next_task;

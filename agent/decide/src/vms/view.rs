@@ -9,7 +9,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, last_images, second_version};
+use landfall_store::internal::{LastImages, second_version};
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
@@ -244,7 +244,7 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
         reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
         replication_state = old_disks_state(replication_state);
     }
-    if let Some(LastImages { branch, at, .. }) = last_images(state, vm.id) {
+    if let Some(LastImages { branch, at, .. }) = crate::failover::last_images::unused_images(state, vm.id) {
         let message =
             format!("a failover would start the VM from its images as of {}, when it left this site", Utc(at));
         reasons.warning(codes::IMAGES_NEWER, message, format!("landfall failover status {}", vm.id));

@@ -9,8 +9,10 @@ use landfall_proto::Refusal;
 use landfall_proto::model::FailoverStep;
 use landfall_proto::planted::{self, Bug};
 use landfall_replica::folder::closing::End;
+use landfall_store::internal::last_images;
 
 use super::image_cleanup::branch_expiry;
+use super::last_images::forget_resumed_images;
 use super::runs::DesiredRun;
 use crate::failover::failed_over::FailedOverVms;
 use crate::node::vm_locations;
@@ -32,18 +34,26 @@ impl FailedOverVms {
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         }
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
-        let end = if keep_branch { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
+        let returned = if keep_branch { None } else { self.return_last_images(run, has_files).await? };
+        // Last images hold writes from before this failover, so they must not expire with it.
+        let has_last_images = last_images(&self.node.state(), vm).is_some_and(|images| images.resumed_by == Some(id));
+        let end = if keep_branch || has_last_images { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
         if has_files {
             self.close_run(&run.replica, id, end).await?;
         }
-        let branch = self.replicas.find_branch(vm, id).await?;
+        if returned.is_none() {
+            forget_resumed_images(&self.node, vm, run.failover).await?;
+        }
+        let branch = self.replicas.find_branch(vm, id).await?.or(returned);
         self.senders.remove_failed_over_files(vm).await;
         self.tasks.commit_step(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
-        let branch_note = match branch.map(|branch| branch.expires_at) {
+        let branch_note = match branch.map(|branch| (branch.id, branch.expires_at)) {
             None => String::new(),
-            Some(None) => format!("; the data that the VM wrote is kept as branch {id}"),
-            Some(Some(until)) => format!("; the data that the VM wrote is kept as branch {id} until {}", Utc(until)),
+            Some((id, None)) => format!("; the data that the VM wrote is kept as branch {id}"),
+            Some((id, Some(until))) => {
+                format!("; the data that the VM wrote is kept as branch {id} until {}", Utc(until))
+            }
         };
         let message = format!("the failover of {} was cancelled{branch_note}", run.replica.vm.name);
         self.node.events.record(Happening::info("failover_cancelled", message).vm(vm).node(&self.node.name));

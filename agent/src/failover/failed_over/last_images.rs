@@ -5,18 +5,29 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::internal::RecoveryStep;
 use landfall_proto::message::control::PointState;
+use landfall_proto::model::PromotionId;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::branch::{Branch, set_expiry};
-use landfall_replica::internal::resume_branch;
+use landfall_replica::internal::{resume_branch, return_branch};
 use landfall_store::internal::last_images;
 
-use super::image_cleanup::branch_expiry;
+use super::image_cleanup::{branch_expiry, file_uses};
 use super::runs::DesiredRun;
 use crate::failover::failed_over::FailedOverVms;
+use crate::node::Node;
 use crate::node::blocking::blocking;
 
+/// Forgets the last images of `vm` if the failover `id` has taken them over, and will not return them to their branch.
+pub(in crate::failover) async fn forget_resumed_images(node: &Node, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    let images = last_images(&node.state(), vm).filter(|images| images.resumed_by == Some(id));
+    match images {
+        Some(images) => node.proposer.commit(RecoveryStep::ForgetImages(images.branch).command(vm)).await.map(drop),
+        None => Ok(()),
+    }
+}
+
 impl FailedOverVms {
-    /// Moves the VM's last images into `folder` if `run` starts from them.
+    /// Moves the VM's last images into `folder` if `run` starts from them. They stay on record for a cancel.
     pub(super) async fn resume_last_images(&self, run: &DesiredRun, folder: RunFolder) -> Result<RunFolder, Refusal> {
         let vm = run.replica.vm.id;
         let Some(images) = last_images(&self.node.state(), vm).filter(|images| images.resumed_by == Some(run.id))
@@ -25,15 +36,33 @@ impl FailedOverVms {
         };
         let remedy =
             format!("run `landfall failover cancel {vm}`, and then `landfall failover unplanned {vm} --point N`");
-        let folder = blocking(move || resume_branch(&folder, images.branch).map(|()| folder))
-            .await
-            .map_err(|why| why.remedy(remedy))?;
-        self.node.proposer.commit(RecoveryStep::ForgetImages(images.branch).command(vm)).await.map(|_| folder)
+        blocking(move || resume_branch(&folder, images.branch).map(|()| folder)).await.map_err(|why| why.remedy(remedy))
+    }
+
+    /// Returns the images of the cancelled `run` to their branch if they are the VM's last images, so that the next
+    /// failover starts from them too. Returns that branch if it has the images. The VM must be stopped.
+    pub(super) async fn return_last_images(
+        &self,
+        run: &DesiredRun,
+        has_files: bool,
+    ) -> Result<Option<Branch>, Refusal> {
+        let (vm, id) = (run.replica.vm.id, run.id);
+        let images = last_images(&self.node.state(), vm).filter(|images| images.resumed_by == Some(id));
+        let Some(images) = images else { return Ok(None) };
+        if has_files {
+            let uses = Ok(file_uses(&self.node, vm).await?);
+            let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
+            let store = blocking(move || return_branch(&mut store, id, images.branch, &uses).map(|()| store)).await?;
+            self.replicas.refresh_stats(vm, run.replica.epoch, &store);
+        }
+        Ok(self.replicas.find_branch(vm, images.branch).await?.filter(|branch| !branch.files.is_empty()))
     }
 
     /// Lets `branch` expire in a week if it holds the VM's last images and the home site has sent a newer recovery
     /// point.
     pub(super) async fn retire_last_images(&self, vm: VmId, branch: Branch) -> Result<(), Refusal> {
+        // A failover that ended without its host, or a restart, leaves the images in a branch with the run's ID.
+        forget_resumed_images(&self.node, vm, branch.id).await?;
         let state = self.node.state();
         let is_receiving = !state.vm(vm).is_pinned() && state.first_own_point(vm).is_none();
         let Some(images) = last_images(&state, vm).filter(|images| images.branch == branch.id && is_receiving) else {

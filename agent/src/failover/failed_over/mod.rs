@@ -23,7 +23,7 @@ mod host_change;
 pub(super) mod image_cleanup;
 pub(super) mod images;
 pub(super) mod intended_stop;
-mod last_images;
+pub(super) mod last_images;
 mod lost_storage;
 pub(super) mod move_rollback;
 pub(super) mod network;

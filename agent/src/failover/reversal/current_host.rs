@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use crate::decide::failover::next_task::is_owned_by_site;
 use crate::decide::failover::own_points::next_destination;
+use crate::failover::failed_over::last_images::forget_resumed_images;
 use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::{Node, peers, rpc};
@@ -58,6 +59,7 @@ impl Failover {
                 result => return result,
             }
         }
+        forget_resumed_images(&self.node, vm, promotion.id).await?;
         self.tasks.commit_step(vm, FailoverStep::Reversed { id: promotion.id }).await?;
         if let Some(replica) = state.replicas.get(&vm) {
             let (name, to) = (&replica.vm.name, state.destination(vm).unwrap_or(&replica.primary));

@@ -7,11 +7,11 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Replica, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::images_to_resume;
 
 use super::failover::{Selection, leave_out};
 use super::options::DISCARD_WARNING;
 use crate::codes;
+use crate::decide::failover::last_images::images_newer_than;
 use crate::site::run::batching::join_bounded;
 use crate::vms::actions::storage_checks::{host_storage_error, last_images_note, local_disk_damage};
 use crate::vms::context::AgentContext;
@@ -58,7 +58,7 @@ pub(in crate::site) async fn adjust_failback(context: &AgentContext, plan: &mut 
 pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
     for RunVm { vm, progress, .. } in plan.run.vms.iter_mut().filter(|_| plan.run.options.before.is_none()) {
         plan.notes.extend(last_images_note(state, *vm).map(|note| (*vm, note)));
-        if let Some(images) = progress.point.and_then(|point| images_to_resume(state, *vm, point.sequence)) {
+        if let Some(images) = progress.point.and_then(|point| images_newer_than(state, *vm, point)) {
             (progress.node, progress.taken_at) = (Some(member_name(state, images.host)), Some(images.at));
         }
     }

@@ -27,6 +27,7 @@ use super::batching::{VM_CONCURRENCY, scale_duration};
 use super::hook_scripts;
 use super::vm_probes::confirm_vms_are_off;
 use crate::codes;
+use crate::decide::failover::last_images::start_from_newer_images;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::site::hook_scripts::schedule_hooks;
 use crate::decide::site::run::repeated_commands::may_rewind;
@@ -323,7 +324,11 @@ impl<'p> RunExecutor<'p> {
         let skip_verify = is_drill || run.options.skip_verify;
         let force = may_rewind(state, run, vm);
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
-        let (step, history_step) = crate::vms::actions::failover::step_for_site_run(self.context, vm, &request).await?;
+        let (mut step, history_step) =
+            crate::vms::actions::failover::step_for_site_run(self.context, vm, &request).await?;
+        if run.goal == Goal::Failover && run.options.before.is_none() {
+            start_from_newer_images(&node.state(), vm, &mut step);
+        }
         let holder = Some(member_name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
         let (taken_at, starting) = (
             Some(arrival_times::capture_time(state, vm, &point)),

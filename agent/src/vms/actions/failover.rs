@@ -13,7 +13,6 @@ use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Rep
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::images_to_resume;
 use landfall_store::state::FILLED_BY;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
@@ -146,11 +145,8 @@ async fn commit_action(
     // Read the state again: the verification may have moved the replica to another node.
     let state = context.node.state();
     let (mut step, history_step) = history::build_step(&state, id, request.action, &prepared)?;
-    if let FailoverStep::Promote { point, .. } = &mut step
-        && request.point.is_none()
-        && images_to_resume(&state, id, point.sequence).is_some()
-    {
-        point.sequence = landfall_proto::internal::UNSTORED;
+    if request.point.is_none() {
+        crate::decide::failover::last_images::start_from_newer_images(&state, id, &mut step);
     }
     if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Promote { id: run, .. }) = (branch, &step)
     {

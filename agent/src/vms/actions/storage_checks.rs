@@ -8,9 +8,10 @@ use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberRequest, SiteRequest};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, last_images};
+use landfall_store::internal::LastImages;
 
 use crate::codes;
+use crate::decide::failover::last_images::unused_images;
 use crate::node::{Node, member_view, peers, rpc};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
@@ -52,8 +53,10 @@ pub(crate) async fn remote_disk_damage(node: &Node, site: &Fqdn, vm: VmId) -> Op
 
 /// Returns a failover plan warning if this site has saved images of `vm` that are newer than its recovery points.
 pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
-    let LastImages { branch, host, at, .. } = last_images(state, vm)?;
-    let images = format!("its images from {} (saved as branch {branch} on {})", Utc(at), member_name(state, host));
+    let LastImages { branch, host, at, resumed_by, .. } = unused_images(state, vm)?;
+    let later_writes = if resumed_by.is_some() { ", with any writes of the cancelled failover" } else { "" };
+    let images =
+        format!("its images from {} (saved as branch {branch} on {}{later_writes})", Utc(at), member_name(state, host));
     Some(match state.replicas.get(&vm)?.holder == host {
         true => {
             format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")

@@ -112,7 +112,7 @@ pub(in crate::folder) fn load_branches(shared: &Arc<Shared>) -> Result<Branches,
 }
 
 /// Keeps a branch's base point listed. Unlike a reader's pin, this does not block folds, as a branch may last months.
-fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
+pub(super) fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
     Ok(read_base_point(&shared.layout.path(&folder_name(id)))?.map(|point| BranchPin::new(shared, point)))
 }
 

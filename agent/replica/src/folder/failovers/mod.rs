@@ -5,6 +5,7 @@ pub(super) mod branch_disks;
 pub(super) mod chain_depth;
 pub mod closing;
 mod fork;
+mod last_images;
 pub(super) mod move_in;
 pub mod old_copy;
 pub mod old_images;

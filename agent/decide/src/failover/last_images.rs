@@ -1,0 +1,31 @@
+//! Decides whether a failover starts from the *last images* that a VM left at a full site, instead of a recovery point.
+
+use landfall_proto::id::VmId;
+use landfall_proto::internal::UNSTORED;
+use landfall_proto::model::{FailoverStep, PointName};
+use landfall_store::State;
+use landfall_store::internal::{LastImages, images_to_resume, last_images};
+
+/// Returns the last images of `vm`, unless the current failover has taken them over.
+pub fn unused_images(state: &State, vm: VmId) -> Option<LastImages> {
+    let failover = state.vm(vm).promotion.map(|promotion| promotion.id);
+    last_images(state, vm).filter(|images| failover.is_none() || images.resumed_by != failover)
+}
+
+/// Returns the last images of `vm` if a failover can use them, and they are newer than the replica's `newest` point.
+pub fn images_newer_than(state: &State, vm: VmId, newest: PointName) -> Option<LastImages> {
+    let images = images_to_resume(state, vm, UNSTORED)?;
+    // After a cancelled failover, a fork lists old content under a new number.
+    let origin = state.fork_of(vm).filter(|fork| fork.number == newest.sequence).map(|fork| fork.from);
+    let is_relisted = origin.is_some_and(|from| from.sequence <= images.newer_than || from.root == images.base.root);
+    (newest.sequence <= images.newer_than || is_relisted).then_some(images)
+}
+
+/// Makes `step` start `vm` from its last images, if it is a failover from a newest point that is older than they are.
+pub fn start_from_newer_images(state: &State, vm: VmId, step: &mut FailoverStep) {
+    if let FailoverStep::Promote { point, .. } = step
+        && images_newer_than(state, vm, *point).is_some()
+    {
+        point.sequence = UNSTORED;
+    }
+}
