@@ -175,3 +175,25 @@ fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_o
     // A process cannot exit while the kernel holds one of its threads.
     shell("kill $(cat holders)");
 }
+
+#[test]
+fn a_restore_puts_no_image_under_an_empty_mount_point() {
+    let Some(site) = site("a restore while a pool is not mounted", &["p1", "r1"]) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let p1 = p.first();
+    let shell = |script: &str| in_pool(host, script);
+    // This mount is not in fstab, and has the same device number as its parent directory.
+    shell("mkdir nas pool spare; qemu-img create -q -f qcow2 nas/vda 8M; qemu-io -c 'write -P 7 0 1M' nas/vda");
+    shell("mount --bind nas pool");
+    Machine::at(&site, host, MAIL).define(&[Disk::of("vda", format!("{POOL}/pool/vda").as_ref())], "");
+    replicated(&r, &p);
+    let line = format!("vm restore {MAIL} --point {} --yes", p1.cli(["point", "create", MAIL])["point"]);
+    shell("umount -l pool");
+
+    let refused = p1.call_within(LONG, format!("{line} --image-dir {POOL}/pool").split(' '));
+    assert!(refused.code != Some(0) && refused.to_string().contains("on a mounted file system"), "{refused}");
+    let answer = p1.call_within(LONG, format!("{line} --image-dir {POOL}/spare").split(' '));
+    assert_eq!(answer.code, Some(0), "{answer}");
+    shell("qemu-io -r -U -c 'read -P 7 0 1M' spare/mail-vda.qcow2");
+    assert_eq!(shell("ls pool").trim(), "");
+}
