@@ -3,21 +3,35 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-fn is_mount_point(folder: &Path) -> bool {
+/// Returns the mount points that the kernel lists. Only this list reveals a bind mount within one file system.
+fn mounted() -> Vec<PathBuf> {
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    String::from_utf8_lossy(&table).lines().filter_map(|line| line.split(' ').nth(4)).map(unescape).collect()
+}
+
+fn unescape(point: &str) -> PathBuf {
+    point.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into()
+}
+
+fn is_mount_point(folder: &Path, mounted: &[PathBuf]) -> bool {
+    if mounted.iter().any(|point| point == folder) {
+        return true;
+    }
     let device = |path: &Path| std::fs::metadata(path).ok().map(|metadata| metadata.dev());
     device(folder).is_some_and(|own_device| folder.parent().is_none_or(|parent| device(parent) != Some(own_device)))
 }
 
 /// Returns the mount point of the file system that currently contains `path`.
 pub fn mount_point_of(path: &Path) -> Option<PathBuf> {
-    path.canonicalize().ok()?.ancestors().skip(1).find(|folder| is_mount_point(folder)).map(Path::to_owned)
+    let mounted = mounted();
+    path.canonicalize().ok()?.ancestors().skip(1).find(|folder| is_mount_point(folder, &mounted)).map(Path::to_owned)
 }
 
 /// Parses the mount points from the `text` of an fstab file.
 pub fn in_fstab(text: &str) -> Vec<PathBuf> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let points = lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|point| point.starts_with('/'));
-    points.map(|point| point.replace("\\040", " ").replace("\\011", "\t").into()).collect()
+    points.map(unescape).collect()
 }
 
 /// Minimum size of an image. Smaller files are markers, such as `NOT_MOUNTED`.
@@ -30,7 +44,8 @@ pub fn awaits_mount(folder: &Path, mount_points: &[PathBuf]) -> bool {
     let is_image =
         |entry: std::fs::DirEntry| entry.metadata().is_ok_and(|file| file.is_file() && file.len() >= MIN_IMAGE_BYTES);
     let is_empty = std::fs::read_dir(&folder).is_ok_and(|entries| !entries.flatten().any(is_image));
-    is_empty && mount_points.iter().any(|point| folder.starts_with(point) && !is_mount_point(point))
+    let mounted = mounted();
+    is_empty && mount_points.iter().any(|point| folder.starts_with(point) && !is_mount_point(point, &mounted))
 }
 
 #[cfg(test)]

@@ -111,8 +111,9 @@ impl OwnImages {
         let uses = uses.map(|uses| [uses, remote.uses].concat());
         request.objections.extend(self.offline_host_objections(self.shared_images(&images).await?));
         let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
-        let node = self.node.name.clone();
+        let (node, data_dir) = (self.node.name.clone(), self.node.config.data_dir.clone());
         blocking(move || {
+            request.mount_points.extend(super::image_mounts::read(&data_dir, vm).into_values());
             // Search again for clones that were created during the wait. The hung paths are known now and fail quickly.
             let uses = with_neighbours(uses, &images);
             let mut disks = Vec::new();

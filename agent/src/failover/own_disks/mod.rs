@@ -11,6 +11,7 @@
 //!
 //! - `image_selection` identifies the images, and `damage` finds the unreadable ones;
 //! - `disk_plan` plans the writes, for a dry run and again before the first write;
+//! - `image_mounts` records where the images' file systems are mounted, so that no new image is hidden by a mount;
 //! - `other_hosts` checks that no other host uses an image file, and `volumes` blocks their use of shared volumes;
 //! - `fetch_session` fetches changed blocks, and `staging_log` stores them until they are written;
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
@@ -24,6 +25,7 @@ pub(super) mod encryption;
 pub(super) mod failback;
 mod fetch_session;
 mod growth;
+pub(super) mod image_mounts;
 pub(super) mod image_selection;
 pub(super) mod move_in;
 mod other_hosts;
