@@ -197,3 +197,26 @@ fn a_restore_puts_no_image_under_an_empty_mount_point() {
     shell("qemu-io -r -U -c 'read -P 7 0 1M' spare/mail-vda.qcow2");
     assert_eq!(shell("ls pool").trim(), "");
 }
+
+#[test]
+fn the_definition_on_another_host_follows_a_restore_into_a_new_image() {
+    let Some(site) = site("another host's definition follows a restore", &["p1", "p2", "r1"]) else { return };
+    let ([home, other, _], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("three hosts") };
+    let p1 = p.first();
+    let machine = Machine::running(&site, home, MAIL, &["vda"]);
+    let image = machine.folder.join("vda.qcow2");
+    replicated(&r, &p);
+    Machine::at(&site, other, MAIL).define(&[Disk::of("vda", &image)], "");
+    let line = format!("vm restore {MAIL} --point {} --yes", p1.cli(["point", "create", MAIL])["point"]);
+    home.virsh(&["destroy", MAIL]);
+    std::fs::remove_file(&image).unwrap();
+    eventually(LONG, "the VM to be off", || p1.cli(["vm", "show", MAIL])["vm_state"] != "running");
+
+    let answer = p1.call_within(LONG, line.split(' '));
+    assert_eq!(answer.code, Some(0), "{answer}");
+    for host in [home, other] {
+        eventually(LONG, "the new image in each definition", || {
+            host.virsh(&["dumpxml", MAIL]).contains("mail-vda.qcow2")
+        });
+    }
+}
