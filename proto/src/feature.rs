@@ -116,3 +116,5 @@ pub const HASH_LOGS: Level = Level(8);
 
 /// Hosts record when their VMs ran, and both sites record that a VM's old copy has become a second version.
 pub const SECOND_VERSIONS: Level = Level(9);
+/// When a restore gives a disk a new image, every host points its definition of the VM to that image.
+pub const REPLACED_IMAGES: Level = Level(9);

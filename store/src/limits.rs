@@ -123,3 +123,5 @@ pub const STAYS: usize = 32;
 pub const CANCELLED_FAILOVERS: usize = 8;
 /// Maximum failed-over VM instances that hosts still have to stop: one per replica, as after losing every host.
 pub const ENDED_RUNS: usize = REPLICAS;
+/// Maximum number of restored disks whose new image a host has yet to use, summed over all hosts.
+pub const NEW_IMAGES: usize = 4 * PRIMARIES;

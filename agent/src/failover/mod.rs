@@ -130,6 +130,7 @@ impl Failover {
         self.failed_over.start_watching_points();
         self.local.start_replica_lock_worker();
         self.failed_over.start_fork_worker();
+        self.disks.start_definition_worker();
         own_disks::image_mounts::start_worker(&self.node);
         split_brain::old_copies::start(&self.node);
         self.node

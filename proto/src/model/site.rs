@@ -415,4 +415,8 @@ pub enum SiteChange {
     Exclude(Form<8>, VmId, Vec<DiskTarget>),
     /// Records what is known about the version of a VM that an unplanned failover left behind.
     Diverged(Form<9>, VmId, crate::internal::Divergence),
+    /// Records that a restore on this node has given a disk a new image, which other nodes' definitions must use too.
+    ImageReplaced(Form<9>, MemberId, VmId, LaunchImage),
+    /// Confirms that this node has dealt with the new image of a disk.
+    ImageFollowed(Form<9>, MemberId, VmId, LaunchImage),
 }

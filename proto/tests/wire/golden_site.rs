@@ -138,6 +138,8 @@ fn changes() -> Vec<SiteChange> {
                 second: Some(SecondVersion::RanThrough),
             },
         ),
+        SiteChange::ImageReplaced(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
+        SiteChange::ImageFollowed(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
     ]
 }
 

@@ -40,6 +40,7 @@ mod missing_vms;
 mod move_in;
 mod move_rollback;
 mod network;
+pub(crate) mod new_images;
 mod origin;
 mod pause;
 mod peer;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
+use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use landfall_proto::internal::{Consent, Divergence, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, Moment, Outcome, PointName, Primary,
-    PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
+    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, LaunchImage, Moment, Outcome, PointName,
+    Primary, PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
 use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
@@ -129,7 +129,9 @@ site_tables! {
     /// The images left behind by failbacks that read a VM's disks directly.
     48, level 8: pub(super) last_images: Table<VmId, LastImages>,
     /// What is known about the versions that unplanned failovers have left behind, here or at the other site.
-    55, level 9: pub(super) diverged: Table<VmId, Divergence>,
+    50, level 9: pub(super) diverged: Table<VmId, Divergence>,
+    /// The new images of restored disks, for each host whose definition of the VM may not use them yet.
+    49, level 9: pub(super) new_images: Table<(MemberId, VmId, DiskTarget), LaunchImage>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -256,6 +258,8 @@ impl State {
             SiteChange::Recovery(_, vm, step) => self.apply_recovery_step(entry, *vm, *step)?,
             SiteChange::Exclude(_, vm, disks) => self.set_excluded(*vm, disks)?,
             SiteChange::Diverged(_, vm, report) => self.record_divergence(*vm, *report),
+            SiteChange::ImageReplaced(_, by, vm, image) => self.record_new_image(*by, *vm, image)?,
+            SiteChange::ImageFollowed(_, host, vm, image) => self.confirm_new_image(*host, *vm, image),
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

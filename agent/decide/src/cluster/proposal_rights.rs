@@ -47,6 +47,8 @@ fn site_change_proposer(change: &SiteChange) -> AllowedProposer {
         SiteChange::Dated(_, member, _)
         | SiteChange::Restored(_, member, ..)
         | SiteChange::Owe(_, member, ..)
+        | SiteChange::ImageReplaced(_, member, ..)
+        | SiteChange::ImageFollowed(_, member, ..)
         | SiteChange::Barred(_, member, ..) => AllowedProposer::Itself(member),
         _ => AllowedProposer::Anyone,
     }
@@ -176,6 +178,7 @@ mod tests {
         Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any      Site.HasRules any
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
+        Site.ImageReplaced itself  Site.ImageFollowed itself
     ";
 
     /// The messages of a file of golden bytes.

@@ -13,6 +13,7 @@
 //! - `disk_plan` plans the writes, for a dry run and again before the first write;
 //! - `image_mounts` records where the images' file systems are mounted, so that no new image is hidden by a mount;
 //! - `other_hosts` checks that no other host uses an image file, and `volumes` blocks their use of shared volumes;
+//! - `other_definitions` points the other hosts' definitions of a VM to a new image;
 //! - `fetch_session` fetches changed blocks, and `staging_log` stores them until they are written;
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
 //!
@@ -28,6 +29,7 @@ mod growth;
 pub(super) mod image_mounts;
 pub(super) mod image_selection;
 pub(super) mod move_in;
+mod other_definitions;
 mod other_hosts;
 pub(super) mod pending_starts;
 pub(super) mod progress;

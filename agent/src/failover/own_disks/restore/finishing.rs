@@ -25,7 +25,7 @@ impl Restores {
             })
             .await?;
         for new in images.iter().filter(|disk| disk.new_because.is_some()) {
-            self.node.vms.service()?.replace_image(vm, &new.image).await?;
+            self.disks.attach_new_image(vm, &new.image).await?;
         }
         self.check_definition(job).await?;
         self.end_writing(vm, job.record.token).await?;

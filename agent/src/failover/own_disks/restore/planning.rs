@@ -218,6 +218,7 @@ impl Restores {
             log_space::space_warning(&self.node.name, plan.differing_bytes(), &location.folder, location.bytes);
         let mut notes =
             Vec::from_iter(shortage.map(|shortage| format!("{shortage}; if the space is not enough, use --in-place")));
+        notes.extend(self.disks.other_definitions_note(report.vm.id, plan).await);
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {
             notes.push(
                 "the VM is shut off and stays off after the restore; run `landfall vm start` to start it".to_owned(),
