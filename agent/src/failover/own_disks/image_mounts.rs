@@ -62,16 +62,15 @@ pub(in crate::failover) fn start_worker(node: &Node) {
 async fn update_records(node: &Node, inspected: &mut Inspected) -> Result<(), Refusal> {
     let Some(reports) = node.vms.vms() else { return Ok(()) };
     let state = node.state();
-    for report in reports.iter().filter(|report| report.role == VmRole::Primary) {
+    for report in reports.iter() {
         let vm = report.vm.id;
-        if report.fault.is_some() || !state.primaries.contains(&vm) {
+        if report.role != VmRole::Primary || report.fault.is_some() || !state.primaries.contains(&vm) {
             continue;
         }
-        let paths = || report.images.iter().map(|image| &image.path);
-        if inspected.get(&vm).is_some_and(|(power, images)| *power == report.state && paths().eq(images)) {
+        let images: Vec<PathBuf> = report.images.iter().map(|image| image.path.clone()).collect();
+        if inspected.get(&vm).is_some_and(|(power, known)| *power == report.state && *known == images) {
             continue;
         }
-        let images: Vec<PathBuf> = paths().cloned().collect();
         let (data_dir, recorded) = (node.config.data_dir.clone(), images.clone());
         blocking(move || record(&data_dir, vm, &recorded)).await?;
         inspected.insert(vm, (report.state, images));

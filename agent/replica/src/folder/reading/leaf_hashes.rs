@@ -49,8 +49,8 @@ impl PinnedPoint {
         if let Some(leaves) = open_valid_leaves(self.layout(), &rebuilt) {
             return Ok(leaves);
         }
-        let (point, target) = (self.entry().sequence, &disk.target);
-        tracing::warn!(vm = %self.vm(), point, %target, "rebuilding damaged block hashes from the disk's data");
+        let point = self.entry().sequence;
+        tracing::warn!(vm = %self.vm(), point, disk = %disk.target, "rebuilding damaged block hashes from the disk's data");
         let path = self.layout().path(&rebuilt.leaves);
         self.write_leaf_hashes(disk, &path).inspect_err(|_| _ = durable::remove(&durable::temporary(&path)))?;
         open_valid_leaves(self.layout(), &rebuilt)
