@@ -178,7 +178,7 @@ mod tests {
         Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any      Site.HasRules any
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
-        Site.ImageReplaced itself  Site.ImageFollowed itself
+        Site.Diverged any    Site.ImageReplaced itself  Site.ImageFollowed itself
     ";
 
     /// The messages of a file of golden bytes.

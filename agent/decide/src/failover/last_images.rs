@@ -17,7 +17,13 @@ pub fn images_newer_than(state: &State, vm: VmId, newest: PointName) -> Option<L
     let images = images_to_resume(state, vm, UNSTORED)?;
     // After a cancelled failover, a fork lists old content under a new number.
     let origin = state.fork_of(vm).filter(|fork| fork.number == newest.sequence).map(|fork| fork.from);
-    let is_relisted = origin.is_some_and(|from| from.sequence <= images.newer_than || from.root == images.base.root);
+    // After a second one, that content comes from the fork that ended the first, which had started from the images.
+    let ends_cancelled = |from: PointName| state.cancelled_at(vm, from.sequence.saturating_sub(1)).is_some();
+    let is_relisted = origin.is_some_and(|from| {
+        from.sequence <= images.newer_than
+            || from.root == images.base.root
+            || (images.resumed_by.is_some() && ends_cancelled(from))
+    });
     (newest.sequence <= images.newer_than || is_relisted).then_some(images)
 }
 

@@ -65,7 +65,7 @@ fn a_half_written_image_stays_blocked_while_its_record_cannot_be_read() {
             assert!(history.is_image_blocked(), "a failback can still complete the image");
 
             let folder = record.parent().unwrap().to_owned();
-            let unmounted = history.hypervisors().hosts[0].root.join("unmounted");
+            let unmounted = history.hypervisors().hosts[0].storage().join(".unmounted");
             history.world.kill_agent(0).await;
             fs::rename(&folder, &unmounted).unwrap();
             history.world.start_agent(0).await;

@@ -20,7 +20,7 @@ fn leftover_failover_images_are_not_closed_before_the_vms_are_listed() {
             // The host first returns without the VM, so that no other task competes with the cleanup later.
             let db = history.id(DB);
             let folder = history.hypervisors().hosts[lost].storage().join(db.to_string());
-            let unmounted = history.hypervisors().hosts[lost].root.join("unmounted");
+            let unmounted = history.hypervisors().hosts[lost].storage().join(".unmounted");
             let domain = history.hypervisors().hosts[lost].domains.remove(&db).unwrap();
             fs::rename(&folder, &unmounted).unwrap();
             history.repair_host(lost).await;
