@@ -4,7 +4,7 @@
 //! with its points. For a new format, the program that writes it makes the next one:
 //!
 //! ```sh
-//! LIBFAKETIME=LIBRARY LANDFALL_RELEASED=PROGRAM LANDFALL_STORED=tests/versions/stored-8.tar.gz \
+//! LIBFAKETIME=LIBRARY LANDFALL_RELEASED=PROGRAM LANDFALL_STORED=tests/versions/stored-9.tar.gz \
 //!     cargo test --test versions store_a_folder -- --ignored
 //! ```
 
@@ -57,6 +57,11 @@ fn what_the_fifth_release_has_stored_opens_whole() {
 #[test]
 fn what_the_sixth_release_has_stored_opens_whole() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-7.tar.gz"));
+}
+
+#[test]
+fn what_the_seventh_release_has_stored_opens_whole() {
+    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-8.tar.gz"));
 }
 
 fn opens(stored: &Path) {
