@@ -391,6 +391,20 @@ fn every_step_fails_and_every_tick_restores() {
     }
 }
 
+#[test]
+fn a_segment_that_is_unreadable_for_a_while_keeps_its_rewind_points() {
+    let mut holder = Holder::new(3600, 1);
+    holder.cycles(5);
+    let (records, aside) = (holder.store.trail().legs[0].path(leg::TICKS_EXTENSION), holder.root.path().join("aside"));
+    fs::rename(&records, &aside).unwrap();
+    // A link to itself cannot be opened, even by root.
+    std::os::unix::fs::symlink(&records, &records).unwrap();
+    holder.cycles(2);
+    fs::rename(&aside, &records).unwrap();
+    holder.cycles(1);
+    holder.check([2, 4]);
+}
+
 proptest! {
     #[test]
     fn whatever_the_records_hold_they_are_listed_without_a_panic(
