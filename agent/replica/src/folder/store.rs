@@ -168,7 +168,7 @@ impl ReplicaStore {
         // Load runs before retention: a run may need a point that has otherwise expired.
         self.runs = run::load_runs(&self.shared)?;
         self.branches = branch::load_branches(&self.shared)?;
-        self.reconcile_journal();
+        self.reconcile_journal()?;
         Staging::resume_commit(&layout, &self.manifest)?;
         self.recover_rewrite()?;
         self.load_parts();

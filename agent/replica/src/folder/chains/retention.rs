@@ -36,7 +36,7 @@ impl ReplicaStore {
             return Ok(());
         }
         if self.shared.has_trail() {
-            self.reconcile_journal();
+            self.reconcile_journal()?;
         }
         let before = self.manifest.points.clone();
         self.unlist_transient_points();

@@ -45,22 +45,31 @@ pub struct Trail {
     pub legs: Vec<Leg>,
     /// The base points of segments that have files but no valid record.
     leftovers: Vec<u64>,
+    /// The base points of segments whose records cannot be read at the moment.
+    unreadable: Vec<u64>,
 }
 
 impl Trail {
     /// Loads the journal in `folder`, reading only the first and last record of each segment.
     pub fn of(folder: &Path) -> Self {
-        let names = fs::read_dir(folder).into_iter().flatten().flatten();
-        let mut bases: Vec<u64> = names.filter_map(|entry| leg::parse_base(entry.file_name().to_str()?)).collect();
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        Self::from_names(folder, entries.filter_map(|entry| entry.file_name().into_string().ok()))
+    }
+
+    /// Loads the journal in `folder`, which contains the files `names`.
+    fn from_names(folder: &Path, names: impl IntoIterator<Item = String>) -> Self {
+        let mut bases: Vec<u64> = names.into_iter().filter_map(|name| leg::parse_base(&name)).collect();
         bases.sort_unstable();
         bases.dedup();
-        let mut trail = Self { folder: folder.to_owned(), legs: Vec::new(), leftovers: Vec::new() };
+        let mut trail =
+            Self { folder: folder.to_owned(), legs: Vec::new(), leftovers: Vec::new(), unreadable: Vec::new() };
         for base in bases {
             match Leg::load(folder, base) {
                 Ok(Some(leg)) => trail.legs.push(leg),
                 Ok(None) => trail.leftovers.push(base),
                 Err(refusal) => {
-                    tracing::warn!(%refusal, "a segment of the rewind journal cannot be read, so its rewind points are unavailable")
+                    tracing::warn!(%refusal, "a segment of the rewind journal cannot be read, so its rewind points are unavailable");
+                    trail.unreadable.push(base);
                 }
             }
         }
@@ -90,6 +99,7 @@ impl Trail {
     /// Deletes the whole journal. Its base points are released by the next change set.
     pub fn remove(&self) -> Result<(), Refusal> {
         self.legs.iter().try_for_each(Leg::remove)?;
+        self.unreadable.iter().for_each(|base| leg::remove_leftovers(&self.folder, *base));
         durable::remove(&self.folder.join(TRUNCATION_FILE))
     }
 }

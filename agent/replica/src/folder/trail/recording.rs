@@ -13,7 +13,7 @@ use landfall_proto::model::HoldReason;
 use super::{Leg, Tick, Trail, leg, record_truncation};
 use crate::folder::layout::APPLYING;
 use crate::folder::manifest::PointEntry;
-use crate::folder::store::ReplicaStore;
+use crate::folder::store::{ReplicaStore, list_folder};
 
 /// Maximum number of segments into which the `rewind` window is divided. Each adds one file to the chains.
 const LEGS_PER_WINDOW: u64 = 8;
@@ -87,7 +87,9 @@ impl ReplicaStore {
             tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
             record_truncation(self.folder(), at);
         }
-        self.reconcile_journal();
+        if let Err(refusal) = self.reconcile_journal() {
+            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to list the segments of the rewind journal");
+        }
     }
 
     fn append_to_journal(&self, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
@@ -123,11 +125,14 @@ impl ReplicaStore {
     }
 
     /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
-    pub(in crate::folder) fn reconcile_journal(&self) {
-        let Trail { legs, leftovers, .. } = self.trail();
+    ///
+    /// A read error releases no base point: once that has expired, its whole segment is lost.
+    pub(in crate::folder) fn reconcile_journal(&self) -> Result<(), Refusal> {
+        let Trail { legs, leftovers, unreadable, .. } = Trail::from_names(self.folder(), list_folder(self.layout())?);
         let (bases, lost): (Vec<u64>, _) =
-            legs.iter().map(|leg| leg.base).partition(|base| self.manifest.point(*base).is_some());
+            legs.iter().map(|leg| leg.base).chain(unreadable).partition(|base| self.manifest.point(*base).is_some());
         self.shared.set_trail_bases(bases);
         lost.iter().chain(&leftovers).for_each(|base| leg::remove_leftovers(self.folder(), *base));
+        Ok(())
     }
 }
