@@ -118,6 +118,24 @@ mod tests {
     use crate::folder::test_primary::{Primary, VM};
 
     #[test]
+    fn a_replica_does_not_open_while_its_marker_is_unreadable() {
+        let (root, _primary, mut store) = crate::folder::test_primary::setup(&[200_000], 3);
+        let base = store.manifest().points[0].disks[0].file.clone();
+        store.mark_overwritten(&base).unwrap();
+        drop(store);
+        let path = root.path().join("r");
+        let (marker, aside) = (path.join(MARKER_FILE), root.path().join("aside"));
+        std::fs::rename(&marker, &aside).unwrap();
+        // A link to itself cannot be opened, even by root.
+        std::os::unix::fs::symlink(&marker, &marker).unwrap();
+        let refusal = ReplicaStore::open(&path, VM).expect_err("merges would write into the VM's image");
+        assert!(refusal.message.contains(MARKER_FILE), "{refusal}");
+
+        std::fs::rename(&aside, &marker).unwrap();
+        assert_eq!(ReplicaStore::open(&path, VM).unwrap().overwritten_points(), [1, 2, 3]);
+    }
+
+    #[test]
     fn a_base_that_a_vm_writes_is_left_alone_until_the_vm_is_gone_and_stays_with_its_run() {
         let root = tempfile::tempdir().unwrap();
         let (path, id) = (root.path().join("r"), PromotionId(1));
