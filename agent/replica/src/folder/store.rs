@@ -143,7 +143,7 @@ impl ReplicaStore {
             proofs,
             sweep,
             merge_queue: MergeQueue::default(),
-            overwritten: super::overwritten::marked_in(folder),
+            overwritten: super::overwritten::read_marked(folder)?,
             doubt: None,
             fault: None,
             _lock: lock,

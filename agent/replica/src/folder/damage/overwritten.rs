@@ -24,7 +24,14 @@ const MARKER_FILE: &str = "written-by-vm";
 
 /// Returns the files in the replica `folder` that are marked as written by a VM.
 pub fn marked_in(folder: &Path) -> BTreeSet<String> {
-    std::fs::read_to_string(folder.join(MARKER_FILE)).unwrap_or_default().lines().map(str::to_owned).collect()
+    read_marked(folder).unwrap_or_default()
+}
+
+/// Like [`marked_in`], but fails if the marker cannot be read. Use this before changing a file of the replica.
+pub(in crate::folder) fn read_marked(folder: &Path) -> Result<BTreeSet<String>, Refusal> {
+    let path = folder.join(MARKER_FILE);
+    let text = durable::none_if_missing("read", &path, std::fs::read_to_string(&path))?;
+    Ok(text.unwrap_or_default().lines().map(str::to_owned).collect())
 }
 
 impl ReplicaStore {
