@@ -245,3 +245,26 @@ async fn a_failed_over_vm_becomes_the_nodes_own_while_it_runs_and_is_set_aside_w
     until("the replica is registered", again).await;
     report(&service, 7, "it is a replica", |report| report.role == VmRole::Replica).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_ledger_starts_no_vm_that_may_have_been_locked() {
+    let path = tempfile::tempdir().unwrap();
+    let (folder, private) = (path.path().join("one"), path.path().join(owner::PRIVATE_FOLDER));
+    write_vm(&folder, 1, &guest_command());
+    fs::create_dir(&private).unwrap();
+    fs::write(private.join("vms.json"), "{").unwrap();
+    // The second service finds a valid ledger.
+    for is_restarted in [false, true] {
+        let service = until("the path is free", async || Directory::open(options("p1", path.path())).await.ok()).await;
+        report(&service, 1, "it is found", |report| report.fault.is_none() && report.images.len() == 2).await;
+        for _ in 0..3 {
+            service.inner.scan().await.unwrap();
+        }
+        assert_eq!(service.list().await.unwrap()[0].state, VmState::Stopped);
+        if is_restarted {
+            service.start(vm_id(1)).await.unwrap();
+            running(&service, 1).await;
+            service.stop(vm_id(1)).await.unwrap();
+        }
+    }
+}
