@@ -12,10 +12,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::disks::DiskFormats;
-use super::durable;
 use super::owner::PRIVATE_FOLDER;
+use super::parse_cache::ParseCache;
 use super::process_group::Session;
+use super::{durable, folders};
 use crate::codes;
+use crate::service::VmRole;
 use crate::vm_path::state_file_error;
 
 /// The maximum size of the ledger file: enough for 4,096 VMs of a few hundred bytes each, with a margin.
@@ -82,9 +84,17 @@ pub(super) fn read_sessions(path: &Path, boot: &str) -> Vec<Session> {
     content.into_iter().flat_map(|content| content.vms.into_values()).filter_map(|entry| entry.session).collect()
 }
 
+/// Returns entries that keep the primary VMs under `path` off until they are started on request.
+fn stopped_entries(path: &Path) -> Result<BTreeMap<VmId, Entry>, Refusal> {
+    let found = folders::read_all(path, &BTreeSet::new(), &ParseCache::default())?;
+    let primaries = found.into_iter().filter(|(_, vm)| vm.file.role == VmRole::Primary);
+    let stopped = |folder: PathBuf| Entry { folder, wish: DesiredState::Stopped, token: None, session: None };
+    Ok(primaries.filter_map(|(folder, vm)| Some((vm.file.id?, stopped(folder)))).collect())
+}
+
 impl Ledger {
     /// Opens the ledger under `path`. `boot` is the host's current boot ID, and `wall` the current time. An invalid
-    /// ledger is renamed, and all VMs are then treated as newly found.
+    /// ledger is copied aside and replaced by one in which every VM stays off, because any of them may have been locked.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE_FOLDER).join("vms.json");
         let bytes = durable::read(&file, LEDGER_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
@@ -93,9 +103,10 @@ impl Ledger {
             Some(Ok(content)) if content.version == VERSION => content,
             Some(_) => {
                 let aside = file.with_extension("json.unreadable");
-                tracing::error!(file = %file.display(), aside = %aside.display(), "the VM state file is unreadable and was renamed; all VMs are treated as newly found");
-                std::fs::rename(&file, &aside).map_err(|error| state_file_error(&file, &error))?;
-                Content::new(boot, wall)
+                tracing::error!(file = %file.display(), aside = %aside.display(), "the VM state file is damaged, so no VM starts automatically; check that a VM is not running at another site, then run `landfall vm start VM`");
+                // A copy, because after a crash a missing ledger would start every VM.
+                std::fs::copy(&file, &aside).map_err(|error| state_file_error(&file, &error))?;
+                Content { vms: stopped_entries(path)?, ..Content::new(boot, wall) }
             }
             None => Content::new(boot, wall),
         };
