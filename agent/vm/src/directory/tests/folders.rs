@@ -186,3 +186,16 @@ async fn a_path_has_one_service_and_belongs_to_one_node() {
     });
     assert!(refusal.await.remedy.unwrap().contains("remove"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_whose_definition_has_become_invalid_still_uses_its_images() {
+    let path = tempfile::tempdir().unwrap();
+    let folder = path.path().join("one");
+    write_vm(&folder, 1, &[]);
+    let service = Directory::open(options("p1", path.path())).await.unwrap();
+    report(&service, 1, "it is found", |report| report.fault.is_none() && report.images.len() == 2).await;
+    fs::write(folder.join("vm.toml"), vm_toml(1, &[]).replace("path =", "pth =")).unwrap();
+    report(&service, 1, "the mistake is reported", |report| report.fault.is_some()).await;
+    let uses = service.file_uses().await.unwrap();
+    assert!(uses.iter().any(|file_use| file_use.path.ends_with("one/a.raw")), "{uses:?}");
+}
