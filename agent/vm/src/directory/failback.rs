@@ -19,7 +19,7 @@ use super::{Inner, access_error, durable};
 use crate::codes;
 use crate::config::encoding;
 use crate::service::{Registration, Terms, VmRole};
-use crate::site::{Bars, HALF_WRITTEN_MESSAGE, Reservation, canonical_path, check_images_unused};
+use crate::site::{Bars, HALF_WRITTEN_MESSAGE, Reservation, canonical_path, check_images_unused, collect_file_uses};
 use crate::vm_path::owner::PRIVATE_FOLDER;
 
 /// The marker file of a VM that has failed back to its original directory. Contains the name of the retired `vm.toml`.
@@ -100,7 +100,13 @@ impl Inner {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                     bytes => bytes.map_err(path_error(&entry.path()))?,
                 };
-                let file = self.parse_cache.parse(&folder, &encoding::decode_utf8(bytes).unwrap_or_default()).0;
+                let (file, faults) = self.parse_cache.parse(&folder, &encoding::decode_utf8(bytes).unwrap_or_default());
+                if faults.is_some() && !is_retired {
+                    // The last valid definition stays in effect, and the VM may be running with it.
+                    let vm = self.catalog.lock().get(&folder).cloned();
+                    let report = vm.map(|vm| vm.report());
+                    uses.extend(collect_file_uses(report.as_deref().into_iter())?);
+                }
                 let id = file.id.unwrap_or(VmId(uuid::Uuid::nil()));
                 let name = file.name.map_or_else(|| folder.display().to_string(), |name| name.to_string());
                 let user = if is_retired { User::SetAside(id, name) } else { User::Vm(id, name) };
