@@ -94,7 +94,7 @@ fn stopped_entries(path: &Path) -> Result<BTreeMap<VmId, Entry>, Refusal> {
 
 impl Ledger {
     /// Opens the ledger under `path`. `boot` is the host's current boot ID, and `wall` the current time. An invalid
-    /// ledger is copied aside and replaced by one in which every VM stays off, because any of them may have been locked.
+    /// ledger is copied aside and replaced by one in which every VM stays off, because each may have been locked.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE_FOLDER).join("vms.json");
         let bytes = durable::read(&file, LEDGER_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
