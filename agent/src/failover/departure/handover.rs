@@ -304,11 +304,8 @@ impl Failover {
     /// Returns true if `point` includes all `disks`. Points omit an added disk until its initial replication is done.
     async fn point_has_disks(&self, vm: VmId, point: PointName, disks: &[DiskTarget]) -> bool {
         let folder = self.senders.folder_path(vm);
-        let content = blocking(move || Ok(SenderRecord::read(&folder).and_then(|record| record.acknowledged))).await;
-        content.ok().flatten().is_none_or(|content| {
-            let is_in_point = content.tip.sequence <= point.sequence || content.tip.root == point.root;
-            is_in_point && disks.iter().all(|disk| content.disks.iter().any(|(target, _)| target == disk))
-        })
+        let record = blocking(move || Ok(SenderRecord::read(&folder))).await;
+        record_shows_disks(record.ok().flatten(), point, disks)
     }
 
     /// Asks the other site to take over or decline the VM, and commits the answer.
@@ -328,4 +325,12 @@ impl Failover {
         self.node.events.record(Happening::info("failover_handed", message).vm(vm).node(&self.node.name));
         Ok(())
     }
+}
+
+/// Returns true if the sender's `record` shows that `point` includes all `disks`.
+fn record_shows_disks(record: Option<SenderRecord>, point: PointName, disks: &[DiskTarget]) -> bool {
+    record.and_then(|record| record.acknowledged).is_none_or(|content| {
+        let is_in_point = content.tip.sequence <= point.sequence || content.tip.root == point.root;
+        is_in_point && disks.iter().all(|disk| content.disks.iter().any(|(target, _)| target == disk))
+    })
 }

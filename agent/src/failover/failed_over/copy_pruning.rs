@@ -7,7 +7,7 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica};
-use landfall_replica::folder::Manifest;
+use landfall_replica::folder::{Manifest, ReplicaStore};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -48,11 +48,17 @@ impl FailedOverVms {
             self.node.events.record(Happening::warning("copy_lost", message).vm(vm).node(&self.node.name));
             return Ok(());
         };
-        let guard = blocking(move || guard.retain_only_and_from(sequence, first_own_point).map(|()| guard)).await?;
+        let guard =
+            blocking(move || prune_earlier_points(&mut guard, sequence, first_own_point).map(|()| guard)).await?;
         self.replicas.refresh_stats(vm, replica.epoch, &guard);
         self.pruned_copies.lock().insert(replica.vm.id, id);
         Ok(())
     }
+}
+
+/// Prunes `store` down to the start point `sequence` and the points from `first_own` on. Performs blocking I/O.
+fn prune_earlier_points(store: &mut ReplicaStore, sequence: u64, first_own: u64) -> Result<(), Refusal> {
+    store.retain_only_and_from(sequence, first_own)
 }
 
 /// Returns the number under which `manifest` lists a recovery point. The same content may have been renumbered.

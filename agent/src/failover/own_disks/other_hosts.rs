@@ -127,22 +127,22 @@ impl OwnImages {
     /// Handles another host's request by returning, for each of `files`, a local VM other than `vm` that uses it.
     pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
         let uses = file_uses_by_others(&self.node, vm).await?;
-        blocking(move || {
-            let hung = hung_paths(uses.iter().map(|file_use| file_use.path.as_path()));
-            let used: Vec<_> = uses
-                .iter()
-                .filter_map(|file_use| match &file_use.by {
-                    // An outdated definition of the VM itself is never started again.
-                    User::Vm(id, name) | User::SetAside(id, name) if *id != vm => {
-                        Some((identify_file(&file_use.path, &hung)?, (*id, name.clone())))
-                    }
-                    _ => None,
-                })
-                .collect();
-            let user =
-                |file: &SharedFile| used.iter().find(|(used, _)| used.matches(file)).map(|(_, user)| user.clone());
-            Ok(MemberAnswer::ImageUsers(Form, files.iter().map(user).collect()))
-        })
-        .await
+        blocking(move || Ok(MemberAnswer::ImageUsers(Form, find_users(vm, &files, &uses)?))).await
     }
+}
+
+/// Returns, for each of `files`, the ID and name of a VM other than `vm` that uses it. Performs blocking I/O.
+fn find_users(vm: VmId, files: &[SharedFile], uses: &[FileUse]) -> Result<Vec<Option<(VmId, String)>>, Refusal> {
+    let hung = hung_paths(uses.iter().map(|file_use| file_use.path.as_path()));
+    let other_vms = || {
+        uses.iter().filter_map(move |file_use| match &file_use.by {
+            // An outdated definition of the VM itself is never started again.
+            User::Vm(id, name) | User::SetAside(id, name) if *id != vm => Some((file_use.path.as_path(), *id, name)),
+            _ => None,
+        })
+    };
+    let used: Vec<(SharedFile, (VmId, String))> =
+        other_vms().filter_map(|(path, id, name)| Some((identify_file(path, &hung)?, (id, name.clone())))).collect();
+    let user = |file: &SharedFile| used.iter().find(|(used, _)| used.matches(file)).map(|(_, user)| user.clone());
+    Ok(files.iter().map(user).collect())
 }
