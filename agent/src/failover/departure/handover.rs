@@ -334,3 +334,27 @@ fn record_shows_disks(record: Option<SenderRecord>, point: PointName, disks: &[D
         is_in_point && disks.iter().all(|disk| content.disks.iter().any(|(target, _)| target == disk))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::Root;
+    use landfall_proto::message::data::Tip;
+
+    use super::*;
+    use crate::send::spool::record::PointContent;
+
+    #[test]
+    fn a_point_is_not_final_while_its_disks_are_unknown() {
+        let point = PointName { sequence: 7, root: Root([7; 32]) };
+        let disks: Vec<DiskTarget> = vec!["vda".parse().unwrap(), "vdb".parse().unwrap()];
+        let record_with = |disks: &[DiskTarget]| {
+            let tip = Tip { sequence: point.sequence, root: point.root };
+            let disks = disks.iter().map(|disk| (disk.clone(), Root([1; 32]))).collect();
+            Some(SenderRecord { acknowledged: Some(PointContent { tip, disks }), ..SenderRecord::default() })
+        };
+        assert!(record_shows_disks(record_with(&disks), point, &disks));
+        assert!(!record_shows_disks(record_with(&disks[..1]), point, &disks));
+        assert!(!record_shows_disks(None, point, &disks), "the record is unreadable");
+        assert!(!record_shows_disks(Some(SenderRecord::default()), point, &disks), "a resync has cleared the content");
+    }
+}
