@@ -328,8 +328,10 @@ impl Failover {
 }
 
 /// Returns true if the sender's `record` shows that `point` includes all `disks`.
+///
+/// A record that is unreadable, or that a resync has cleared, shows nothing. The next acknowledged point rewrites it.
 fn record_shows_disks(record: Option<SenderRecord>, point: PointName, disks: &[DiskTarget]) -> bool {
-    record.and_then(|record| record.acknowledged).is_none_or(|content| {
+    record.and_then(|record| record.acknowledged).is_some_and(|content| {
         let is_in_point = content.tip.sequence <= point.sequence || content.tip.root == point.root;
         is_in_point && disks.iter().all(|disk| content.disks.iter().any(|(target, _)| target == disk))
     })
