@@ -67,3 +67,54 @@ fn find_sequence(manifest: &Manifest, PointName { sequence, root }: PointName) -
     let renumbered = || manifest.newest().filter(|newest| newest.root == root).map(|newest| newest.sequence);
     if has_root(&root, sequence) { Some(sequence) } else { renumbered() }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use landfall_proto::id::{DiskTarget, Epoch, Fingerprint, SenderEpoch, UnixMillis, VmId};
+    use landfall_proto::machine::MachineClock;
+    use landfall_proto::model::DiskSpec;
+    use landfall_replica::folder::Epochs;
+    use landfall_replica::folder::proofs::Damage;
+    use landfall_replica::image::{Image, ImageFormat, Readable, Source};
+
+    use super::*;
+
+    const DISK_BYTES: u64 = 1 << 20;
+
+    /// Creates a replica in `folder` with the points 1 and 2.
+    fn replica_with_two_points(folder: &Path, target: &DiskTarget) -> ReplicaStore {
+        let mut store = ReplicaStore::open(&folder.join("replica"), VmId(uuid::Uuid::from_u128(7))).unwrap();
+        store.set_recovery_points(4).unwrap();
+        let epochs = Epochs {
+            assignment: Epoch::from_number(7),
+            cluster: Fingerprint([1; 32]),
+            sender: SenderEpoch::from_number(3),
+        };
+        for sequence in [1_u8, 2] {
+            let path = folder.join("disk.raw");
+            std::fs::write(&path, vec![sequence; usize::try_from(DISK_BYTES).unwrap()]).unwrap();
+            let image = Image { target: target.clone(), path, format: ImageFormat::Raw, bytes: DISK_BYTES };
+            let source = Source::open(&image).unwrap();
+            let disks = [(DiskSpec { target: target.clone(), bytes: DISK_BYTES }, &source as &dyn Readable)];
+            store.take_in(&epochs, &disks, (u64::from(sequence), UnixMillis(1)), &MachineClock).unwrap();
+        }
+        store
+    }
+
+    #[test]
+    fn a_copy_keeps_its_earlier_points_if_the_start_point_is_damaged() {
+        let target: DiskTarget = "vda".parse().unwrap();
+        let damage = Damage { disk: target.clone(), start: 0, end: DISK_BYTES };
+        for (damage, expected) in [(vec![], vec![2_u64]), (vec![damage], vec![1, 2])] {
+            let folder = tempfile::tempdir().unwrap();
+            let mut store = replica_with_two_points(folder.path(), &target);
+            let start = store.manifest().point(2).unwrap().clone();
+            store.take_examined(&start, UnixMillis(2), &damage, &[]).unwrap();
+            prune_earlier_points(&mut store, 2, u64::MAX).unwrap();
+            let listed: Vec<u64> = store.manifest().points.iter().map(|point| point.sequence).collect();
+            assert_eq!(listed, expected, "{damage:?}");
+        }
+    }
+}
