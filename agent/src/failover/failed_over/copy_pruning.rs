@@ -57,7 +57,12 @@ impl FailedOverVms {
 }
 
 /// Prunes `store` down to the start point `sequence` and the points from `first_own` on. Performs blocking I/O.
-fn prune_earlier_points(store: &mut ReplicaStore, sequence: u64, first_own: u64) -> Result<(), Refusal> {
+///
+/// Does nothing if the start point is damaged, because an older point may then be the only intact one.
+pub(super) fn prune_earlier_points(store: &mut ReplicaStore, sequence: u64, first_own: u64) -> Result<(), Refusal> {
+    if store.manifest().point(sequence).is_some_and(|start| !store.damage_of(start).is_empty()) {
+        return Ok(());
+    }
     store.retain_only_and_from(sequence, first_own)
 }
 

@@ -23,6 +23,7 @@ use landfall_store::state::{Running, Start, VmRecord};
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 use tokio::time::timeout;
 
+use super::copy_pruning::prune_earlier_points;
 use super::network;
 use crate::codes;
 use crate::decide::failover::launch_command;
@@ -265,12 +266,9 @@ impl FailedOverVms {
                 }
                 guard.release_run(id)?;
             }
-            // If this point is damaged, an older point may be the only intact one.
-            let is_intact =
-                guard.manifest().point(point.sequence).is_none_or(|entry| guard.damage_of(entry).is_empty());
             // A modified file may mean that a `blockcommit` into a recovery point is in progress.
-            if completed && is_intact && !guard.is_touched(point.sequence) {
-                guard.retain_only_and_from(point.sequence, first_own_point)
+            if completed && !guard.is_touched(point.sequence) {
+                prune_earlier_points(&mut guard, point.sequence, first_own_point)
             } else {
                 Ok(())
             }
