@@ -146,3 +146,30 @@ fn find_users(vm: VmId, files: &[SharedFile], uses: &[FileUse]) -> Result<Vec<Op
     let user = |file: &SharedFile| used.iter().find(|(used, _)| used.matches(file)).map(|(_, user)| user.clone());
     Ok(files.iter().map(user).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_host_that_cannot_inspect_a_file_of_that_name_does_not_report_it_as_unused() {
+        let folder = tempfile::tempdir().unwrap();
+        let [image, mount] = ["base.raw", "mount"].map(|name| folder.path().join(name));
+        fs::write(&image, "data").unwrap();
+        // Like a stale NFS mount, a symbolic link to itself fails every access with an error other than "not found".
+        std::os::unix::fs::symlink(&mount, &mount).unwrap();
+        let [vm, other] = [1_u128, 2].map(|number| VmId(uuid::Uuid::from_u128(number)));
+        let files = [identify_file(&image, &BTreeSet::new()).unwrap()];
+        let answer = |id: VmId, path: PathBuf| {
+            find_users(vm, &files, &[FileUse::named(path, &User::Vm(id, "clone".to_owned()))])
+        };
+
+        assert_eq!(answer(other, image).unwrap(), vec![Some((other, "clone".to_owned()))]);
+        assert_eq!(answer(other, folder.path().join("missing/base.raw")).unwrap(), vec![None]);
+        assert_eq!(answer(other, mount.join("unrelated.raw")).unwrap(), vec![None]);
+        assert_eq!(answer(vm, mount.join("base.raw")).unwrap(), vec![None]);
+        assert!(answer(other, mount.join("base.raw")).is_err(), "the file may be the shared image");
+    }
+}
