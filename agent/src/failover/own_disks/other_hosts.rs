@@ -14,7 +14,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal, feature};
-use landfall_replica::evidence::{FileUse, User};
+use landfall_replica::evidence::{FileUse, USE_UNKNOWN, User};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::links;
 use landfall_replica::internal::{hung_paths, may_be_shared};
@@ -37,24 +37,28 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 pub(super) struct RemoteUses {
     /// The reported uses, with each file identified by its path on this host.
     pub(super) uses: Vec<FileUse>,
-    /// A host that did not respond, and a file that it may have access to.
-    unknown: Option<(NodeName, PathBuf)>,
+    /// A host whose uses are unknown, a file that it may have access to, and the host's own reason if it gave one.
+    unknown: Option<(NodeName, PathBuf, Option<String>)>,
 }
 
 impl RemoteUses {
-    /// Fails if an unreachable host might use the images of `vm`, unless an operator has allowed overwriting them.
+    /// Fails if it is unknown whether a host uses the images of `vm`, unless an operator has allowed overwriting them.
     pub(super) fn ensure_all_known(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
         let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
-        let Some((host, path)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
+        let Some((host, path, reason)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
         let home = state.cap().map(ToString::to_string).unwrap_or_default();
+        let (problem, fix) = match reason {
+            Some(reason) => (format!("reports that {reason}"), "repair that storage on"),
+            None => ("is unreachable".to_owned(), "start"),
+        };
         let message = format!(
-            "{host} is unreachable, so Landfall cannot check whether its VMs use the shared image {}, which \
-             would be overwritten",
+            "{host} {problem}, so Landfall cannot check whether its VMs use the shared image {}, which would be \
+             overwritten",
             path.display()
         );
         Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
-            "start {host}; or, if you are sure that none of its VMs uses the image, run `landfall failover allow {vm} \
- --overwrite` at {home}"
+            "{fix} {host}; or, if you are sure that none of its VMs uses the image, run `landfall failover allow {vm} \
+             --overwrite` at {home}"
         )))
     }
 }
@@ -100,18 +104,19 @@ impl OwnImages {
         let live = member_view::liveness(node);
         let question = rpc::member(MemberRequest::ImageUsers(Form, vm, files));
         let ask = async |host: MemberId| {
-            let target =
-                control_target(&state, host).filter(|_| live.get(&host) == Some(&true) && !paths.is_empty())?;
+            let target = control_target(&state, host).filter(|_| live.get(&host) == Some(&true) && !paths.is_empty());
+            let Some(target) = target else { return Err(None) };
             match question.ask(&node.calls, &target, QUERY_TIMEOUT).await {
-                Ok(Ok(MemberAnswer::ImageUsers(_, users))) => Some(users),
-                Err(CallError::TooOld { .. }) => Some(Vec::new()),
-                _ => None,
+                Ok(Ok(MemberAnswer::ImageUsers(_, users))) => Ok(users),
+                Err(CallError::TooOld { .. }) => Ok(Vec::new()),
+                Ok(Err(why)) if why.code == USE_UNKNOWN => Err(Some(why.message)),
+                _ => Err(None),
             }
         };
         let answers = join_all(hosts.iter().map(|host| ask(host.id)).collect::<Vec<_>>()).await;
         for (host, users) in hosts.into_iter().zip(answers) {
-            if users.is_none() {
-                remote.unknown = shared.clone().map(|path| (host.node.clone(), path));
+            if let Err(reason) = &users {
+                remote.unknown = shared.clone().map(|path| (host.node.clone(), path, reason.clone()));
             }
             for (path, user) in paths.iter().zip(users.unwrap_or_default()) {
                 remote.uses.extend(
@@ -131,7 +136,8 @@ impl OwnImages {
     }
 }
 
-/// Returns, for each of `files`, the ID and name of a VM other than `vm` that uses it. Performs blocking I/O.
+/// Returns, for each of `files`, the ID and name of a VM other than `vm` that uses it. Fails if such a VM uses a
+/// file that cannot be inspected and may be one of `files`. Performs blocking I/O.
 fn find_users(vm: VmId, files: &[SharedFile], uses: &[FileUse]) -> Result<Vec<Option<(VmId, String)>>, Refusal> {
     let hung = hung_paths(uses.iter().map(|file_use| file_use.path.as_path()));
     let other_vms = || {
@@ -144,7 +150,21 @@ fn find_users(vm: VmId, files: &[SharedFile], uses: &[FileUse]) -> Result<Vec<Op
     let used: Vec<(SharedFile, (VmId, String))> =
         other_vms().filter_map(|(path, id, name)| Some((identify_file(path, &hung)?, (id, name.clone())))).collect();
     let user = |file: &SharedFile| used.iter().find(|(used, _)| used.matches(file)).map(|(_, user)| user.clone());
-    Ok(files.iter().map(user).collect())
+    let users: Vec<Option<(VmId, String)>> = files.iter().map(user).collect();
+    // Only a file of the same name counts, so that one VM on failed storage does not block all others.
+    let may_be_requested = |path: &Path| {
+        let file = stored_in(path);
+        file.file_name().is_some_and(|name| files.iter().any(|requested| name.to_string_lossy() == requested.name))
+            && (hung.contains(path) || file.try_exists().is_err())
+    };
+    match other_vms().find(|(path, ..)| may_be_requested(path)) {
+        // An error would hide the known users, whose images must stay even with an operator's consent.
+        Some((path, _, name)) if users.iter().all(Option::is_none) => {
+            let message = format!("it cannot read {}, which the VM {name} uses", stored_in(path).display());
+            Err(Refusal::new(Class::Failed, USE_UNKNOWN, message))
+        }
+        _ => Ok(users),
+    }
 }
 
 #[cfg(test)]
