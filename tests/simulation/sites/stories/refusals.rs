@@ -86,3 +86,25 @@ fn the_second_site_that_fails_a_vm_over_raises_an_alert() {
         .await
     });
 }
+
+#[test]
+fn a_home_that_refuses_this_site_is_not_adopted_as_if_it_were_lost() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.lose_home().await;
+            history.cut_link(0, 1);
+            history.world.power_on(0).await;
+            history.pass(A_WHILE).await;
+            history.unpair(0, 1).await;
+            history.pass(A_WHILE).await;
+
+            for line in ["site adopt --dry-run", "site adopt --yes"] {
+                let said = history.expect(1, line, 3).await;
+                assert!(said.contains("is up, but refuses") && said.contains("--name"), "{said}");
+            }
+            history.expect(1, &format!("site adopt --name {}", cap(0)), 0).await;
+        })
+        .await
+    });
+}
