@@ -11,9 +11,10 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use crate::codes;
+use crate::decide::failover::peer_vm::{PeerVmState, excerpt};
 use crate::decide::vms::verb::history_command;
 use crate::node::levels::require_level;
-use crate::node::rpc;
+use crate::node::{Node, peers, rpc};
 use crate::site::ask_peer;
 use crate::site::commands::{confirm_site, join_caps, names_site, resolve_all};
 use crate::site::run::batching::join_bounded;
@@ -33,19 +34,8 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
         state.guests().filter(|(vm, home)| **home == from && !except.contains(vm)).map(|(vm, _)| vm).collect();
     state.refuse_run(&from, landfall_proto::model::Goal::Drill)?;
     vms.iter().try_for_each(|vm| state.check_history(*vm, &HistoryStep::Adopt))?;
-    if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over())
-        && ask_peer(node, &from, &rpc::runs(*vm), PROBE_TIMEOUT).await.is_ok()
-    {
-        let remedy = "run `landfall site failback` to move the VMs back. To keep them here, first run `landfall failover \
-             reverse` for each VM";
-        return Err(Refusal::new(
-            Class::Refused,
-            codes::OTHER_SITE_ANSWERS,
-            format!(
-                "cannot adopt the VMs because their home site {from} is reachable and still has their original disks"
-            ),
-        )
-        .remedy(remedy));
+    if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over()) {
+        check_home_is_lost(node, &from, *vm, request.name.is_some()).await?;
     }
     join_bounded(vms.iter().map(|vm| ensure_run_intact(context, &state, *vm)).collect())
         .await
@@ -66,6 +56,37 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
         Some(AdoptedVm { uuid: vm, name: record.spec()?.name.to_string(), replicates_to })
     };
     Ok(SiteAdopted { vms: vms.into_iter().filter_map(to_adopted).collect(), from })
+}
+
+/// Fails if `home` answers a question about the failed-over `vm`. A site that refuses the question is up too, but may
+/// have been rebuilt without the VMs, so a confirmation by name (`is_named`) gets past it.
+async fn check_home_is_lost(node: &Node, home: &Fqdn, vm: VmId, is_named: bool) -> Result<(), Refusal> {
+    let answers_error = |message: String| Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message);
+    match peers::query_vm_state(node, home, vm).await {
+        PeerVmState::Unreachable => Ok(()),
+        PeerVmState::Refused(_) if is_named => Ok(()),
+        PeerVmState::Refused(why) => {
+            let message = format!(
+                "the VMs' home site {home} is up, but refuses this site ({}), so the VMs may be running there too",
+                excerpt(&why)
+            );
+            Err(answers_error(message).field("name").remedy(format!(
+                "run `landfall vm list` at {home}, and shut down its copies of these VMs, if it has any; then repeat \
+                 this command with --name {home}, which --yes does not replace here"
+            )))
+        }
+        // A site that cannot answer at all, as without a quorum, must not block the adoption.
+        PeerVmState::Unknown if ask_peer(node, home, &rpc::runs(vm), PROBE_TIMEOUT).await.is_err() => Ok(()),
+        PeerVmState::Running | PeerVmState::Off | PeerVmState::Unknown => {
+            let message = format!(
+                "cannot adopt the VMs because their home site {home} is reachable and still has their original disks"
+            );
+            Err(answers_error(message).remedy(
+                "run `landfall site failback` to move the VMs back. To keep them here, first run `landfall failover \
+                 reverse` for each VM",
+            ))
+        }
+    }
 }
 
 /// Returns the home site that matches `named` or, without a name, the only other home site of VMs running here.
