@@ -156,3 +156,20 @@ fn an_unreadable_second_copy_is_not_reported_as_missing_after_a_host_is_lost() {
         .await
     });
 }
+
+#[test]
+fn the_failover_of_one_vm_does_not_take_an_unreadable_replica_for_an_empty_one() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.lose(0).await;
+            history.world.kill_agent(1).await;
+            history.unmount_replica(1);
+            history.world.start_agent(1).await;
+            history.pass(A_WHILE).await;
+
+            let said = history.expect(1, "failover unplanned db --yes", 3).await;
+            assert!(said.contains("cannot read the VM's replica") && !said.contains("initial replication"), "{said}");
+        })
+        .await
+    });
+}
