@@ -15,7 +15,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::storage_faults::{lacks_readable_points, points_of_copy, row_without_points, unreadable_error};
+use super::storage_faults::{lacks_readable_points, row_without_points};
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::site;
@@ -27,6 +27,7 @@ use crate::node::member_view;
 use crate::site::ask_node;
 use crate::site::report::free_space;
 use crate::site::run::batching::join_bounded;
+use crate::vms::actions::readable_points::{ensure_readable, points_of_copy};
 use crate::vms::actions::{failover, rewind_points};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
@@ -89,11 +90,10 @@ async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) 
             .unwrap_or_default());
     }
     match release::holder_report(context, state, replica).await {
-        // A host that cannot open the replica reports an error and no points.
-        Ok(holder) if holder.points.is_empty() && holder.fault.is_some() => {
-            Err(unreadable_error(state, replica, points_of_copy(context, replica).await.is_some()))
+        Ok(holder) => {
+            ensure_readable(context, state, replica, &holder).await?;
+            Ok(holder.points)
         }
-        Ok(holder) => Ok(holder.points),
         Err(error) => points_of_copy(context, replica).await.ok_or(error),
     }
 }

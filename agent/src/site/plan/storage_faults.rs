@@ -2,9 +2,8 @@
 
 use landfall_proto::id::VmId;
 use landfall_proto::internal::RunChoices;
-use landfall_proto::message::control::Point;
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Replica, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
@@ -15,7 +14,7 @@ use crate::decide::failover::last_images::images_newer_than;
 use crate::site::run::batching::join_bounded;
 use crate::vms::actions::storage_checks::{host_storage_error, last_images_note, local_disk_damage};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{copy_reports, member_name};
+use crate::vms::status::census::member_name;
 
 /// Excludes VMs with unreadable disks from a move, so that they do not hold up the others. Fails if no VM remains.
 pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut SiteRun) -> Result<(), Refusal> {
@@ -62,20 +61,6 @@ pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
             (progress.node, progress.taken_at) = (Some(member_name(state, images.host)), Some(images.at));
         }
     }
-}
-
-/// Returns the recovery points of a second copy of `replica`, or `None` if no copy reports any.
-pub(super) async fn points_of_copy(context: &AgentContext, replica: &Replica) -> Option<Vec<Point>> {
-    copy_reports(context, replica).await.into_iter().map(|(_, copy)| copy.points).rfind(|points| !points.is_empty())
-}
-
-/// Returns the error for a replica that its host cannot open. If there is a readable copy, the error is retryable, so
-/// that a run waits for the copy to take over. Otherwise the VM fails at once, and delays no other VM.
-pub(super) fn unreadable_error(state: &State, replica: &Replica, has_copy: bool) -> Refusal {
-    let (class, code) =
-        if has_copy { (Class::Unreachable, codes::HOLDER_UNREACHABLE) } else { (Class::Refused, codes::REPLICA_FAULT) };
-    Refusal::new(class, code, format!("{} cannot read the VM's replica", member_name(state, replica.holder)))
-        .remedy("mount or repair that host's storage (see `landfall vm show VM`), then repeat this command")
 }
 
 /// Returns the row of a VM that has moved to this site and should be rolled back, but whose earlier recovery points no

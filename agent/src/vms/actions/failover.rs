@@ -20,12 +20,12 @@ use tokio::time::timeout;
 
 use self::intact_point::plan_verification;
 use self::loss::select_point;
+use super::readable_points::readable_report;
 use super::{branches, network, planned};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
 use crate::node::rpc;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::release;
 use crate::vms::status::census::{member_name, newest_reachable, resolve};
 use crate::vms::status::failover_status::full_status;
 use crate::vms::status::reports::remedy_if_down;
@@ -325,7 +325,7 @@ async fn prepare_replica(
     if request.action == FailoverAction::Unplanned {
         prepared.blockers.extend(state.refuse_unknown(vm).err());
     }
-    match release::holder_report(context, state, replica).await {
+    match readable_report(context, state, replica).await {
         Ok(holder) => {
             let chosen = match request.point {
                 Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),

@@ -15,6 +15,7 @@ pub(crate) mod planned;
 pub(crate) mod points;
 pub(crate) mod port_check;
 pub(crate) mod power;
+pub(crate) mod readable_points;
 pub(crate) mod relationships;
 pub(crate) mod replication_control;
 pub mod rewind_points;

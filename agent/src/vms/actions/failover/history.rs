@@ -14,9 +14,9 @@ use super::{PreparedAction, empty_plan, intact_point, plan_verification, point_n
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams};
 use crate::node::levels::require_level;
+use crate::vms::actions::readable_points::readable_report;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::release;
 use crate::vms::status::census::member_name;
 use crate::vms::status::history::former_replica_with;
 
@@ -41,7 +41,7 @@ pub(super) async fn prepare(
     prepared: &mut PreparedAction,
 ) -> Result<(), Refusal> {
     let (replica, points) = match state.replicas.get(&vm) {
-        Some(replica) => (replica.clone(), release::holder_report(context, state, replica).await?.points),
+        Some(replica) => (replica.clone(), readable_report(context, state, replica).await?.points),
         None => former_replica_with(context, vm, request.point).await?,
     };
     require_level(&context.node, "starting a VM at this site from an older recovery point", feature::HISTORY)?;
