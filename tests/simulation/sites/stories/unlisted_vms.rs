@@ -69,3 +69,16 @@ fn a_vm_that_may_run_at_another_site_stays_blocked_while_the_vms_are_not_listed(
         .await
     });
 }
+
+#[test]
+fn site_protect_names_a_host_whose_vms_it_does_not_know() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.world.kill_agent(2).await;
+            history.pass(A_WHILE).await;
+            let plan = history.world.read(0, "site protect --dry-run").await.to_string();
+            assert!(plan.contains("the VMs on h3 could not be listed"), "{plan}");
+        })
+        .await
+    });
+}
