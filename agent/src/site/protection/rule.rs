@@ -88,6 +88,7 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
     check_frequency(node, &rule.to, rule.frequency)?;
     let inventory = collect_full_inventory(node).await;
+    let unlisted_warning = unlisted_hosts_warning(&inventory);
     let except = resolve_all(node, &request.except).await?;
     let mut vms = filter_unprotected(&inventory, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
@@ -117,8 +118,20 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
              change; run `landfall site failback` later to move them back"
         )
     });
-    let warnings = failback_warning.into_iter().chain(final_warning).collect();
+    let warnings = failback_warning.into_iter().chain(final_warning).chain(unlisted_warning).collect();
     Ok(SiteProtected { protection: rule_status(&rule), enabled, replicated, unprotected, warnings })
+}
+
+/// Returns a warning if VMs may be missing from `inventory`, which would otherwise pass for the whole site.
+fn unlisted_hosts_warning(inventory: &VmInventory) -> Option<String> {
+    let hosts: Vec<&str> = inventory.unlisted_hosts.iter().map(|host| host.as_str()).collect();
+    (!hosts.is_empty()).then(|| {
+        format!(
+            "the VMs on {} could not be listed, so some of them may have no replica; check `landfall node list`, \
+             then repeat this command",
+            hosts.join(", ")
+        )
+    })
 }
 
 fn is_eligible(vm: &UnprotectedVm) -> bool {

@@ -34,7 +34,7 @@ pub(crate) struct VmInventory {
     /// Each VM's host, and that host's report on it.
     pub(crate) vms: BTreeMap<VmId, (NodeName, LocalVm)>,
     /// The hosts that have not listed their VMs.
-    unlisted_hosts: Vec<NodeName>,
+    pub(crate) unlisted_hosts: Vec<NodeName>,
 }
 
 /// Returns the VMs of `member`, or `None` if its agent or VM service does not respond. Does not wait for a node that
