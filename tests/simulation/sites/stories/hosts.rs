@@ -233,3 +233,21 @@ fn a_labelled_point_stays_usable_when_its_vm_returns_from_another_host() {
         .await
     });
 }
+
+#[test]
+fn a_forced_cancellation_does_not_give_up_a_host_that_another_host_reaches() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            let running = history.host_of_db();
+            let asked = history.other_host(running);
+            history.world.sever(asked, running);
+            let answer = history.world.call(asked, "failover cancel db --force --dry-run -o json").await;
+            history.world.rewire();
+            let said = answer.stdout + &answer.stderr;
+            assert!(said.contains("node_answers"), "{said}");
+        })
+        .await
+    });
+}
