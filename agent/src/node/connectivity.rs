@@ -1,7 +1,9 @@
 //! Connectivity tests: opens a dedicated connection to another agent's port and measures the path MTU.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Link, Target};
@@ -15,8 +17,10 @@ use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
+use crate::decide::cluster::node_loss::choose_proxies;
 use crate::node::Node;
 use crate::node::rpc;
+use crate::node::targets::control_target;
 
 /// How long to wait for path MTU discovery, which takes about ten probes of one round trip each.
 const MTU_DEADLINE: Duration = Duration::from_millis(800);
@@ -35,6 +39,9 @@ const ETHERNET_MTU: u16 = 1452;
 
 /// How long a probe on another node's behalf may take.
 const PROBE_DEADLINE: Duration = Duration::from_millis(800);
+
+/// How long another node may take to report the result of its probe.
+const INDIRECT_PROBE_DEADLINE: Duration = Duration::from_millis(1_000);
 
 /// One port of an agent.
 #[derive(Clone, Debug)]
@@ -56,6 +63,18 @@ impl AgentPort {
 /// Returns true if `member` responds to a probe from this node.
 pub async fn probe(node: &Node, member: MemberId) -> bool {
     rpc::probe().try_ask_member(node, member, PROBE_DEADLINE).await.is_some()
+}
+
+/// Returns true if `suspect` is reachable, directly or through one of up to two other nodes.
+pub(crate) async fn probe_suspect(node: &Node, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> bool {
+    let state = node.state();
+    let direct = probe(node, suspect);
+    let proxies = choose_proxies(node.me, suspect, live);
+    let others = proxies.into_iter().filter_map(|proxy| control_target(&state, proxy)).map(|target| async move {
+        matches!(rpc::probe_for(suspect).ask(&node.calls, &target, INDIRECT_PROBE_DEADLINE).await, Ok(Ok(true)))
+    });
+    let (direct, others) = tokio::join!(direct, join_all(others));
+    direct || others.contains(&true)
 }
 
 /// The result of a successful connection test.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use landfall_api::events::Happening;
 use landfall_proto::id::MemberId;
@@ -23,20 +23,19 @@ use landfall_store::internal::images_to_resume;
 use tokio::sync::watch;
 
 use crate::cluster::owner::notices::Notices;
-use crate::decide::cluster::node_loss::{self, DownSince, FailureDetector};
+use crate::decide::cluster::node_loss::{DownSince, FailureDetector};
 use crate::decide::cluster::replica_reassignment::{
     self, NodeConditions, ReassignTimeouts, Reassignment, StagingFailures,
 };
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::{NodeState, PlacementRequest};
 use crate::latest::Latest;
-use crate::node::targets::control_target;
 use crate::node::{Node, assignment, connectivity, member_view, peers, rpc};
 
 /// How often the leader checks member liveness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The timeout for a direct or indirect probe.
+/// The timeout for a probe.
 const PROBE_DEADLINE: Duration = Duration::from_millis(1_000);
 
 /// How often each reachable replica host is polled for storage errors.
@@ -78,7 +77,7 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
         let now = node.outside.clock.now();
         for member in watch.tick(now, &live, &silent_since, settings.node_down_after) {
             let (node, live) = (node.clone(), live.clone());
-            let reached = async move { probe_suspect(&node, member, &live).await };
+            let reached = async move { connectivity::probe_suspect(&node, member, &live).await };
             probes.push(reached.map(move |reached| ProbeResult::Suspect { member, asked: now, reached }).boxed());
         }
         publish_down_nodes(&node, &state, &watch, &down);
@@ -142,18 +141,6 @@ enum ProbeResult {
     Suspect { member: MemberId, asked: Time, reached: bool },
     /// The errors that keep a replica host from storing incoming changes.
     Receiver { member: MemberId, faults: StagingFaults },
-}
-
-/// Returns true if `suspect` is reachable, directly or through one of up to two other nodes.
-async fn probe_suspect(node: &Node, suspect: MemberId, live: &BTreeMap<MemberId, bool>) -> bool {
-    let state = node.state();
-    let direct = connectivity::probe(node, suspect);
-    let proxies = node_loss::choose_proxies(node.me, suspect, live);
-    let others = proxies.into_iter().filter_map(|proxy| control_target(&state, proxy)).map(|target| async move {
-        matches!(rpc::probe_for(suspect).ask(&node.calls, &target, PROBE_DEADLINE).await, Ok(Ok(true)))
-    });
-    let (direct, others) = tokio::join!(direct, join_all(others));
-    direct || others.contains(&true)
 }
 
 fn publish_down_nodes(node: &Node, state: &State, watch: &FailureDetector, down: &watch::Sender<DownSince>) {

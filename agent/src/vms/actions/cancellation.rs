@@ -1,12 +1,13 @@
 //! Plans `failover cancel`, and checks whether the host that runs the VM is reachable.
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::no_failover_error;
+use crate::node::{connectivity, member_view};
 use crate::vms::actions::lost_runs::is_lost_and_off;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{fetch_vm_stats, member_name};
@@ -41,7 +42,7 @@ pub(crate) async fn prepare(
     }
     let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover_error(vm))?;
     let node = member_name(state, promotion.holder);
-    let is_reachable = fetch_vm_stats(context, promotion.holder, vm).await.is_some();
+    let is_reachable = is_host_reachable(context, promotion.holder, vm).await;
     plan.node = Some(node.clone());
     if !force {
         plan.steps.push(
@@ -78,4 +79,14 @@ pub(crate) async fn prepare(
         ));
     }
     Ok(())
+}
+
+/// Returns true if this host or another one reaches `host`. A missed query about `vm` does not show that the host is
+/// lost: it may be busy, or only the link from this host may have failed.
+async fn is_host_reachable(context: &AgentContext, host: MemberId, vm: VmId) -> bool {
+    if fetch_vm_stats(context, host, vm).await.is_some() {
+        return true;
+    }
+    let live = member_view::liveness(&context.node);
+    connectivity::probe_suspect(&context.node, host, &live).await
 }
