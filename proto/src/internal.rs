@@ -6,10 +6,10 @@ use tokio::io::AsyncRead;
 
 use crate::codec;
 use crate::frame::{self, FrameError};
-use crate::id::{Epoch, Root, UnixMillis, VmId};
+use crate::id::{DiskTarget, Epoch, Root, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
-use crate::model::{Command, DiskSpec, PointName, PromotionId, SiteChange};
+use crate::model::{Command, DiskSpec, ImageName, PointName, PromotionId, SiteChange};
 
 /// A failback action that requires the consent of an operator at the VM's home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,6 +36,43 @@ impl SharedFile {
     pub fn matches(&self, other: &Self) -> bool {
         self.inode == other.inode && (self.name == other.name || self.modified == other.modified)
     }
+}
+
+/// A primary's report that a VM's disks are older than its replica, and that replication waits for an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BehindReport {
+    /// The number of the recovery point that has the newer data.
+    pub point: u64,
+    /// The number of the replica's newest point. Any later point shows that the wait has ended.
+    pub newest: u64,
+}
+
+/// The identity of a disk that is excluded from replication.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExcludedDisk {
+    /// The disk's present or last name.
+    pub target: DiskTarget,
+    /// The disk's last known size, or 0.
+    pub bytes: u64,
+    /// The path hash of the disk's image, followed by those of its earlier images that are now backing files. Empty if
+    /// the disk has never been seen.
+    pub images: Vec<ImageName>,
+    /// The path hashes of the image's backing files, into which it may be committed.
+    pub backing: Vec<ImageName>,
+}
+
+impl ExcludedDisk {
+    /// The maximum length of `images` and of `backing`, so that all disks of a VM fit a log entry.
+    pub const PATHS_MAX: usize = 8;
+}
+
+/// The disks to which the exclusions of a VM belong.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exclusions {
+    /// The excluded disks.
+    pub disks: Vec<ExcludedDisk>,
+    /// The names that have passed from an excluded disk to a replicated one, until an operator has seen the warning.
+    pub reused: Vec<DiskTarget>,
 }
 
 /// The operator's options for a site run, committed together with the run.

@@ -40,6 +40,8 @@ bugs! {
     CancelledPointTaken,
     /// Points from before a failover are pruned in favor of the failed-over VM's points.
     EarlierPointsDisplaced,
+    /// A host that was restored from its backup replicates its older disks over the replica's newer data.
+    OlderDisksReplicated,
     /// An owner (leader) grants its vote while it still relies on its lease.
     NoVoteHold,
     /// The owner acts without checking that its lease has not expired.

@@ -1,8 +1,10 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
+pub use crate::state::behind::behind_report;
 pub use crate::state::consent::has_consent;
 pub use crate::state::disks::append_excluded_disks;
 pub use crate::state::downtime::downtime_seconds;
+pub use crate::state::exclusions::exclusions;
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::new_images::images_to_follow;
 pub use crate::state::restore::check_restore;

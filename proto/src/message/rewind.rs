@@ -57,6 +57,8 @@ pub enum RewindRequest {
     Holds(Form<6>),
     /// A step of the VM's restore.
     Restore(Form<8>, crate::internal::RestoreRequest),
+    /// Reports that the VM's disks are older than the replica, or withdraws that. Only the primary may send this.
+    Behind(Form<9>, Option<crate::internal::BehindReport>),
 }
 
 /// The answer to a [`RewindRequest`].

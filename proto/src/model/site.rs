@@ -419,4 +419,8 @@ pub enum SiteChange {
     ImageReplaced(Form<9>, MemberId, VmId, LaunchImage),
     /// Confirms that this node has dealt with the new image of a disk.
     ImageFollowed(Form<9>, MemberId, VmId, LaunchImage),
+    /// Records which disks are excluded and what they are called now, if the excluded names are still the given ones.
+    FollowExclusions(Form<9>, VmId, Vec<DiskTarget>, crate::internal::Exclusions),
+    /// Records or withdraws a primary's report that a VM's disks are older than its replica.
+    Behind(Form<9>, VmId, Option<crate::internal::BehindReport>),
 }

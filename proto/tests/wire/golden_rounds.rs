@@ -106,3 +106,10 @@ fn recoveries() {
         ],
     );
 }
+
+pub fn exclusions() -> landfall_proto::internal::Exclusions {
+    let image = |byte| vec![landfall_proto::model::ImageName([byte; 8])];
+    let target = "vdc".parse().unwrap();
+    let disk = landfall_proto::internal::ExcludedDisk { target, bytes: 4096, images: image(1), backing: image(2) };
+    landfall_proto::internal::Exclusions { disks: vec![disk], reused: vec!["vdb".parse().unwrap()] }
+}

@@ -140,6 +140,8 @@ fn changes() -> Vec<SiteChange> {
         ),
         SiteChange::ImageReplaced(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
         SiteChange::ImageFollowed(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
+        SiteChange::FollowExclusions(Form, vm(), vec!["vdb".parse().unwrap()], crate::golden_rounds::exclusions()),
+        SiteChange::Behind(Form, vm(), Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
     ]
 }
 
@@ -471,6 +473,7 @@ fn going_back_in_time() {
         RewindRequest::SameDisks(Form, point_name().root),
         RewindRequest::Holds(Form),
         RewindRequest::Restore(Form, RestoreRequest::Pin(point_name())),
+        RewindRequest::Behind(Form, Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
     ];
     check_all("rewind_request", &requests);
     let overlap = Some(Overlap { kept_bytes: 3, differing_bytes: 2, new_bytes: 1 });

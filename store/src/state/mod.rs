@@ -15,6 +15,7 @@
 //! - *Site run*: one failover, move, failback, drill or restore, with a row for each VM.
 
 mod authorization;
+pub(crate) mod behind;
 mod ca;
 mod cluster;
 pub(crate) mod consent;
@@ -22,6 +23,7 @@ mod disable_notices;
 pub(crate) mod disks;
 pub(crate) mod downtime;
 mod ended_runs;
+pub(crate) mod exclusions;
 mod failback_inbound;
 mod failback_outbound;
 mod failed_over;

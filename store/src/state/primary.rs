@@ -40,6 +40,7 @@ impl State {
         check_points(recovery_points)?;
         check_start(entry.at, starts_at)?;
         self.check_target(vm, to)?;
+        self.retain_exclusions(vm.id, excluded);
         if let Some(primary) = self.primaries.edit(&vm.id) {
             primary.vm = vm.clone();
             primary.frequency = frequency;
@@ -149,6 +150,7 @@ impl State {
                 .remedy("run `landfall site failback`, then exclude the disk at the home site"));
         }
         check_excluded(&primary.vm.clone().without(disks), disks)?;
+        self.retain_exclusions(vm, disks);
         if let Some(primary) = self.primaries.edit(&vm) {
             primary.excluded = disks.to_vec();
         }

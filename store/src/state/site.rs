@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
-use landfall_proto::internal::{Consent, Divergence, RunChoices};
+use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, LaunchImage, Moment, Outcome, PointName,
@@ -128,10 +128,14 @@ site_tables! {
     47, level 8: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
     /// The images left behind by failbacks that read a VM's disks directly.
     48, level 8: pub(super) last_images: Table<VmId, LastImages>,
-    /// What is known about the versions that unplanned failovers have left behind, here or at the other site.
-    50, level 9: pub(super) diverged: Table<VmId, Divergence>,
     /// The new images of restored disks, for each host whose definition of the VM may not use them yet.
     49, level 9: pub(super) new_images: Table<(MemberId, VmId, DiskTarget), LaunchImage>,
+    /// What is known about the versions that unplanned failovers have left behind, here or at the other site.
+    50, level 9: pub(super) diverged: Table<VmId, Divergence>,
+    /// The identities of each primary's excluded disks.
+    51, level 9: pub(super) exclusions: Table<VmId, Exclusions>,
+    /// Replicas whose primary has reported that it has gone back in time.
+    52, level 9: pub(super) behind: Table<VmId, BehindReport>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -183,6 +187,8 @@ impl SiteState {
         self.gone.take(&vm);
         self.transient.take(&vm);
         self.stuck.take(&vm);
+        self.exclusions.take(&vm);
+        self.behind.take(&vm);
         self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
@@ -260,6 +266,8 @@ impl State {
             SiteChange::Diverged(_, vm, report) => self.record_divergence(*vm, *report),
             SiteChange::ImageReplaced(_, by, vm, image) => self.record_new_image(*by, *vm, image)?,
             SiteChange::ImageFollowed(_, host, vm, image) => self.confirm_new_image(*host, *vm, image),
+            SiteChange::FollowExclusions(_, vm, before, now) => self.follow_exclusions(*vm, before, now)?,
+            SiteChange::Behind(_, vm, report) => self.record_behind(*vm, *report)?,
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

@@ -39,7 +39,9 @@ fn site_change_proposer(change: &SiteChange) -> AllowedProposer {
         | SiteChange::Release(_)
         | SiteChange::End(_)
         | SiteChange::Steps(..) => AllowedProposer::Owner,
-        SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) => AllowedProposer::Sender(vm),
+        SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) | SiteChange::FollowExclusions(_, vm, ..) => {
+            AllowedProposer::Sender(vm)
+        }
         SiteChange::Arrived { vm, .. }
         | SiteChange::Label(_, vm, _)
         | SiteChange::ExcludedAgain(_, vm, ..)
@@ -179,6 +181,7 @@ mod tests {
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
         Site.Diverged any    Site.ImageReplaced itself  Site.ImageFollowed itself
+        Site.FollowExclusions sender  Site.Behind any
     ";
 
     /// The messages of a file of golden bytes.
