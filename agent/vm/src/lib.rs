@@ -12,6 +12,7 @@ pub mod codes;
 mod compat;
 pub mod config;
 pub mod directory;
+pub mod disk_origin;
 mod domain_disks;
 pub mod faults;
 mod foreign_writers;

@@ -264,6 +264,12 @@ pub trait VmService: Send + Sync + 'static {
         Err(Refusal::new(Class::Refused, crate::codes::NOT_SUPPORTED, message))
     }
 
+    /// Returns the origins of the disks of `vm`. For a disk that is missing here, the agent uses the VM's report.
+    async fn disk_origins(&self, vm: VmId) -> Result<Vec<crate::disk_origin::DiskOrigin>, Refusal> {
+        let _ = vm;
+        Ok(Vec::new())
+    }
+
     /// Changes a stopped VM's generation ID, if it has one, to tell the guest that it was reverted to an earlier state.
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
         let _ = (vm, generation);

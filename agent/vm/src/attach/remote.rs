@@ -302,6 +302,13 @@ impl VmService for Remote {
         self.socket.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), CHANGE_TIMEOUT).await
     }
 
+    async fn disk_origins(&self, vm: VmId) -> Result<Vec<crate::disk_origin::DiskOrigin>, Refusal> {
+        match self.socket.call(Method::GET, &vm_route(wire::DISK_ORIGINS, vm), NO_BODY, QUERY_TIMEOUT).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(Vec::new()),
+            answer => answer,
+        }
+    }
+
     async fn bars(&self) -> Result<Bars, Refusal> {
         match self.socket.call(Method::GET, wire::BARS, NO_BODY, QUERY_TIMEOUT).await {
             Err(refusal) if is_missing_route(&refusal) => Ok(Bars::default()),

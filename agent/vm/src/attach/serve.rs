@@ -127,6 +127,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::OPEN_IMAGES, put(open_image).delete(close_images))
         .route(wire::GENERATION, put(set_generation))
         .route(wire::REPLACED_IMAGE, put(replace_image))
+        .route(wire::DISK_ORIGINS, get(disk_origins))
         .route(wire::BARS, get(async |State(service): Service| Reply(service.bars().await)))
         .route(wire::FILE_USES, get(async |State(service): Service| Reply(service.file_uses().await)))
         .route(wire::IMAGE_FOLDER, get(async |State(service): Service| Reply(service.image_folder().await)))
@@ -332,6 +333,10 @@ async fn replace_image(State(service): Service, Segment(vm): Segment<String>, by
 
 async fn files(State(service): Service, bytes: Bytes) -> impl IntoResponse {
     Reply(async { service.files(&parse_body(&bytes)?).await }.await)
+}
+
+async fn disk_origins(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
+    Reply(async { service.disk_origins(vm.parse()?).await }.await)
 }
 
 async fn abilities(State(service): Service) -> Reply<Abilities> {

@@ -85,6 +85,8 @@ pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
 pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
 /// Service route: PUT sets the VM's generation ID.
 pub const GENERATION: &str = "/v1/vms/{vm}/generation";
+/// Service route: GET returns the origins of a VM's disks.
+pub(crate) const DISK_ORIGINS: &str = "/v1/vms/{vm}/disk-origins";
 /// Service route: PUT takes the replacement for a damaged image.
 pub(crate) const REPLACED_IMAGE: &str = "/v1/vms/{vm}/replaced-image";
 /// Service route: GET returns the host's start blocks as [`Bars`](crate::site::Bars).

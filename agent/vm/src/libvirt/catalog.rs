@@ -23,6 +23,7 @@ use super::daemon::shells::kill_group;
 use super::daemon::virsh::{ASK, Trouble};
 use super::disks::disk_server::destroy_orphaned_helpers;
 use super::disks::image::{self, DiskImage};
+use super::disks::origins::BlockCopies;
 use super::domain::Domain;
 use super::host::Host;
 use super::replicas::hook;
@@ -57,6 +58,8 @@ pub(super) struct Entry {
 pub(super) struct Catalog {
     /// Tracks whether the VMs that Landfall is shutting down stop cleanly.
     pub shutdowns: ShutdownMonitor,
+    /// The block copies of the running VMs.
+    pub block_copies: BlockCopies,
     vms: Mutex<BTreeMap<VmId, Arc<Entry>>>,
     /// The VMs to reread at the next poll. The value is true if the VM may have run since it was last read.
     invalid: Mutex<BTreeMap<VmId, bool>>,
@@ -155,11 +158,9 @@ impl Catalog {
         };
         let entry = self.vms.lock().values().find(matches_name).cloned();
         if let Some(entry) = &entry {
-            self.shutdowns.handle_event(
-                entry.domain.id,
-                kind,
-                rest[entry.domain.name.len()..].trim_start_matches(['\'', ':', ' ']),
-            );
+            let details = rest[entry.domain.name.len()..].trim_start_matches(['\'', ':', ' ']);
+            self.shutdowns.handle_event(entry.domain.id, kind, details);
+            self.block_copies.handle_event(&entry.domain, kind, details);
         }
         let mentions = |words: &[&str]| words.iter().any(|word| rest.contains(word));
         // Record the start, in case the VM stops again before the next poll.
@@ -224,6 +225,7 @@ impl Catalog {
                 }
                 *self.watched_since.lock() = None;
                 self.shutdowns.forget_all();
+                self.block_copies.forget_all();
                 kill_group(&child);
                 _ = child.wait().await;
                 host.guard.disarm(&cleanup);

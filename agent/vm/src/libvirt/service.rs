@@ -19,9 +19,7 @@ use super::capture::scratch::Scratch;
 use super::catalog::{Catalog, POLL_INTERVAL};
 use super::daemon::guard::Guard;
 use super::daemon::virsh::Virsh;
-use super::disks::counters;
-use super::disks::disk_server::OpenImages;
-use super::disks::uses::scan_file_uses;
+use super::disks::{counters, disk_server::OpenImages, uses::scan_file_uses};
 use super::guests::addressing::{self, AddressAssigner};
 use super::guests::frame_relay::Cables;
 use super::guests::{boot_check, fs_freeze};
@@ -375,6 +373,10 @@ impl VmService for Libvirt {
         super::disks::replacement::replace_image(&self.inner.host, vm, image).await?;
         self.inner.refresh_vm(vm).await;
         Ok(())
+    }
+
+    async fn disk_origins(&self, vm: VmId) -> Result<Vec<crate::disk_origin::DiskOrigin>, Refusal> {
+        Ok(self.inner.catalog.block_copies.origins(&*self.inner.catalog.get(vm)?))
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {

@@ -6,6 +6,7 @@ pub(super) mod graph_depth;
 pub(super) mod image;
 pub mod layers;
 pub(super) mod open_files;
+pub(super) mod origins;
 pub(super) mod replacement;
 pub(super) mod shared_storage;
 pub(super) mod sizes;
