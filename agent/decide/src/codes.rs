@@ -39,6 +39,7 @@ landfall_proto::declare_codes! {
     DISK_RESIZED = "disk_resized", Stays, "A disk has shrunk, so the VM is not being replicated.";
     DRILL_FAILED = "drill_failed", Stays, "The last drill failed.";
     DRILL_OVERDUE = "drill_overdue", Stays, "A scheduled drill did not run.";
+    EXCLUDED_NAME_REUSED = "excluded_name_reused", Stays, "Another disk has the name of an excluded disk, and is replicated.";
     FAILED_OVER_STOPPED = "failed_over_stopped", Stays, "The VM is failed over to this site, but is not running.";
     FAILOVER_ROOM_LOW = "failover_room_low", Stays, "The VMs that are failed over will soon run out of disk space.";
     FILES_LEFT = "files_left", Stays, "A host still has files of a replica whose replication has ended.";

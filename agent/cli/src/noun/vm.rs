@@ -17,7 +17,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
-use super::{rewind, vm_brief, vm_disks, vm_pause, vm_restore};
+use super::{rewind, vm_brief, vm_disks, vm_pause, vm_restore, vm_resync};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -160,10 +160,7 @@ pub(crate) enum Verb {
         vm: VmSelector,
     },
     /// Compare a VM's disks with the replica now and send the differences. Run at the primary site.
-    Resync {
-        /// VM name, UUID, or first 8 digits of the UUID.
-        vm: VmSelector,
-    },
+    Resync(vm_resync::ResyncArgs),
     /// Reset the statistics for the current monitoring window. Run at the primary site.
     ResetStatistics {
         /// VM name, UUID, or first 8 digits of the UUID.
@@ -275,7 +272,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Resume { vm } => {
             request_change(session, Method::POST, &vm_route(&vm, &["resume"]), "replication resumed").await
         }
-        Verb::Resync { vm } => resync(&vm, session).await,
+        Verb::Resync(args) => vm_resync::run(args, session).await,
         Verb::ResetStatistics { vm } => {
             request_change(session, Method::DELETE, &vm_route(&vm, &["statistics"]), "statistics reset").await
         }
@@ -300,11 +297,6 @@ async fn enable(
         answer = session.request(Method::PATCH, &path, Some(&zero_points), None, "changing replication").await?;
     }
     session.report(&answer, |detail| enable_summary(vm, request, &detail))
-}
-
-async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let message = "resync started; only the differences will be sent. Run `landfall vm list` to see the progress";
-    request_change(session, Method::POST, &vm_route(vm, &["resync"]), message).await
 }
 
 async fn set(
@@ -410,7 +402,12 @@ async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_
 }
 
 /// Sends a request without a body, and prints `message` on success.
-async fn request_change(session: &mut Session<'_>, method: Method, path: &str, message: &str) -> Result<(), EarlyExit> {
+pub(super) async fn request_change(
+    session: &mut Session<'_>,
+    method: Method,
+    path: &str,
+    message: &str,
+) -> Result<(), EarlyExit> {
     let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
     session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
 }

@@ -11,10 +11,12 @@ use landfall_api::shapes::recovery::RestoreStart;
 use landfall_api::shapes::rewind::{VmRestore, VmUnbar, VmUnbarred};
 use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::{Class, Refusal};
 
 use super::confirmation::Confirmation;
 use super::rewind::vm_route;
-use super::site_run;
+use super::{site_run, vm_behind};
+use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::summary::Summary;
 use crate::table::{ToText, printable};
@@ -23,9 +25,14 @@ use crate::time_argument::parse_past;
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// VM name, UUID, or first 8 digits of the UUID.
-    vm: VmSelector,
+    #[arg(required_unless_present = "behind")]
+    vm: Option<VmSelector>,
+    /// Restore every VM that waits because it is older than its replica, each to the point with its newer data.
+    /// Default: off.
+    #[arg(long, conflicts_with_all = ["vm", "before", "point", "name"])]
+    behind: bool,
     /// Restore the latest point received at or before this time. Default: none. Example: --before 14:03:20
-    #[arg(long, value_name = "TIME", value_parser = parse_past, required_unless_present = "point")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past, required_unless_present_any = ["point", "behind"])]
     before: Option<Utc>,
     /// Restore this recovery point from `point list`. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", conflicts_with = "before")]
@@ -59,26 +66,32 @@ pub(crate) struct RestoreArgs {
 
 impl RestoreArgs {
     /// Sends the restore request to the oldest route that supports its options, so that older agents accept it.
-    async fn send_request(&self, request: &VmRestore, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
+    async fn send_request(
+        &self,
+        vm: &VmSelector,
+        request: &VmRestore,
+        session: &mut Session<'_>,
+    ) -> Result<Answer, EarlyExit> {
         let label = if request.dry_run { "checking" } else { "starting" };
         if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() {
-            let path = vm_route(&self.vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
+            let path = vm_route(vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
             return session.request_long(Method::POST, &path, Some(request), None, label).await;
         }
         let mut start = RestoreStart::default();
         start.restore = request.clone();
         (start.in_place, start.no_undo, start.discard_damaged) = (self.in_place, self.no_undo, self.discard_damaged);
         start.image_dir = self.image_dir.as_deref().map(crate::amount::absolute_dir).transpose()?;
-        session.request_long(Method::PUT, &vm_route(&self.vm, &["restore"]), Some(&start), None, label).await
+        session.request_long(Method::PUT, &vm_route(vm, &["restore"]), Some(&start), None, label).await
     }
 }
 
 pub(super) async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let Some(vm) = &args.vm else { return restore_waiting(&args, session).await };
     let RestoreArgs { before, point, sure: Confirmation { yes, ref name }, dry_run, no_wait, .. } = args;
     let mut request = VmRestore { before, point, name: name.clone(), yes, dry_run };
     if !yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
         let dry_run_request = VmRestore { dry_run: true, ..request.clone() };
-        let plan: RunStatus = args.send_request(&dry_run_request, session).await?.shape()?;
+        let plan: RunStatus = args.send_request(vm, &dry_run_request, session).await?.shape()?;
         if let Some(row) = plan.vms.first().filter(|_| plan.state == RunState::Planned) {
             let console = session.console();
             console.message(&plan.text(&console.style));
@@ -93,11 +106,51 @@ pub(super) async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Res
             };
         }
     }
-    let answer = args.send_request(&request, session).await?;
+    let answer = args.send_request(vm, &request, session).await?;
     if dry_run || no_wait {
         return session.print::<RunStatus>(&answer);
     }
     site_run::watch(answer.shape()?, session).await
+}
+
+/// Restores all VMs that are behind their replicas, after one confirmation. The restores run concurrently.
+async fn restore_waiting(args: &RestoreArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let mut vms = vm_behind::find(session).await?;
+    let mut errors = Vec::new();
+    let request =
+        |point, dry_run: bool| VmRestore { point: Some(point), yes: !dry_run, dry_run, ..VmRestore::default() };
+    if !args.sure.yes && !args.dry_run {
+        let unconfirmed = Refusal::new(Class::Refused, codes::NOT_CONFIRMED, "restoring these VMs needs confirmation")
+            .field("yes")
+            .remedy("add --dry-run to see the plans, and --yes to confirm them");
+        if !session.console().can_prompt() {
+            return Err(unconfirmed.into());
+        }
+        for waiting in std::mem::take(&mut vms) {
+            let planned = args.send_request(&waiting.vm, &request(waiting.point, true), session).await;
+            let Some(plan) = waiting.collect_errors(planned, &mut errors)? else { continue };
+            let console = session.console();
+            console.message(&plan.shape::<RunStatus>()?.text(&console.style));
+            vms.push(waiting);
+        }
+        let question = format!("To continue, type the number of VMs ({}):", vms.len());
+        if !vms.is_empty() && session.console().prompt(&question) != vms.len().to_string() {
+            return vm_behind::conclude([errors, vec![unconfirmed]].concat());
+        }
+    }
+    let mut started = Vec::new();
+    for waiting in &vms {
+        let answer = args.send_request(&waiting.vm, &request(waiting.point, args.dry_run), session).await;
+        started.extend(waiting.collect_errors(answer, &mut errors)?.map(|answer| (waiting, answer)));
+    }
+    for (waiting, answer) in started {
+        let result = match args.dry_run || args.no_wait {
+            true => session.print::<RunStatus>(&answer),
+            false => site_run::watch(answer.shape()?, session).await,
+        };
+        waiting.collect_errors(result, &mut errors)?;
+    }
+    vm_behind::conclude(errors)
 }
 
 pub(super) async fn unbar(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {

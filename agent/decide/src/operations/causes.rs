@@ -53,6 +53,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     };
     let (down_hosts, orphaned_vms) = (subjects_of(codes::NODE_DOWN), subjects_of(codes::PRIMARY_SILENT));
     let unreachable_sites = [codes::PEER_SILENT, codes::PEER_REFUSES].map(subjects_of).concat();
+    let waiting_vms = subjects_of(codes::BEHIND_REPLICA);
     let peers = state.peers.values().filter(|peer| unreachable_sites.contains(&peer.list.cap.as_str()));
     let unreachable_hosts: Vec<&str> = peers
         .flat_map(|peer| &peer.list.members)
@@ -66,7 +67,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         }
         codes::PRIMARY_REFUSES => !subjects_of(codes::PEER_REFUSES).is_empty(),
         codes::QUORUM_AT_RISK => !down_hosts.is_empty(),
-        codes::POINT_LATE => orphaned_vms.contains(&finding.about.as_str()),
+        codes::POINT_LATE => orphaned_vms.iter().chain(&waiting_vms).any(|vm| *vm == finding.about),
         _ => false,
     };
     let mut causes: Vec<Finding> = findings.iter().filter(|finding| !is_consequence(finding)).cloned().collect();

@@ -36,7 +36,7 @@ const ALERTING_WARNINGS: [&str; 22] = [
     codes::VM_SERVICE,
 ];
 /// Conditions that never clear automatically, and so are reported without delay.
-const IMMEDIATE_ALERTS: [&str; 3] = [codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
+const IMMEDIATE_ALERTS: [&str; 4] = [codes::BEHIND_REPLICA, codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The contents of an alert notification.

@@ -131,6 +131,14 @@ fn add_sender_error(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&st
             ));
             ReplicationState::WaitingToResynchronize
         }
+        _ if fault.code == codes::BEHIND_REPLICA => {
+            // The first command of the remedy is the restore, which names its point.
+            let restore = fault.remedy.as_deref().and_then(|remedy| remedy.split('`').nth(1));
+            let command = restore.map_or_else(|| reasons.vm_command("show"), str::to_owned);
+            reasons.critical(codes::BEHIND_REPLICA, fault.message.clone(), command);
+            reasons.set_remedy(fault.remedy.clone());
+            ReplicationState::WaitingToResynchronize
+        }
         _ if fault.code == codes::REVERSAL_FAILING => {
             reasons.critical(codes::REVERSAL_FAILING, fault.message.clone(), reasons.vm_command("show"));
             reasons.set_remedy(fault.remedy.clone());

@@ -65,9 +65,10 @@ pub struct View {
 /// Builds the view of a replicated VM. `replication` is its health without regard to failovers.
 pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
     let has_usable_replica = vm.replica.is_some() && reports.failover_loss.is_some();
+    let is_waiting = replication.details.iter().any(|detail| detail.code == codes::BEHIND_REPLICA);
     let indicates_down = |detail: &HealthDetail| match detail.code.as_str() {
         codes::SENDER_SILENT | codes::NO_SENDER | codes::PRIMARY_SILENT | codes::VM_GONE => true,
-        codes::POINT_LATE => has_usable_replica,
+        codes::POINT_LATE => has_usable_replica && !is_waiting,
         _ => false,
     };
     let replication = explain_missing_vm(state, vm, replication);

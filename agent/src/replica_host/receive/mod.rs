@@ -259,9 +259,10 @@ impl Receiver {
             return Err(Welcome::Refused(refusal));
         }
         let store = self.replicas.store(replica).await.map_err(Welcome::Refused)?;
-        let epochs = Epochs { assignment: epoch, cluster, sender };
         let points = replica.recovery_points;
         let mut guard = Arc::clone(&store).lock_owned().await;
+        let sender = redirects::sender_epoch(&state, primary, sender, guard.manifest().seen_of(&cluster));
+        let epochs = Epochs { assignment: epoch, cluster, sender };
         let (this, replica) = (self.clone(), replica.clone());
         let prepared = blocking(move || {
             this.replicas.apply_fork(&replica, &mut guard)?;

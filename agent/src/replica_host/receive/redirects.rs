@@ -1,7 +1,7 @@
-//! Checks a sender's disk sizes, and builds the error or redirect that a rejected sender receives.
+//! Checks a sender's disk sizes and epoch, and builds the error or redirect that a rejected sender receives.
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::id::{Fqdn, SenderEpoch, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::data::DataAnswer;
 use landfall_proto::model::{DiskSpec, Replica};
@@ -12,6 +12,15 @@ use super::{AdmittedSession, Receiver};
 use crate::codes;
 use crate::decide::send::disk_size::check_limits;
 use crate::node::{assignment, zeroes};
+
+/// Returns the epoch under which a sender of `primary` is admitted, given the `highest` so far.
+///
+/// The epoch of a site's only host goes back if that host is restored from a backup. It has no other host to be fenced
+/// off from, and must see the replica's points in order to notice that it is behind.
+pub(super) fn sender_epoch(state: &State, primary: &Fqdn, claimed: SenderEpoch, highest: SenderEpoch) -> SenderEpoch {
+    let hosts = state.peers.get(primary).map(|peer| peer.list.members.iter().filter(|member| !member.witness).count());
+    if hosts == Some(1) { claimed.max(highest) } else { claimed }
+}
 
 impl Receiver {
     /// Checks that this site and all in-sync hosts are ready for any of `disks` that exceed the largest disk in

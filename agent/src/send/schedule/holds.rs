@@ -17,6 +17,7 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn is_on_hold(error: &SessionError) -> bool {
     match error {
         SessionError::Refused(refusal) => Code::of(refusal) == Some(Code::PausedAtReplica),
+        SessionError::Here(refusal) if refusal.code == codes::BEHIND_REPLICA => true,
         SessionError::Here(refusal) => matches!(Code::of(refusal), Some(Code::ResyncRequired | Code::DiskGrowing)),
         _ => false,
     }

@@ -25,11 +25,7 @@ impl Senders {
         let node = self.node();
         for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
-            // A planned failover waits for layout changes, so keep propagating them while it prepares.
-            let can_commit = primary.rivals.is_empty()
-                && primary.stopped.is_none()
-                && !state.vm(vm).is_released()
-                && !state.site.inbound.contains(&vm);
+            let can_commit = can_change_layout(state, primary);
             let Some(report) = node
                 .vms
                 .vm(vm)
@@ -103,6 +99,16 @@ impl Senders {
         }
         Ok(())
     }
+}
+
+/// Returns true if changes to the disks of `primary` are committed now. A planned failover waits for them, so they are
+/// while it prepares.
+pub(super) fn can_change_layout(state: &State, primary: &Primary) -> bool {
+    let vm = primary.vm.id;
+    primary.rivals.is_empty()
+        && primary.stopped.is_none()
+        && !state.vm(vm).is_released()
+        && !state.site.inbound.contains(&vm)
 }
 
 /// Fails if the size of a disk of `vm` is not supported by this site or by the site `to`.

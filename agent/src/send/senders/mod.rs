@@ -2,6 +2,7 @@
 
 mod bitmap_cleanup;
 pub(crate) mod disk_layout;
+mod exclusions;
 mod failed_over;
 mod index_requests;
 mod layout_errors;
@@ -48,6 +49,7 @@ use crate::send::source::live_disks::SharedDisks;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::statistics::counters::CounterRegistry;
 use crate::send::transport::bandwidth::{BandwidthLimits, Throttle};
+use crate::send::transport::behind::target_awaiting_undo;
 use crate::send::transport::session_slots::SessionSlots;
 use crate::send::transport::transfer_slots::TransferSlots;
 
@@ -67,6 +69,7 @@ pub struct Senders {
     committing: Arc<Mutex<BTreeSet<VmId>>>,
     rejected_hosts: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
     layout_errors: LayoutErrors,
+    exclusion_checks: exclusions::LastChecks,
     session_slots: SessionSlots,
     transfer_slots: TransferSlots,
     initial_slots: TransferSlots,
@@ -110,6 +113,7 @@ impl Senders {
             committing: Arc::default(),
             rejected_hosts: Arc::default(),
             layout_errors: LayoutErrors::default(),
+            exclusion_checks: Default::default(),
             session_slots: SessionSlots::default(),
             transfer_slots,
             initial_slots,
@@ -144,6 +148,8 @@ impl Senders {
         self.reconcile_roles(&state);
         self.reconcile_precopies(&state);
         self.reconcile_senders(&state);
+        self.wake_for_undo_points(&state);
+        self.reconcile_exclusions(&state);
         self.reconcile_layouts(&state);
         self.clean_up_live_disks(&state);
         self.commit_failed_over_layouts(&state);
@@ -158,6 +164,24 @@ impl Senders {
             self.node.vms.presence(*vm).flatten().is_some_and(|local| local.is_definition && !local.running)
         };
         state.primaries.keys().copied().filter(is_off).for_each(|vm| self.trigger_cycle(vm));
+    }
+
+    /// Ends the back-off of each sender that is behind its replica, once a restore needs it.
+    fn wake_for_undo_points(&self, state: &State) {
+        let restored = state.site.restores().map(|(.., row)| row.vm);
+        for vm in restored.filter(|vm| target_awaiting_undo(state, *vm).is_some() && self.behind_error(*vm).is_some()) {
+            self.running.lock().get(&vm).inspect(|sender| sender.retry_now.notify_one());
+        }
+    }
+
+    /// Returns the error of a sender that is behind its replica and waits for an operator.
+    pub(crate) fn behind_error(&self, vm: VmId) -> Option<Refusal> {
+        self.running.lock().get(&vm)?.status.latest().fault.filter(|fault| fault.code == codes::BEHIND_REPLICA)
+    }
+
+    /// Ends any wait of `vm` for an operator, because a restore has written its disks.
+    pub(crate) async fn end_wait_behind(&self, vm: VmId) -> Result<(), Refusal> {
+        self.sender_folder(vm).run_locked(SenderFolder::end_wait).await
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -340,6 +364,9 @@ impl Senders {
     /// Returns an error if the sender is so far behind that shutting `vm` down for a final sync would cause long
     /// downtime.
     pub(crate) fn backlog_error(&self, vm: VmId) -> Option<Refusal> {
+        if let Some(waiting) = self.behind_error(vm) {
+            return Some(waiting);
+        }
         let awaits_zero_hashes = self
             .sender_status(vm)
             .and_then(|status| status.fault)

@@ -86,7 +86,7 @@ impl SourceReader {
                 self.primary.vm.disks.iter().filter(|spec| backlog.disks.iter().all(|disk| disk.spec != **spec));
             unindexed.try_for_each(|spec| zeroes::check_local(&self.node, spec))?;
 
-            self.record_resync(session, indexes)?;
+            self.record_resync(session, indexes, spool.continuity.newer.is_some())?;
             backlog = self.add_missing_disks(backlog, &replaced, session).await?;
             self.reporter.set_source(if is_empty { "initial" } else { "compare" });
             spool.progress = None;
@@ -212,7 +212,8 @@ impl SourceReader {
     }
 
     /// Records the reason for an upcoming resync. Fails if the resync must wait for the `auto_resync` window.
-    fn record_resync(&self, session: &Session, indexes: IndexState) -> Result<(), Refusal> {
+    /// `is_for_undo` is true if a sender that is behind runs for the undo point of a restore.
+    fn record_resync(&self, session: &Session, indexes: IndexState, is_for_undo: bool) -> Result<(), Refusal> {
         let (acknowledged, has_new_holder) = {
             let status = self.reporter.status.latest();
             let acknowledged = status.acknowledged.as_ref();
@@ -221,8 +222,8 @@ impl SourceReader {
             let tip = acknowledged.map(|point| Tip { sequence: point.sequence, root: point.root });
             (tip, status.receiver.as_ref().is_some_and(lacks_last_point))
         };
-        let requested =
-            self.primary.resync.is_some_and(|requested| self.reporter.counters.is_resync_pending(requested));
+        let requested = is_for_undo
+            || self.primary.resync.is_some_and(|requested| self.reporter.counters.is_resync_pending(requested));
         let (newest, comparable, has_points) = (session.newest, session.comparable, session.has_points());
         let reason =
             resync::resync_reason(requested, acknowledged, newest, comparable, has_new_holder, has_points, indexes);
@@ -254,7 +255,7 @@ impl SourceReader {
             return Ok(());
         };
         self.reporter.counters.count_traffic(traffic.sent_bytes, traffic.wire_bytes);
-        self.record_resync(session, IndexState::Whole)
+        self.record_resync(session, IndexState::Whole, false)
     }
 }
 

@@ -151,6 +151,7 @@ impl SenderFolder {
     pub(crate) fn reset_to(&self, relationship: UnixMillis, content: Option<PointContent>) -> Result<(), Refusal> {
         let _guard = self.lock_blocking();
         Backlog::remove(self)?;
+        self.forget_continuity()?;
         self.discard_capture(content.as_ref().map_or(&[], |content| &content.disks))?;
         SenderRecord { relationship, acknowledged: content, ..SenderRecord::default() }.save(&self.path)
     }

@@ -5,6 +5,7 @@
 //! stage sends it.
 
 pub(super) mod backlog;
+mod continuity;
 pub(crate) mod disk_space;
 pub(super) mod folder;
 pub mod record;
@@ -22,6 +23,7 @@ use landfall_replica::image::room::available;
 use self::backlog::{Backlog, PartCoverage};
 use self::folder::{SenderFolder, remove_spool};
 use self::record::{PointContent, SenderRecord};
+use crate::decide::send::behind::Continuity;
 use crate::node::blocking::blocking;
 use crate::send::context::SenderContext;
 use crate::send::statistics::Reporter;
@@ -33,6 +35,8 @@ pub(crate) struct Spool {
     reporter: Reporter,
     pub sender_folder: SenderFolder,
     pub record: SenderRecord,
+    /// Shows whether a point that the record lacks can have come from another host.
+    pub continuity: Continuity,
     /// The change set that is sealed in the spool file and not yet acknowledged.
     pub in_flight: Option<ChangeSet>,
     /// The share of the backlog that the part in flight covers.
@@ -53,6 +57,7 @@ impl Spool {
             reporter,
             sender_folder,
             record: SenderRecord::default(),
+            continuity: Continuity::default(),
             in_flight: None,
             coverage: None,
             is_compressed: false,
@@ -65,10 +70,11 @@ impl Spool {
     pub(super) async fn load(&mut self) {
         let relationship = self.primary.created_at;
         let sender_folder = self.sender_folder.clone();
-        let loaded = blocking(move || read_saved_state(&sender_folder, relationship)).await;
-        (self.record, self.in_flight) = loaded.unwrap_or_else(|refusal| {
+        let read = move || Ok((read_saved_state(&sender_folder, relationship)?, sender_folder.read_continuity()));
+        let loaded = blocking(read).await;
+        ((self.record, self.in_flight), self.continuity) = loaded.unwrap_or_else(|refusal| {
             tracing::warn!(vm = %self.primary.vm.name, %refusal, "cannot read the VM's saved replication state");
-            (SenderRecord { relationship, ..SenderRecord::default() }, None)
+            ((SenderRecord { relationship, ..SenderRecord::default() }, None), Continuity::default())
         });
     }
 
@@ -94,7 +100,10 @@ impl Spool {
     }
 
     pub(super) async fn drop_in_flight(&mut self) -> Result<(), Refusal> {
-        self.in_flight = None;
+        if let Some(dropped) = self.in_flight.take().filter(|dropped| !dropped.tip.is_part()) {
+            // Ignore a full disk, which removing the spool relieves. Without this, the sender may ask needlessly.
+            _ = self.save_continuity(Continuity { dropped: Some(dropped.tip.root), ..self.continuity }).await;
+        }
         // The scan records belong to the dropped change set.
         self.record.scans.clear();
         self.sender_folder
@@ -226,6 +235,7 @@ fn read_saved_state(
         sender_folder.remove_precopy_folder();
         remove_spool(&spool)?;
         Backlog::remove(sender_folder)?;
+        sender_folder.forget_continuity()?;
         record.save(folder)?;
         return Ok((record, None));
     }

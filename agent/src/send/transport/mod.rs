@@ -1,6 +1,7 @@
 //! The transport stage: locates the replica host, maintains a session with it, and uploads the spooled change set.
 
 pub(crate) mod bandwidth;
+pub(crate) mod behind;
 mod capabilities;
 mod clock_skew;
 pub(super) mod frames;
@@ -104,12 +105,13 @@ impl Transport {
         let had_failed = std::mem::replace(&mut self.connect_failed, true);
         self.apply_move_notice();
         let location = self.locate(spool).await?;
-        let session = match self.session.take() {
+        // A sender that is behind starts afresh, because the restore that let it run may have been cancelled.
+        let session = match self.session.take().filter(|_| spool.continuity.newer.is_none()) {
             Some(session) => session,
             None => {
                 let session =
                     unless_moved(self.notices.clone(), &location, self.open_session(spool, &location)).await?;
-                spool.record_listed_points(&session.points).await?;
+                Box::pin(self.accept_points(spool, &session.points)).await?;
                 session
             }
         };

@@ -15,6 +15,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::behind_report;
 use landfall_store::state::check_room_for_label;
 use landfall_vm::launching::is_disk_of_guest;
 
@@ -112,6 +113,16 @@ pub(crate) async fn handle_primary_request(
                     .node
                     .proposer
                     .commit(Command::Site(Form, Box::new(SiteChange::Disks(Form, vm, point, disks))))
+                    .await?;
+            }
+            Ok(RewindAnswer::Done)
+        }
+        RewindRequest::Behind(_, report) => {
+            if behind_report(&state, vm) != report {
+                context
+                    .node
+                    .proposer
+                    .commit(Command::Site(Form, Box::new(SiteChange::Behind(Form, vm, report))))
                     .await?;
             }
             Ok(RewindAnswer::Done)

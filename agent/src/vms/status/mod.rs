@@ -22,10 +22,10 @@ use self::census::{collect_inventory, copy_stats, fetch_vm_stats, member_name, n
 use crate::codes;
 use crate::decide::operations::unreachable_peer;
 use crate::decide::replica_host::points::{newest_recoverable, recoverable_rpo, with_verification_warning};
-use crate::decide::vms::failed_over;
 use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::next_step::{Observed, next_step};
 use crate::decide::vms::view::{View, build_view};
+use crate::decide::vms::{doubts, failed_over};
 use crate::failover::test_vm_id;
 use crate::vms::context::AgentContext;
 
@@ -129,6 +129,7 @@ pub(crate) async fn primary_status(
     let receiver = sender.as_ref().and_then(|sender| describe_receiver(state, &primary.to, sender));
     let names = |member| member_name(state, member);
     let verdict = health::primary_health(primary, sender.as_ref(), receiver.as_deref(), names, now);
+    let verdict = doubts::with_reused_names(state, vm.id, verdict);
     let is_copying = |sender: &SenderFigures| sender.acknowledged.is_none() && primary.paused.is_none();
     reports.seen.is_copying = sender.as_ref().is_some_and(is_copying);
     reports.seen.may_be_down = is_down;
@@ -191,6 +192,7 @@ async fn replica_status(
         None => verdict,
     };
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
+    let verdict = doubts::with_behind_report(state, replica, points, verdict);
     let rpo = recoverable_rpo(points, now);
     let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let loss_if_died =

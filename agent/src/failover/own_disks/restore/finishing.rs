@@ -30,6 +30,7 @@ impl Restores {
         self.check_definition(job).await?;
         self.end_writing(vm, job.record.token).await?;
         let Some(primary) = self.node.state().primaries.get(&vm).cloned() else { return Ok(()) };
+        self.senders.end_wait_behind(vm).await?;
         // The sender is at the undo point, and finds the restored blocks like any other writes.
         if job.record.relisted.is_none() && job.record.undo.is_some() {
             return Ok(());

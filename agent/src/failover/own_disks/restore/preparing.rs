@@ -147,6 +147,10 @@ impl Restores {
 
     /// Takes a recovery point of `vm` for the plan to compare against. If that takes too long, returns an explanation.
     async fn point_for_plan(&self, vm: VmId) -> Result<RequestedPoint, String> {
+        // A mere plan must not replace the replica's newer data.
+        if self.senders.behind_error(vm).is_some() {
+            return Err("saving the VM's current state as an undo point needs a resync of its disks".to_owned());
+        }
         let status = || self.senders.peer_sender_status(vm).unwrap_or_default();
         let explain_delay = async {
             let started_at = tokio::time::Instant::now();

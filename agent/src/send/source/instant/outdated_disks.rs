@@ -58,7 +58,9 @@ impl SourceReader {
         instant: &Instant,
         backlog: &Backlog,
     ) -> Result<Option<SuspectDisks>, Refusal> {
-        let is_confirmed = self.primary.resync.is_some_and(|position| position > self.primary.sender_epoch.0);
+        // A sender that is behind gets here only for the undo point of a restore.
+        let is_confirmed = spool.continuity.newer.is_some()
+            || self.primary.resync.is_some_and(|position| position > self.primary.sender_epoch.0);
         let Some(newest) = backlog.base.filter(|_| instant.may_be_outdated && !is_confirmed) else { return Ok(None) };
         let mut foreign_points = spool.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
         let point = foreign_points.find(|point| match newest.is_part() {

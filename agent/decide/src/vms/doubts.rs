@@ -1,0 +1,43 @@
+//! Adds to a VM's health the cases in which Landfall has kept data because it could not tell what an operator wants.
+
+use landfall_proto::id::VmId;
+use landfall_proto::message::control::Point;
+use landfall_proto::model::Replica;
+use landfall_store::State;
+use landfall_store::internal::{behind_report, exclusions};
+
+use super::reason::{Reasons, Verdict};
+use crate::codes;
+use crate::send::behind;
+
+/// Adds a warning for each disk of the primary `vm` that is replicated although it has the name of an excluded disk.
+pub fn with_reused_names(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
+    let Some(exclusions) = exclusions(state, vm) else { return verdict };
+    let mut reasons = Reasons::new(vm);
+    reasons.extend(verdict.details);
+    for name in &exclusions.reused {
+        let message = format!("{name} is no longer the disk that was excluded under that name, so it is replicated");
+        let [include, exclude] = ["include", "exclude"].map(|verb| format!("landfall vm set {vm} --{verb} {name}"));
+        reasons.warning(codes::EXCLUDED_NAME_REUSED, message, &include);
+        reasons.advise(format!("run `{include}` to confirm that, or `{exclude}` to exclude this disk too"));
+    }
+    reasons.into_verdict(verdict.state)
+}
+
+/// Adds the primary site's report that it is behind `replica`, unless that has received another point since.
+pub fn with_behind_report(state: &State, replica: &Replica, points: &[Point], verdict: Verdict) -> Verdict {
+    let vm = replica.vm.id;
+    let newest = points.last().map(|point| point.sequence).filter(|_| !state.vm(vm).is_failed_over());
+    let Some(report) = behind_report(state, vm).filter(|report| Some(report.newest) == newest) else { return verdict };
+    let mut reasons = Reasons::new(vm);
+    let message = format!(
+        "replication waits, because the VM's host at {} is older than the replica, which has newer data in recovery \
+         point {}. Was that host restored from a backup?",
+        replica.primary, report.point
+    );
+    // The commands must run at the other site, so neither is offered as the command to paste here.
+    reasons.critical(codes::BEHIND_REPLICA, message, format!("landfall point list {vm}"));
+    reasons.advise(behind::remedy(vm, report.point, Some(&replica.primary)));
+    reasons.extend(verdict.details);
+    reasons.into_verdict(verdict.state)
+}

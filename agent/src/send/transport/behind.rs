@@ -1,0 +1,99 @@
+//! Holds back a sender that is behind its replica, until an operator has chosen between the two states.
+//!
+//! `vm resync` keeps the VM's disks. `vm restore` takes the replica's data, and lets the sender run for its undo point.
+//! The wait ends only when that restore has written the disks. See `decide::send::behind` for the detection.
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::{BehindReport, RestoreRequest};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::Point;
+use landfall_proto::message::rewind::RewindRequest;
+use landfall_proto::model::{Label, PointName, RunStep};
+use landfall_proto::{Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::choices_of;
+
+use super::Transport;
+use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::send::behind::{self, Continuity, SenderTerm};
+use crate::node::rewind;
+use crate::send::spool::Spool;
+
+const REPLACED_LABEL: &str = "the last point before the VM's host went back in time";
+
+/// Returns the target of the restore of `vm`, if that restore still needs an undo point.
+pub(crate) fn target_awaiting_undo(state: &State, vm: VmId) -> Option<PointName> {
+    let (_, run, row) = state.site.restore_of(vm)?;
+    row.progress.point.filter(|_| row.progress.step < RunStep::Stopped && !choices_of(state, run).no_undo)
+}
+
+impl Transport {
+    /// Records the points that the replica host has `listed`, and fails if the sender must wait for an operator.
+    pub(super) async fn accept_points(&self, spool: &mut Spool, listed: &[Point]) -> Result<(), Refusal> {
+        let (state, vm) = (self.node.state(), self.primary.vm.id);
+        // A failed-over VM sends from or to a replica at this site, whose points it makes itself.
+        if !state.primaries.contains(&vm) {
+            return spool.record_listed_points(listed).await;
+        }
+        let is_only_host = state.members.values().all(|member| member.witness || member.id == self.node.me);
+        let term = SenderTerm { epoch: self.primary.sender_epoch, is_only_host, resync: self.primary.resync };
+        let saved = spool.continuity;
+        if let Some(newer) = behind::newer_point(&saved, term, &spool.knowledge(), listed) {
+            if !behind::is_resync_chosen(&saved, term) {
+                spool
+                    .save_continuity(Continuity { term: saved.term.or(Some(term)), newer: Some(newer), ..saved })
+                    .await?;
+                self.wait_for_restore(newer, listed).await?;
+                return spool.record_listed_points(listed).await;
+            }
+            self.retain_replaced(newer, listed).await?;
+            self.report_behind(None).await;
+        }
+        // Record the points first. With the new term but without them, a migration would look like a rollback.
+        spool.record_listed_points(listed).await?;
+        spool.save_continuity(Continuity { term: Some(term), newer: None, ..saved }).await
+    }
+
+    /// Fails unless a restore needs the VM's present state as its undo point.
+    async fn wait_for_restore(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
+        let vm = self.primary.vm.id;
+        match target_awaiting_undo(&self.node.state(), vm) {
+            // The restore has pinned its target.
+            Some(target) if target == newer => Ok(()),
+            Some(_) => self.retain_replaced(newer, listed).await,
+            None => {
+                let newest = listed.last().map_or(0, |point| point.sequence);
+                self.report_behind(Some(BehindReport { point: newer.sequence, newest })).await;
+                Err(behind::waiting_error(vm, self.node.name.as_str(), newer.sequence))
+            }
+        }
+    }
+
+    /// Has the replica site retain the `newer` point for a week, before the VM's older disks displace it.
+    async fn retain_replaced(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
+        let level = self.destination.level(&self.node.state());
+        // Only the newest point can be labelled. An unfinished restore may have added a point after its target.
+        let request = if listed.last().map(point_name) == Some(newer) && level >= feature::HISTORY {
+            let until = UnixMillis(Label::DAYS * self.node.config.testing.day_ms());
+            RewindRequest::Label(Label { point: newer, text: REPLACED_LABEL.to_owned(), until, undoes: true })
+        } else if level >= feature::RECOVERY {
+            if listed.iter().any(|point| point_name(point) == newer) {
+                rewind::notify_restore_step(&self.node, &self.primary, RestoreRequest::Pin(newer)).await?;
+            }
+            RewindRequest::Restore(Form, RestoreRequest::Postpone(newer))
+        } else {
+            return Ok(());
+        };
+        rewind::ask_replica_site(&self.node, &self.primary, request).await.map(drop)
+    }
+
+    /// Tells the replica site, so that it alerts too. Each attempt repeats this, so a failure is only logged.
+    async fn report_behind(&self, report: Option<BehindReport>) {
+        if self.destination.level(&self.node.state()) >= feature::BEHIND_REPORTS
+            && let Err(refusal) =
+                rewind::ask_replica_site(&self.node, &self.primary, RewindRequest::Behind(Form, report)).await
+        {
+            tracing::info!(vm = %self.primary.vm.name, %refusal, "cannot tell the replica site whether replication waits");
+        }
+    }
+}
