@@ -179,6 +179,7 @@ fn of_reading_and_outages() -> Vec<Found> {
         seeded("1..2", line(RestartedFromOldPoint, "R15", Simulation, "sites::stories::outages::a_vm_starts_from_its_newest_point_when_its_host_dies_and_comes_home_with_it", "which a reachable host has in a point")),
         seeded("1", line(CancelledPointTaken, "R16", Simulation, "sites::stories::outages::after_a_cancel_no_failover_takes_the_cancelled_points_unasked", "a cancelled point is taken")),
         seeded("1", line(EarlierPointsDisplaced, "R15", Simulation, "sites::stories::outages::no_point_from_before_a_failover_goes_until_it_is_completed", "an earlier point has gone")),
+        seeded("1", line(OlderDisksReplicated, "R23", Simulation, "sites::restored_hosts::a_restored_host_waits_until_its_vms_take_the_newer_data", "replaces the newer data")),
     ]
 }
 

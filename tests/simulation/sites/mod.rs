@@ -20,6 +20,7 @@ mod losses;
 mod partitions;
 mod people;
 mod proportions;
+mod restored_hosts;
 mod restores_in_place;
 mod stories;
 mod terminal;

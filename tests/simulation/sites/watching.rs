@@ -34,6 +34,8 @@ pub struct Watch {
     pub announced: BTreeMap<usize, Duration>,
     /// What plans and accepted commands have printed.
     pub printed: String,
+    /// The hosts that were restored from a backup.
+    pub restored_hosts: BTreeSet<usize>,
 }
 
 pub fn entries(folder: &Path) -> Vec<PathBuf> {
@@ -63,6 +65,7 @@ impl History {
         self.note_who_could_know();
         self.note_who_is_kept_off();
         self.read_new_points();
+        self.check_no_needless_wait();
         let started = std::mem::take(&mut self.hypervisors().started);
         self.arrivals += started.iter().filter(|one| one.arrival != Arrival::Resumed).count();
         let mut open = std::mem::take(&mut self.watch.set_back);

@@ -61,7 +61,7 @@ pub struct Node {
     /// Whether it has joined again, and so has another key than when the sites were paired.
     pub has_new_key: bool,
     address: IpAddr,
-    disk: SimDisk,
+    pub disk: SimDisk,
 }
 
 pub struct World {

@@ -38,6 +38,14 @@ impl Ledger {
         }
     }
 
+    /// A person has put `disks` from a backup in place of those of the VM, which is off. Its later writes must still be
+    /// found somewhere.
+    pub fn put_back(&mut self, vm: usize, disks: Disks, at: Duration) {
+        let vm = &mut self.vms[vm];
+        let head = vm.add_moment(disks, at);
+        vm.versions.last_mut().into_iter().for_each(|version| version.head = head);
+    }
+
     /// A disk is left out of the replication from now on, or no longer. `change` gets what the VM holds at each site.
     pub fn changed_everywhere(&mut self, vm: usize, at: Duration, change: impl Fn(usize, &mut Disks)) {
         let vm = &mut self.vms[vm];

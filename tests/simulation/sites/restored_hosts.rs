@@ -1,0 +1,351 @@
+//! Histories in which a site's only host is restored from its backup, with its images and all of Landfall's files.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use landfall_kit::ledger::{Disks, Permit};
+use landfall_proto::id::VmId;
+use landfall_store::state::Phase;
+use serde_json::Value;
+
+use super::commands::date;
+use super::stories::A_WHILE;
+use super::watching::{points_in, read_point};
+use super::world::{INTERVAL, MINUTE, SiteShape};
+use super::{History, live};
+use crate::disk::DiskCopy;
+use crate::hypervisor::Domain;
+use crate::seeds::each_seed;
+
+const HOME: usize = 0;
+const AWAY: usize = 1;
+/// Home's only host.
+const HOST: usize = 0;
+const ALMOST_A_WEEK: Duration = Duration::from_secs((7 * 24 - 1) * 3600);
+
+/// A snapshot of Home's host, taken while it ran.
+struct Backup {
+    files: PathBuf,
+    store: DiskCopy,
+    domains: BTreeMap<VmId, Domain>,
+}
+
+fn run(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "{command:?}");
+}
+
+fn copy_folder(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-a").arg(from.join(".")).arg(to));
+}
+
+impl History {
+    /// Migrations, crashes and lost acknowledgements never make a sender wait for an operator.
+    pub(super) fn check_no_needless_wait(&self) {
+        for host in (0..self.world.nodes.len()).filter(|host| !self.watch.restored_hosts.contains(host)) {
+            for vm in self.vms().filter(|vm| self.is_waiting(host, *vm)) {
+                let fault =
+                    format!("{} waits on {}, which was not restored", self.name(vm), self.world.nodes[host].name);
+                self.hypervisors().fault(fault);
+            }
+        }
+    }
+
+    fn is_waiting(&self, host: usize, vm: usize) -> bool {
+        let folder = self.hypervisors().hosts[host].root.join("data/senders").join(self.id(vm).to_string());
+        let saved = std::fs::read(folder.join("continuity.json")).unwrap_or_default();
+        serde_json::from_slice::<Value>(&saved).is_ok_and(|saved| !saved["newer"].is_null())
+    }
+
+    /// Whether Home replicates all VMs to Away, and no command is under way.
+    fn is_ordinary_day(&self) -> bool {
+        let is_in = |site, phase: Phase| {
+            self.world.state(site).is_some_and(|state| {
+                let is_unpaused = |id| {
+                    state.vm(id).primary.is_none_or(|primary| primary.paused.is_none())
+                        && state.vm(id).replica.is_none_or(|replica| replica.paused.is_none())
+                };
+                self.vms.iter().all(|id| state.vm(*id).phase() == phase && is_unpaused(*id))
+            })
+        };
+        let is_home = |vm| {
+            let all = self.hypervisors();
+            all.ledger.counts_at(vm).0 == HOME && all.hosts[HOST].domains.contains_key(&self.id(vm))
+        };
+        self.is_at_rest() && is_in(HOME, Phase::Sending) && is_in(AWAY, Phase::Receiving) && self.vms().all(is_home)
+    }
+
+    fn back_up(&mut self) -> Backup {
+        self.record("h1 is backed up");
+        let files = self.world.ground.root.join(format!("backup-{}", self.now().as_millis()));
+        let all = self.hypervisors();
+        copy_folder(&all.hosts[HOST].root, &files);
+        Backup { files, store: self.world.nodes[HOST].disk.copy(), domains: all.hosts[HOST].domains.clone() }
+    }
+
+    async fn restore_host(&mut self, backup: Backup) {
+        self.record("h1 is restored from its backup");
+        self.world.power_off(&[HOST]).await;
+        self.pass(INTERVAL).await;
+        let root = self.hypervisors().hosts[HOST].root.clone();
+        let now = self.now();
+        // Two of the folders are mount points, and stay.
+        run(Command::new("find").arg(&root).args(["-mindepth", "2", "-delete"]));
+        copy_folder(&backup.files, &root);
+        self.world.nodes[HOST].disk.put_back(backup.store);
+        self.hypervisors().hosts[HOST].domains = backup.domains;
+        for vm in self.vms() {
+            let mut all = self.hypervisors();
+            let domain = all.hosts[HOST].domains.get_mut(&self.id(vm)).unwrap();
+            (domain.is_running, domain.shutdown, domain.saved_with) = (false, None, None);
+            let disks = domain.definition.read().unwrap();
+            all.ledger.put_back(vm, disks, now);
+            all.expected.remove(&vm);
+        }
+        // The person has overwritten what only this host had.
+        let overwritten = self.missing_writes();
+        self.hypervisors().ledger.forfeit(&overwritten);
+        self.watch.restored_hosts.insert(HOST);
+        self.world.power_on(HOST).await;
+    }
+
+    /// The number and content of the newest point of each VM at Away.
+    fn newest_states(&self) -> Vec<(u64, Disks)> {
+        let newest = |vm| {
+            let folder = |host: usize| self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
+            let folders = self.world.hosts_of(AWAY).into_iter().map(folder);
+            let points = folders.filter_map(|folder| Some((points_in(&folder).pop()?, folder)));
+            let (point, folder) = points.max_by_key(|(point, _)| point.sequence).unwrap();
+            (point.sequence, read_point(&folder, &point).unwrap())
+        };
+        self.vms().map(newest).collect()
+    }
+
+    /// The remedy that `site` prints for a VM that is behind its replica.
+    async fn remedy_for_wait(&self, site: usize, vm: usize) -> Option<String> {
+        let report = self.world.read(self.world.agents_of(site)[0], "doctor").await;
+        let is_it = |finding: &&Value| {
+            finding["code"] == "behind_replica" && finding["about"] == self.name(vm) && finding["level"] == "critical"
+        };
+        Some(report["findings"].as_array()?.iter().find(is_it)?["remedy"].as_str()?.to_owned())
+    }
+
+    /// Restores the host, and checks that the `newer` points stay the newest and that both sites alert.
+    async fn restore_and_wait(&mut self, backup: Backup) -> Vec<(u64, Disks)> {
+        self.restore_host(backup).await;
+        let newer = self.newest_states();
+        self.pass(2 * A_WHILE).await;
+        assert!(self.newest_states() == newer, "the restored host replaces the newer data");
+        for (site, vm) in [HOME, AWAY].into_iter().flat_map(|site| self.vms().map(move |vm| (site, vm))) {
+            let remedy = self.remedy_for_wait(site, vm).await.unwrap_or_default();
+            assert!(remedy.contains(&format!("--point {}`", newer[vm].0)), "site {site} advises: {remedy}");
+        }
+        newer
+    }
+
+    /// Types one of the commands that either site advises, until no VM waits.
+    async fn choose_as_advised(&mut self) {
+        for vm in self.vms() {
+            let site = self.random.below(2);
+            let waiting: Vec<usize> = self.vms().filter(|vm| self.is_waiting(HOST, *vm)).collect();
+            if !waiting.contains(&vm) {
+                continue;
+            }
+            let remedy = self.remedy_for_wait(site, vm).await.expect("the alert lasts as long as the wait");
+            let mut choices = self.advice_in(&remedy, site, vm);
+            let advice = choices.swap_remove(self.random.below(choices.len()));
+            let restored = if advice.command.contains("restore --behind") { waiting } else { Vec::new() };
+            restored.iter().for_each(|vm| self.hypervisors().ledger.permit(*vm, Permit::Restore { before: None }));
+            let answer = self.type_advice(&advice).await.unwrap();
+            assert!(matches!(answer.code, Some(0) | None), "the advice fails: {answer:?}");
+            self.wait_until(10 * MINUTE, Self::is_at_rest).await;
+            if advice.command.contains("restore") {
+                self.vms().for_each(|vm| self.hypervisors().restored(HOST, self.id(vm)));
+            }
+            self.pass(INTERVAL).await;
+        }
+        self.check_all_protected().await;
+    }
+
+    /// Replication goes on, both alerts end, and no write is lost however many points follow.
+    async fn check_all_protected(&mut self) {
+        let since = self.now();
+        let is_protected = |history: &Self| history.vms().all(|vm| history.is_protected(vm, since));
+        assert!(self.wait_until(10 * MINUTE, is_protected).await, "replication does not go on");
+        self.pass(INTERVAL).await;
+        for (site, vm) in [HOME, AWAY].into_iter().flat_map(|site| self.vms().map(move |vm| (site, vm))) {
+            assert_eq!(self.remedy_for_wait(site, vm).await, None);
+        }
+        self.find_writes();
+    }
+
+    /// Checks that Away holds a point of `vm` that `has_state` for a week.
+    fn check_kept_for_a_week(&self, vm: usize, has_state: impl Fn(&Disks) -> bool) {
+        let host = self.world.hosts_of(AWAY)[0];
+        let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
+        let state = self.world.state(AWAY).unwrap();
+        let labels = Vec::from_iter(state.site.labels_of(self.id(vm), date(self.now() + ALMOST_A_WEEK).0));
+        let points =
+            points_in(&folder).into_iter().filter(|point| labels.iter().any(|one| one.point.root == point.root));
+        let is_kept = points.map(|point| read_point(&folder, &point).unwrap()).any(|disks| has_state(&disks));
+        assert!(is_kept, "the replaced state of {} is not kept for a week: {labels:?}", self.name(vm));
+    }
+
+    /// Whether the VMs have the disks that they had in `backup`. A restore does not bring back another layout.
+    fn has_disks_of(&self, backup: &Backup) -> bool {
+        let all = self.hypervisors();
+        let is_same = |id: &VmId| all.hosts[HOST].domains[id].definition.disks == backup.domains[id].definition.disks;
+        self.vms.iter().all(is_same)
+    }
+
+    /// Backs Home's host up, lets anything happen, and restores the host if it is an ordinary day again by then.
+    async fn go_back_in_time(&mut self, steps: usize) -> bool {
+        let backup = self.back_up();
+        for _ in 0..steps {
+            self.step(Self::anything).await;
+        }
+        self.repair(1, true).await;
+        self.wait_until(20 * MINUTE, Self::is_at_rest).await;
+        if !self.is_ordinary_day() || !self.has_disks_of(&backup) {
+            return false;
+        }
+        // A guest writes when it starts, so each replica gets newer data.
+        for vm in self.vms() {
+            self.hypervisors().expected.remove(&vm);
+            self.hypervisors().destroy(HOST, self.id(vm));
+            _ = self.hypervisors().start(HOST, self.id(vm));
+        }
+        self.check_all_protected().await;
+        let newer = self.restore_and_wait(backup).await;
+        if self.random.one_in(2) {
+            self.world.kill_agent(self.random.below(self.world.nodes.len())).await;
+            self.repair(1, true).await;
+            self.pass(2 * A_WHILE).await;
+        }
+        self.choose_as_advised().await;
+        // From here on, a person may remove the points that keep the replaced states.
+        newer.iter().enumerate().for_each(|(vm, (_, disks))| self.hypervisors().ledger.discard(vm, disks));
+        self.watch.restored_hosts.clear();
+        true
+    }
+}
+
+fn sites(seed: u64, hosts_away: usize) -> History {
+    History::new(seed, &[1, hosts_away].map(|hosts| SiteShape { hosts, shares_storage: false }), vec![[0, 1]])
+}
+
+async fn history(seed: u64) -> String {
+    live(sites(seed, 1 + seed as usize % 2), async |history| {
+        // The shorter the gap, the likelier an ordinary day. Each history has at least one restored host.
+        let mut was_restored = false;
+        for steps in [3, 2, 1, 0] {
+            if history.is_ordinary_day() && (steps > 1 || !was_restored) {
+                was_restored |= history.go_back_in_time(steps).await;
+            }
+            if !was_restored && !history.is_ordinary_day() {
+                history.return_to_ordinary_day().await;
+            }
+        }
+        assert!(was_restored, "no host was restored");
+        for _ in 0..3 {
+            history.step(History::anything).await;
+        }
+        history.end().await;
+    })
+    .await
+}
+
+impl History {
+    /// Follows the advice until the VMs are protected, and brings them home if they are not.
+    async fn return_to_ordinary_day(&mut self) {
+        self.end().await;
+        if self.vms().any(|vm| self.hypervisors().ledger.counts_at(vm).0 != HOME) {
+            self.type_at(self.world.agents_of(AWAY)[0], "site failback --yes", false).await;
+            self.end().await;
+        }
+    }
+}
+
+#[test]
+fn no_write_is_lost_when_a_host_is_restored() {
+    each_seed("sites::restored_hosts::no_write_is_lost_when_a_host_is_restored", 1, history);
+}
+
+#[test]
+fn none_is_lost_in_further_histories() {
+    each_seed("sites::restored_hosts::none_is_lost_in_further_histories", 10, |seed| history(seed + 1));
+}
+
+#[test]
+fn a_restored_host_waits_until_its_vms_take_the_newer_data() {
+    each_seed("sites::restored_hosts::a_restored_host_waits_until_its_vms_take_the_newer_data", 1, |seed| async move {
+        live(sites(seed, 1), async |history| {
+            let backup = history.back_up();
+            history.pass(A_WHILE).await;
+            let newer = history.restore_and_wait(backup).await;
+            history.vms().for_each(|vm| _ = history.hypervisors().start(HOST, history.id(vm)));
+            history.expect(HOME, "vm restore --behind --dry-run", 0).await;
+            history.expect(HOME, "vm restore --behind", 3).await;
+            history.pass(A_WHILE).await;
+            assert!(history.newest_states() == newer, "a plan replaces the newer data");
+
+            // A restore that is cancelled after it has sent the older disks has chosen nothing.
+            history.hypervisors().hosts[HOST].holds_shutdowns = true;
+            history.expect(HOME, &format!("vm restore db --point {} --yes --no-wait", newer[0].0), 0).await;
+            history.pass(INTERVAL).await;
+            history.expect(HOME, "site cancel --yes", 0).await;
+            history.hypervisors().hosts[HOST].holds_shutdowns = false;
+            history.pass(A_WHILE).await;
+            assert!(history.newest_states()[0].0 > newer[0].0, "the restore was cancelled too early");
+            for site in [HOME, AWAY] {
+                let remedy = history.remedy_for_wait(site, 0).await.unwrap_or_default();
+                assert!(remedy.contains(&format!("--point {}`", newer[0].0)), "site {site} advises: {remedy}");
+            }
+
+            let replaced: Vec<Disks> = history.vms().map(|vm| history.hypervisors().ledger.disks(vm).clone()).collect();
+            history.vms().for_each(|vm| history.hypervisors().ledger.permit(vm, Permit::Restore { before: None }));
+            history.expect(HOME, "vm restore --behind --yes", 0).await;
+            history.check_all_protected().await;
+            let contains = |all: &Disks, part: &Disks| part.iter().all(|(disk, writes)| writes.is_subset(&all[disk]));
+            for vm in history.vms() {
+                assert!(contains(history.hypervisors().ledger.disks(vm), &newer[vm].1), "the VM lacks the newer data");
+                history.check_kept_for_a_week(vm, |disks| contains(disks, &replaced[vm]));
+            }
+        })
+        .await
+    });
+}
+
+#[test]
+fn a_resync_accepts_the_restored_disks_and_keeps_the_newer_data() {
+    each_seed(
+        "sites::restored_hosts::a_resync_accepts_the_restored_disks_and_keeps_the_newer_data",
+        1,
+        |seed| async move {
+            live(sites(seed, 1), async |history| {
+                history.expect(HOME, "settings set auto_resync=never", 0).await;
+                history.expect(HOME, "vm set db --recovery-points 0", 0).await;
+                let backup = history.back_up();
+                // The host claims the database again after the backup, so its epoch goes back too.
+                let db = history.id(0);
+                let definition = history.hypervisors().hosts[HOST].domains[&db].definition.clone();
+                history.hypervisors().destroy(HOST, db);
+                history.hypervisors().undefine(HOST, db).unwrap();
+                history.pass(A_WHILE).await;
+                history.hypervisors().define(HOST, definition);
+                history.hypervisors().start(HOST, db).unwrap();
+                history.pass(A_WHILE).await;
+
+                let newer = history.restore_and_wait(backup).await;
+                history.expect(HOME, "vm resync --behind", 0).await;
+                history.check_all_protected().await;
+                for vm in history.vms() {
+                    history.check_kept_for_a_week(vm, |disks| *disks == newer[vm].1);
+                }
+                history.expect(HOME, "vm resync --behind", 4).await;
+            })
+            .await
+        },
+    );
+}
