@@ -285,7 +285,8 @@ fn a_restored_host_waits_until_its_vms_take_the_newer_data() {
             history.pass(A_WHILE).await;
             let newer = history.restore_and_wait(backup).await;
             history.vms().for_each(|vm| _ = history.hypervisors().start(HOST, history.id(vm)));
-            history.expect(HOME, "vm restore --behind --dry-run", 0).await;
+            let plan = history.expect(HOME, "vm restore --behind --dry-run", 0).await;
+            assert!(plan.contains("needs a resync") && !plan.contains("0.0 MiB differ"), "{plan}");
             history.expect(HOME, "vm restore --behind", 3).await;
             history.pass(A_WHILE).await;
             assert!(history.newest_states() == newer, "a plan replaces the newer data");

@@ -402,12 +402,7 @@ async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_
 }
 
 /// Sends a request without a body, and prints `message` on success.
-pub(super) async fn request_change(
-    session: &mut Session<'_>,
-    method: Method,
-    path: &str,
-    message: &str,
-) -> Result<(), EarlyExit> {
+async fn request_change(session: &mut Session<'_>, method: Method, path: &str, message: &str) -> Result<(), EarlyExit> {
     let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
     session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
 }

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use hyper::Method;
-use landfall_api::shapes::vm::VmSelector;
+use landfall_api::shapes::vm::{VmDetail, VmSelector};
 
 use super::rewind::vm_route;
-use super::vm::request_change;
 use super::vm_behind;
 use crate::session::{EarlyExit, Session};
+use crate::summary::Summary;
 
 #[derive(Debug, Args)]
 pub(crate) struct ResyncArgs {
@@ -33,5 +33,7 @@ pub(super) async fn run(args: ResyncArgs, session: &mut Session<'_>) -> Result<(
 
 async fn resync(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let message = "resync started; only the differences will be sent. Run `landfall vm list` to see the progress";
-    request_change(session, Method::POST, &vm_route(vm, &["resync"]), message).await
+    let path = vm_route(vm, &["resync"]);
+    let answer = session.request(Method::POST, &path, None::<&()>, None, "waiting for the agent").await?;
+    session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
 }

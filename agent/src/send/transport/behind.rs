@@ -27,6 +27,10 @@ pub(crate) fn target_awaiting_undo(state: &State, vm: VmId) -> Option<PointName>
     row.progress.point.filter(|_| row.progress.step < RunStep::Stopped && !choices_of(state, run).no_undo)
 }
 
+fn is_newest(point: PointName, listed: &[Point]) -> bool {
+    listed.last().map(point_name) == Some(point)
+}
+
 impl Transport {
     /// Records the points that the replica host has `listed`, and fails if the sender must wait for an operator.
     pub(super) async fn accept_points(&self, spool: &mut Spool, listed: &[Point]) -> Result<(), Refusal> {
@@ -58,8 +62,13 @@ impl Transport {
     async fn wait_for_restore(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
         let vm = self.primary.vm.id;
         match target_awaiting_undo(&self.node.state(), vm) {
-            // The restore has pinned its target.
-            Some(target) if target == newer => Ok(()),
+            // The restore has pinned its target. The label outlasts it, for any disk that the VM no longer has.
+            Some(target) if target == newer => {
+                if is_newest(newer, listed) {
+                    _ = self.retain_replaced(newer, listed).await;
+                }
+                Ok(())
+            }
             Some(_) => self.retain_replaced(newer, listed).await,
             None => {
                 let newest = listed.last().map_or(0, |point| point.sequence);
@@ -73,7 +82,7 @@ impl Transport {
     async fn retain_replaced(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
         let level = self.destination.level(&self.node.state());
         // Only the newest point can be labelled. An unfinished restore may have added a point after its target.
-        let request = if listed.last().map(point_name) == Some(newer) && level >= feature::HISTORY {
+        let request = if is_newest(newer, listed) && level >= feature::HISTORY {
             let until = UnixMillis(Label::DAYS * self.node.config.testing.day_ms());
             RewindRequest::Label(Label { point: newer, text: REPLACED_LABEL.to_owned(), until, undoes: true })
         } else if level >= feature::RECOVERY {

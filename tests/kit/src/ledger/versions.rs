@@ -41,6 +41,12 @@ impl Ledger {
     /// A person has put `disks` from a backup in place of those of the VM, which is off. Its later writes must still be
     /// found somewhere.
     pub fn put_back(&mut self, vm: usize, disks: Disks, at: Duration) {
+        let had: Content = self.disks(vm).values().flatten().copied().collect();
+        disks
+            .values()
+            .flatten()
+            .filter(|write| !had.contains(write))
+            .for_each(|write| self.writes[write - 1].back_at = at);
         let vm = &mut self.vms[vm];
         let head = vm.add_moment(disks, at);
         vm.versions.last_mut().into_iter().for_each(|version| version.head = head);

@@ -193,7 +193,12 @@ impl Restores {
             Err(note) => {
                 notes.push(note);
                 let unsent = self.senders.peer_sender_status(vm).as_ref().map_or(0, unsent_bytes);
-                self.match_without_point(primary, &report, wanted, damaged, unsent).await?
+                let mut mapping = self.match_without_point(primary, &report, wanted, damaged, unsent).await?;
+                // The newest point says nothing about disks that have gone back in time.
+                if self.senders.behind_error(vm).is_some() {
+                    mapping.matches.iter_mut().for_each(|same| same.overlap = None);
+                }
+                mapping
             }
         };
         let plan = self.plan_mapped_disks(&mapping, choices).await?;
