@@ -15,6 +15,7 @@ use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
 use crate::image::ChangeSetWriter;
+pub use crate::image::allocation::allocation_unit;
 pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 pub use crate::image::damage::{check_header, is_damage, name_disk};
 pub use crate::image::file_system::{may_be_shared, shared_bytes};

@@ -13,7 +13,7 @@ use landfall_proto::model::Overlap;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::Image;
+use landfall_replica::image::{Image, LEAF_BYTES};
 
 use crate::codes;
 use crate::replica_host::quota::format_size;
@@ -207,6 +207,18 @@ pub fn check_new_image_space(folder: &Path, free_bytes: u64, bytes: u64) -> Resu
     Err(Refusal::new(Class::Refused, codes::NO_ROOM, message))
 }
 
+/// Returns the error for images that need `needed_bytes` on the file system of the image `file`.
+pub fn growth_shortage_error(file: &Path, needed_bytes: u64, free_bytes: u64) -> Refusal {
+    let message = format!(
+        "the file system of {} has {} of free space, but writing the VM's images needs {}",
+        quoted(&file.to_string_lossy()),
+        format_size(free_bytes),
+        format_size(needed_bytes)
+    );
+    let missing_mib = needed_bytes.saturating_sub(free_bytes).div_ceil(1 << 20).max(1);
+    Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!("free {missing_mib} MiB on that file system"))
+}
+
 /// Plans the action for each disk. If this fails, nothing may be written.
 pub fn plan_writes(inputs: &PlanInputs) -> Result<Plan, Refusal> {
     let mut plan = Plan { purpose: inputs.purpose.clone(), node: inputs.node.clone(), actions: Vec::new() };
@@ -222,6 +234,26 @@ pub fn plan_writes(inputs: &PlanInputs) -> Result<Plan, Refusal> {
 }
 
 impl FileUsage {
+    /// Returns a plan warning if `content` fits into `image` only as long as its changes are close together. Each
+    /// differing leaf can allocate `unit_bytes`, and the plan knows neither where the leaves are nor all the holes.
+    pub fn scattering_warning(&self, image: &Image, content: TargetContent, unit_bytes: u64) -> Option<String> {
+        let Change::Estimated(overlap) = content.change else { return None };
+        let bytes = overlap.differing_bytes.div_ceil(LEAF_BYTES).saturating_mul(unit_bytes).min(image.bytes);
+        let change = Change::Estimated(Overlap { new_bytes: bytes, differing_bytes: bytes, ..overlap });
+        let growth = self.growth(image, TargetContent { change, ..content });
+        let needed = growth.saturating_add(required_headroom(self.space.total_bytes));
+        (unit_bytes > LEAF_BYTES && growth > 0 && needed > self.space.free_bytes).then(|| {
+            format!(
+                "{} grows in units of {}, so scattered changes may need up to {}, but {} are free; the restore \
+                 stops before its first write if they do not fit",
+                image.path.display(),
+                format_size(unit_bytes),
+                format_size(needed),
+                format_size(self.space.free_bytes)
+            )
+        })
+    }
+
     fn growth(&self, image: &Image, content: TargetContent) -> u64 {
         let unallocated = image.bytes.max(content.bytes).saturating_sub(self.allocated_bytes);
         match content.change {
@@ -345,7 +377,9 @@ impl PlanInputs {
             format_size(space.free_bytes)
         );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
-            "free disk space or delete snapshots and copies of the image, then repeat the restore; or {FAILOVER_REMEDY}"
+            "free at least {} there or delete snapshots and copies of the image, then repeat the restore; or \
+             {FAILOVER_REMEDY}",
+            format_size(needed[&space.file_system] - space.free_bytes)
         )))
     }
 }

@@ -83,3 +83,19 @@ fn only_a_vm_that_is_defined_here_gets_a_new_image_for_one_that_cannot_be_writte
     let nowhere = (used.0, DiskInspection { new_location: None, ..used.1 });
     assert_eq!(planned(Purpose::Homecoming, &[nowhere]), Err("no_pool".to_owned()));
 }
+
+#[test]
+fn a_plan_warns_if_only_changes_that_are_close_together_fit() {
+    const MIB: u64 = 1 << 20;
+    let image = Image { bytes: 1000 * MIB, ..disk("vda", 0).0.image.unwrap() };
+    let overlap = Overlap { kept_bytes: 0, differing_bytes: 100 * LEAF_BYTES, new_bytes: 0 };
+    let content = TargetContent { bytes: image.bytes, change: Change::Estimated(overlap) };
+    let warning = |unit_bytes, free_bytes| {
+        let space = FileSystemSpace { free_bytes, total_bytes: 0, ..ROOM };
+        FileUsage { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, space }
+            .scattering_warning(&image, content, unit_bytes)
+    };
+    assert!(warning(MIB, 50 * MIB).unwrap().contains("up to 100"));
+    assert_eq!(warning(MIB, 100 * MIB), None);
+    assert_eq!(warning(LEAF_BYTES, 50 * MIB), None);
+}

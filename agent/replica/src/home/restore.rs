@@ -3,20 +3,25 @@
 //! A restore reuses the sender's hash indexes instead of reading the images, and fetches its log while the VM runs.
 //! Once the VM has stopped, a second (*late*) log covers the blocks that the guest wrote in the meantime.
 
+use std::fs::Metadata;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::internal::NO_BRANCH;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 
 use super::leaf_comparison::{Holder, protocol_error};
-use super::rounds::{OpenLog, Scope, leaf_requests};
+use super::rounds::{OpenLog, OutdatedDisk, Scope, leaf_requests};
 use super::sources::index_hashes;
 use super::{HomeDisk, HomeDisks};
+use crate::image::allocation::{UnitCounter, allocation_unit, record_bytes};
 use crate::image::file_system::shared_bytes;
 use crate::image::indirect::stored_in;
 use crate::image::restore::late_log;
 use crate::image::tree::LEAF_BYTES;
-use crate::image::{HashIndex, Image, IndexFolder, durable, links};
+use crate::image::{HashIndex, Image, IndexFolder, durable, links, zeroes};
 
 /// Answers requests for hashes from a local index.
 struct LocalIndex(HashIndex);
@@ -31,6 +36,48 @@ impl Holder for LocalIndex {
         };
         requests.into_iter().map(answer).collect()
     }
+}
+
+/// Estimates the disk space that writing the point open on `holder` allocates for `disk`, whose content `index`
+/// describes. Returns 0 for a volume.
+fn estimate_growth(disk: &OutdatedDisk, index: &HashIndex, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+    let file = stored_in(&disk.image.path);
+    let Some(metadata) = file.metadata().ok().filter(Metadata::is_file) else { return Ok(0) };
+    let allocates_all = links::is_empty(file) || links::has_snapshots(file);
+    let unallocated = disk.image.bytes.saturating_sub(512 * metadata.blocks());
+    let shared = shared_bytes(file);
+    if !allocates_all && unallocated == 0 && shared == 0 {
+        return Ok(0);
+    }
+    let is_zero = |range: Range<u64>| -> Result<bool, Refusal> {
+        let first = range.start / LEAF_BYTES;
+        let count = range.end.min(index.disk_bytes()).div_ceil(LEAF_BYTES) - first;
+        let hashes = index.node_hashes(LEAF_BYTES, first, count as u32)?;
+        Ok((first..).zip(hashes).all(|(leaf, hash)| hash == zeroes::node(index.disk_bytes(), LEAF_BYTES, leaf)))
+    };
+    let mut new_units = UnitCounter::new(allocation_unit(&disk.image));
+    let mut rewritten = UnitCounter::new(record_bytes(file).unwrap_or_default().max(LEAF_BYTES));
+    // The empty leaves of a unit that has data may be holes too.
+    let mut gap_bytes = 0;
+    disk.comparison(index).run(holder, &mut |_, leaves| {
+        for range in leaves.iter().map(|leaf| leaf * LEAF_BYTES..(leaf + 1) * LEAF_BYTES) {
+            rewritten.add(&range);
+            if new_units.has(&range) || !(allocates_all || is_zero(range.clone())?) {
+                continue;
+            }
+            if allocates_all || is_zero(new_units.units_of(&range))? {
+                new_units.add(&range);
+            } else {
+                gap_bytes += LEAF_BYTES;
+            }
+        }
+        Ok(true)
+    })?;
+    if allocates_all {
+        return Ok(new_units.bytes);
+    }
+    let in_holes = (new_units.bytes + gap_bytes).min(unallocated);
+    Ok(in_holes.saturating_add(shared).min(in_holes.max(rewritten.bytes)))
 }
 
 /// The methods of [`HomeDisks`] that are not part of the public API.
@@ -48,9 +95,9 @@ pub trait Recovering {
     /// Fetches the late log, which reverts the guest's writes since the round started. `point` may list additional
     /// disks after those of the round.
     fn fetch_late(&mut self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<(), Refusal>;
-    /// Returns a lower bound on each image's growth when `point` is written. A restore in batches would otherwise
-    /// discover a lack of space only halfway through.
-    fn certain_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal>;
+    /// Estimates each image's growth when `point` is written, from hashes alone. A lack of space would otherwise be
+    /// discovered only once the VM is off, or halfway through the batches.
+    fn expected_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal>;
     /// Returns true if applying the verified log yields exactly the round's recovery point.
     fn is_round_whole(&self) -> bool;
     /// Moves the images' hash indexes into the `sender` folder.
@@ -121,20 +168,11 @@ impl Recovering for HomeDisks {
         self.save()
     }
 
-    fn certain_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal> {
+    fn expected_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal> {
         let mut growth = Vec::new();
-        for disk in
-            self.outdated_disks(point, &Scope::Whole)?.into_iter().filter(|disk| stored_in(&disk.image.path).is_file())
-        {
-            let file = stored_in(&disk.image.path);
-            let max_growth =
-                if links::is_empty(file) || links::has_snapshots(file) { u64::MAX } else { shared_bytes(file) };
-            if max_growth > 0 {
-                growth.push((
-                    disk.image.clone(),
-                    max_growth.min(self.count_differing_leaves(&disk, holder)? * LEAF_BYTES),
-                ));
-            }
+        for disk in self.outdated_disks(point, &Scope::Whole)? {
+            let bytes = estimate_growth(&disk, &self.index(&disk.image.target)?, holder)?;
+            growth.extend((bytes > 0).then_some((disk.image, bytes)));
         }
         Ok(growth)
     }

@@ -170,7 +170,7 @@ impl HomeDisks {
     }
 
     /// Counts the leaves of `disk` that differ from the recovery point open on `holder`.
-    pub(super) fn count_differing_leaves(&self, disk: &OutdatedDisk, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+    fn count_differing_leaves(&self, disk: &OutdatedDisk, holder: &mut dyn Holder) -> Result<u64, Refusal> {
         let mut count = 0;
         disk.comparison(&self.index(&disk.image.target)?).run(holder, &mut |_, leaves| {
             count += leaves.len() as u64;
@@ -362,8 +362,9 @@ impl HomeDisks {
         let Some(OpenRound { point, log, is_whole, checked: Some(disks), .. }) = self.record.round.clone() else {
             return Ok(());
         };
-        for disk in &disks {
-            disk.write(&log, uses, &self.volumes, progress)?;
+        for (position, disk) in disks.iter().enumerate() {
+            let written = disk.write(&log, uses, &self.volumes, progress);
+            written.map_err(|why| self.with_space_needed(why, &disks[position..], &log))?;
             self.record_root_hash(&disk.image.target, disk.to)?;
         }
         if is_whole == Some(true) {
@@ -372,5 +373,17 @@ impl HomeDisks {
         }
         self.drop_round()?;
         self.retain_indexes(None)
+    }
+
+    /// Adds to an error for lack of space how much it takes to write the rest of `log` to `disks`.
+    fn with_space_needed(&self, why: Refusal, disks: &[RestoredDisk], log: &Path) -> Refusal {
+        if why.code != codes::DISK_FULL {
+            return why;
+        }
+        // The growth of a thin volume cannot be measured, so the size of the log stands in for it.
+        let growth = disks.iter().map(|disk| disk.growth(log, &self.volumes)).sum::<Result<u64, _>>();
+        let bytes = growth.ok().filter(|bytes| *bytes > 0).or_else(|| Some(log.metadata().ok()?.len()));
+        let Some(bytes) = bytes else { return why };
+        why.remedy(format!("free {} on the storage of that image", durable::format_mib(bytes)))
     }
 }

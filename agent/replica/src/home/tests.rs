@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use landfall_kit::content::{StepClock, random_bytes};
+use landfall_kit::nbd::{has_qemu_nbd, qemu};
 use landfall_proto::Class;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::DataRequest;
@@ -12,12 +13,13 @@ use landfall_proto::model::{Compression, Launch, PointName, Round, VmSpec};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::restore::Recovering;
 use super::*;
 use crate::folder::test_primary::{Primary, VM};
 use crate::folder::{Offer, ReplicaStore, Upload, branch};
-use crate::image::Source;
 use crate::image::change_set::logged_bytes;
 use crate::image::test_disk::read_all;
+use crate::image::{Export, Source};
 use crate::pack::{Packer, Unpacker};
 
 /// The other site, behind a line that breaks after so many requests.
@@ -276,4 +278,57 @@ fn hashes_that_are_lost_or_damaged_are_rebuilt_from_the_data() {
         assert!(sites.is_in_a_branch(&old_copy));
         assert!(sites.images()[0] == sites.guest.disks[0].1);
     }
+}
+
+/// Returns sites whose newest point has one block of data in every 4 MiB of a disk of 32 MiB. The image at home has
+/// only the first of them.
+fn with_scattered_blocks(format: ImageFormat, options: &str) -> (Sites, Image) {
+    let mut sites = Sites::new(&[32 << 20], 1);
+    let (target, content) = &mut sites.guest.disks[0];
+    content.fill(0);
+    (0..8).for_each(|number| content[number << 22..][..4096].fill(1));
+    let path = sites.folder.path().join("thin");
+    let image = Image { target: target.clone(), path, format, bytes: 32 << 20 };
+    sites.guest.replicate(&mut sites.away.store).unwrap();
+    let path = image.path.to_str().unwrap();
+    qemu("qemu-img", &["create", "-q", "-f", format.word(), "-o", options, path, "32M"]);
+    qemu("qemu-io", &["-f", format.word(), "-c", "write -q -P 1 0 4k", path]);
+    sites.home.add_old(image.clone()).unwrap();
+    assert_eq!(sites.log(&Scope::Whole), Ok(true));
+    (sites, image)
+}
+
+#[test]
+fn a_write_into_a_hole_counts_as_a_whole_cluster() {
+    if !has_qemu_nbd("large clusters") {
+        return;
+    }
+    let (mut sites, image) = with_scattered_blocks(ImageFormat::Qcow2, "cluster_size=2M");
+    let point = sites.home.open_round().unwrap().clone();
+    let growth = vec![(image, 7 * (2 << 20))];
+    assert_eq!(sites.home.expected_growth(&point, &mut sites.away), Ok(growth.clone()), "from hashes");
+    assert_eq!(sites.home.check(), Ok(growth), "from the log");
+}
+
+#[test]
+fn a_write_that_runs_out_of_space_says_how_much_to_free() {
+    if !has_qemu_nbd("a full file system") {
+        return;
+    }
+    let (mut sites, image) = with_scattered_blocks(ImageFormat::Qcow2, "cluster_size=1M");
+    let socket = sites.folder.path().join("nbd");
+    let full = format!(
+        "driver=qcow2,file.driver=blkdebug,file.inject-error.0.event=write_aio,file.inject-error.0.errno=28,\
+         file.image.filename={}",
+        image.path.display()
+    );
+    // The server exits with its last client.
+    qemu("qemu-nbd", &["--fork", "--shared=4", "-x", "vda", "-k", socket.to_str().unwrap(), "--image-opts", &full]);
+    sites.home.volumes.serve(&image.path, Export { socket, name: "vda".to_owned(), changed: None }).unwrap();
+    let why = sites.home.write(&Ok(Vec::new()), &|_| ()).unwrap_err();
+    assert!(
+        why.code == "disk_full" && why.message.starts_with("cannot write") && why.message.contains("thin"),
+        "{why}"
+    );
+    assert_eq!(why.remedy.unwrap(), "free 7 MiB on the storage of that image");
 }

@@ -61,7 +61,7 @@ pub fn total_bytes(path: &Path) -> Result<u64, Refusal> {
 }
 
 /// Formats `bytes` in MiB, rounded up.
-fn format_mib(bytes: u64) -> String {
+pub(crate) fn format_mib(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 

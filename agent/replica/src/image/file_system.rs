@@ -42,6 +42,10 @@ pub fn shared_bytes(path: &Path) -> u64 {
         .sum()
 }
 
+pub(super) fn is_on_xfs(path: &Path) -> bool {
+    file_system_type(path) == Some(XFS)
+}
+
 pub(super) fn is_on_zfs(path: &Path) -> bool {
     file_system_type(path) == Some(ZFS)
 }

@@ -171,6 +171,12 @@ pub fn has_snapshots(path: &Path) -> bool {
     read_header(path).map_or(true, |header| header.is_some_and(|header| be32(&header, 60) > 0))
 }
 
+/// Returns the cluster size of the qcow2 image at `path`, or `None` if it has no valid one.
+pub(super) fn cluster_bytes(path: &Path) -> Option<u64> {
+    let cluster_bits = be32(&read_header(path).ok()??, 20);
+    (9..=21).contains(&cluster_bits).then(|| 1 << cluster_bits)
+}
+
 /// Returns true if the file at `path` is a qcow2 image that has never been written to.
 pub fn is_empty(path: &Path) -> bool {
     let tables =

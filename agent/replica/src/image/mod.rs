@@ -15,6 +15,7 @@
 //! none, and [`skip`] reads only metadata. This module is independent of connections, VM states and recovery points.
 
 pub mod align;
+pub(crate) mod allocation;
 pub(crate) mod baseline;
 pub(crate) mod block_hashes;
 pub(crate) mod block_on;

@@ -236,16 +236,21 @@ impl NbdClient {
         data: &[u8],
         mut request: Request<'a>,
     ) -> Result<Payload<'a>, Refusal> {
-        let close = |error: io::Error| export_error(&self.export, &self.connection.close(&error, self.deadline));
+        let action = if [CMD_WRITE, CMD_WRITE_ZEROES, CMD_FLUSH].contains(&header.0) { WRITE } else { READ };
+        let close =
+            |error: io::Error| request_error(action, &self.export, &self.connection.close(&error, self.deadline));
         // Without this flag, QEMU closes the connection after a read error instead of reporting it.
         let flags = if header.0 == CMD_READ && self.negotiated.can_dont_fragment { DONT_FRAGMENT } else { 0 };
         let handle = self.connection.send_request(header, flags, data).map_err(close)?;
         self.connection.receive_reply(handle, &mut request, self.deadline).map_err(close)?;
-        let is_read_error = request.has_read_error;
-        let finished = request.finish().map_err(close)?;
-        finished.map_err(|why| {
-            let refusal = export_error(&self.export, &format!("the server reports: {why}"));
-            if is_read_error { Refusal { code: codes::IO_ERROR.into(), message: why, ..refusal } } else { refusal }
+        let code = match request {
+            Request { has_read_error: true, .. } => Some(codes::IO_ERROR),
+            Request { is_out_of_space: true, .. } => Some(codes::DISK_FULL),
+            _ => None,
+        };
+        request.finish().map_err(close)?.map_err(|why| {
+            let refusal = request_error(action, &self.export, &format!("the server reports: {why}"));
+            if let Some(code) = code { Refusal { code: code.into(), message: why, ..refusal } } else { refusal }
         })
     }
 
@@ -351,12 +356,21 @@ impl Drop for NbdClient {
     }
 }
 
+/// The verb of a failed request, with the preposition that it takes.
+type Action = (&'static str, &'static str);
+const READ: Action = ("read", "from");
+const WRITE: Action = ("write", "to");
+
 fn export_error(export: &Export, why: &str) -> Refusal {
+    request_error(READ, export, why)
+}
+
+fn request_error((verb, preposition): Action, export: &Export, why: &str) -> Refusal {
     let (name, socket) = (quoted(&export.name), quoted(&export.socket.to_string_lossy()));
     Refusal::new(
         Class::Failed,
         codes::DISK_VIEW,
-        format!("cannot read the disk {name} from the NBD server at {socket}: {why}"),
+        format!("cannot {verb} the disk {name} {preposition} the NBD server at {socket}: {why}"),
     )
     .field("export")
     .remedy("Landfall retries automatically; if the error persists, check the VM service's log")

@@ -37,6 +37,8 @@ pub(super) struct Request<'a> {
     server_error: Option<String>,
     /// Whether the server reported an I/O error from its disk, as opposed to a failure of its own.
     pub has_read_error: bool,
+    /// Whether the server has no space for a write.
+    pub is_out_of_space: bool,
 }
 
 /// The payload of a reply.
@@ -105,20 +107,23 @@ impl ReplyHeader {
 }
 
 impl<'a> Request<'a> {
+    fn new(offset: u64, length: u32, payload: Payload<'a>) -> Self {
+        Self { offset, length, payload, server_error: None, has_read_error: false, is_out_of_space: false }
+    }
+
     /// Creates a read request that fills `buffer`, whose length must fit into 32 bits.
     pub fn read(offset: u64, buffer: &'a mut [u8]) -> Self {
-        let length = buffer.len() as u32;
-        Self { offset, length, payload: Payload::Bytes(buffer, Vec::new()), server_error: None, has_read_error: false }
+        Self::new(offset, buffer.len() as u32, Payload::Bytes(buffer, Vec::new()))
     }
 
     /// Creates a block status request.
     pub fn status(offset: u64, length: u32) -> Self {
-        Self { offset, length, payload: Payload::Status(Vec::new()), server_error: None, has_read_error: false }
+        Self::new(offset, length, Payload::Status(Vec::new()))
     }
 
     /// Creates a write or flush request, whose reply has no payload.
     pub fn without_payload() -> Self {
-        Self { offset: 0, length: 0, payload: Payload::Done, server_error: None, has_read_error: false }
+        Self::new(0, 0, Payload::Done)
     }
 
     /// Reads what follows `header`. Returns true if the reply is complete.
@@ -188,8 +193,9 @@ impl<'a> Request<'a> {
     }
 
     fn record_error(&mut self, errno: u32, text: &str) {
-        self.has_read_error =
-            !matches!(self.payload, Payload::Done) && errno as i32 == rustix::io::Errno::IO.raw_os_error();
+        let is_write = matches!(self.payload, Payload::Done);
+        self.has_read_error = !is_write && errno as i32 == rustix::io::Errno::IO.raw_os_error();
+        self.is_out_of_space = is_write && errno as i32 == rustix::io::Errno::NOSPC.raw_os_error();
         let errno = io::Error::from_raw_os_error(errno.min(4095) as i32);
         self.server_error = Some(if text.is_empty() { errno.to_string() } else { format!("{text} ({errno})") });
     }

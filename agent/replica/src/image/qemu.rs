@@ -93,6 +93,13 @@ pub fn measure(path: &Path, format: ImageFormat) -> Result<u64, Refusal> {
     Err(unusable_error(path, format, &why).remedy(qcow2::conversion(path, format.word())))
 }
 
+/// Returns what `qemu-img info` says about the image with the block `options`, or `Null` if it fails.
+pub(super) fn info(options: &Value) -> Value {
+    let mut command = Command::new("qemu-img");
+    command.args(["info", "--output=json", &format!("json:{options}")]).stdin(Stdio::null());
+    command.output().ok().and_then(|output| serde_json::from_slice(&output.stdout).ok()).unwrap_or_default()
+}
+
 /// Runs `qemu-img` with the arguments `options`, `path` and `last`, in that order.
 pub fn change(options: &[&str], path: &Path, last: &str) -> Result<(), Refusal> {
     let mut command = Command::new("qemu-img");
@@ -258,11 +265,16 @@ impl WritableImage {
         data: Option<&[u8]>,
     ) -> Result<(), Refusal> {
         evidence.require(&self.path)?;
-        self.disk.write_at(offset, length, data)
+        self.disk.write_at(offset, length, data).map_err(|why| self.write_error(why))
     }
 
     pub(crate) fn flush(&self) -> Result<(), Refusal> {
-        self.disk.flush()
+        self.disk.flush().map_err(|why| self.write_error(why))
+    }
+
+    /// Names the image in an error for lack of space, instead of the server's socket.
+    fn write_error(&self, why: Refusal) -> Refusal {
+        if why.code == codes::DISK_FULL { fault("write", &self.path, &rustix::io::Errno::NOSPC.into()) } else { why }
     }
 }
 

@@ -15,6 +15,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use super::allocation::{MIN_UNIT_BYTES, UnitCounter, allocation_unit, record_bytes};
 use super::change_set::ChangeSetReader;
 use super::entry::Entry;
 use super::indirect::stored_in;
@@ -27,9 +28,6 @@ use crate::codes;
 use crate::evidence::{self, Data, ONLY_COPY, Uses};
 
 const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
-
-/// QEMU's default allocation unit for qcow2 images.
-const CLUSTER_BYTES: u64 = 64 << 10;
 
 /// One disk of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +122,24 @@ impl PatchedTree<'_, '_> {
 fn read_range(disk: &WritableImage, range: Range<u64>) -> Result<Vec<u8>, Refusal> {
     let mut data = vec![0; (range.end - range.start) as usize];
     disk.read_at(range.start, &mut data).map(|()| data)
+}
+
+/// Returns true unless `range` is known to be allocated in an image whose allocation unit is `unit_bytes`.
+fn may_have_hole(disk: &WritableImage, range: &Range<u64>, unit_bytes: u64) -> Result<bool, Refusal> {
+    // Some file systems report no holes, so any block of zeroes may be one. Large units would make that guess refuse
+    // writes that fit, and occur only where holes are reported.
+    if unit_bytes == MIN_UNIT_BYTES {
+        return Ok(read_range(disk, range.clone())?.chunks(BLOCK_BYTES as usize).any(tree::is_zero));
+    }
+    let mut offset = range.start;
+    while offset < range.end {
+        let stretch = disk.run_at(offset, u64::MAX)?;
+        if stretch.hole {
+            return Ok(true);
+        }
+        offset = offset.saturating_add(stretch.length);
+    }
+    Ok(false)
 }
 
 /// Returns the path of the late log, which reverts the guest writes made while `log` was being fetched.
@@ -275,30 +291,23 @@ impl RestoredDisk {
         };
         let keeps_old_data = links::keeps_old_data(file)?;
         let disk = WritableImage::open(&self.image, volumes)?;
-        let mut bytes = 0;
-        let mut written_bytes = 0;
-        let mut last_counted = None;
+        let unit_bytes = allocation_unit(&self.image);
+        let mut in_holes = UnitCounter::new(unit_bytes);
+        let mut rewritten = UnitCounter::new(record_bytes(file).unwrap_or(BLOCK_BYTES).max(1));
         self.for_each_extent(log, |extent| {
-            written_bytes += extent::length(extent);
-            if matches!(extent.content, Content::Zero(_)) && !keeps_old_data {
-                return Ok(());
-            }
-            let end = extent.offset + extent::length(extent);
-            let old = read_range(&disk, extent.offset..end)?;
-            // A block of zeroes may be a hole.
-            if keeps_old_data || old.chunks(BLOCK_BYTES as usize).any(tree::is_zero) {
-                let clusters = extent.offset / CLUSTER_BYTES..end.div_ceil(CLUSTER_BYTES);
-                bytes +=
-                    CLUSTER_BYTES * clusters.clone().filter(|cluster| Some(*cluster) != last_counted).count() as u64;
-                last_counted = Some(clusters.end - 1);
+            let range = extent.offset..extent.offset + extent::length(extent);
+            rewritten.add(&range);
+            let is_data = matches!(extent.content, Content::Data(..));
+            if keeps_old_data || (is_data && !in_holes.has(&range) && may_have_hole(&disk, &range, unit_bytes)?) {
+                in_holes.add(&range);
             }
             Ok(())
         })?;
         if keeps_old_data {
-            return Ok(bytes);
+            return Ok(in_holes.bytes);
         }
-        let in_holes = bytes.min(self.image.bytes.saturating_sub(allocated));
-        Ok(in_holes.saturating_add(super::file_system::shared_bytes(file)).min(in_holes.max(written_bytes)))
+        let in_holes = in_holes.bytes.min(self.image.bytes.saturating_sub(allocated));
+        Ok(in_holes.saturating_add(super::file_system::shared_bytes(file)).min(in_holes.max(rewritten.bytes)))
     }
 
     /// Applies `log` to the image and verifies it by reading back. Safe to repeat after a crash.

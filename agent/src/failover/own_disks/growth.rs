@@ -4,13 +4,13 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::{Class, Refusal};
+use landfall_proto::Refusal;
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::room::{self, Reservation};
 use landfall_vm::service::Image;
 
 use crate::codes;
-use crate::decide::failover::own_disks::{DiskAction, Plan, required_headroom};
+use crate::decide::failover::own_disks::{DiskAction, Plan, growth_shortage_error, required_headroom};
 
 /// The disk space reserved for all images of one plan. Released on drop.
 #[derive(Default)]
@@ -37,15 +37,31 @@ impl ReservedGrowth {
 
     /// Reserves the given number of bytes for each image.
     pub(super) fn for_images(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
-        let mut reserved = Vec::new();
-        for (image, growth) in images.into_iter().filter(|(_, growth)| *growth > 0) {
+        Self::while_writing(images).map_err(|why| match &why.remedy {
+            Some(remedy) if why.code == codes::NO_ROOM => {
+                why.clone().remedy(format!("{remedy}, then repeat the command"))
+            }
+            _ => why,
+        })
+    }
+
+    /// Like `for_images`, for an operation that continues by itself once there is space.
+    pub(super) fn while_writing(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
+        let growing = images.into_iter().filter(|(_, growth)| *growth > 0).map(|(image, growth)| {
             let file = stored_in(&image.path).to_owned();
-            let mut reservation = room::reserve(&file, "writing the image", 0)?;
-            reservation.resize(growth, required_headroom(room::balance(&file)?.total)).map_err(|why| {
-                Refusal::new(Class::Refused, codes::NO_ROOM, why.message)
-                    .remedy("free up disk space on that file system, then repeat the command")
+            Ok((room::balance(&file)?, file, growth))
+        });
+        let growing = growing.collect::<Result<Vec<_>, Refusal>>()?;
+        let mut reserved = Vec::new();
+        for (balance, file, growth) in &growing {
+            let headroom = required_headroom(balance.total);
+            let mut reservation = room::reserve(file, "writing the image", 0)?;
+            reservation.resize(*growth, headroom).map_err(|_| {
+                let beside = growing.iter().filter(|(other, ..)| other.file_system == balance.file_system);
+                let needed = beside.map(|(.., growth)| growth).sum::<u64>() + headroom.max(balance.kept);
+                growth_shortage_error(file, needed, balance.free.saturating_sub(balance.reserved))
             })?;
-            reserved.push(GrowingImage { allocated_bytes: allocated_bytes(&file), file, reservation });
+            reserved.push(GrowingImage { allocated_bytes: allocated_bytes(file), file: file.clone(), reservation });
         }
         Ok(Self(reserved))
     }

@@ -13,16 +13,18 @@ use landfall_replica::image::ImageFormat;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::unchanged::Volumes;
+use landfall_replica::internal::allocation_unit;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, VmReport, VmState};
 
 use super::compat;
 use crate::codes;
 use crate::decide::failover::log_space;
-use crate::decide::failover::own_disks::{Change, Disk, Plan, Purpose, TargetContent};
-use crate::failover::own_disks::disk_plan::{Objections, PlanRequest};
+use crate::decide::failover::own_disks::{Change, Disk, DiskAction, Plan, Purpose, TargetContent};
+use crate::failover::own_disks::disk_plan::{Objections, PlanRequest, file_usage};
 use crate::failover::own_disks::restore::Restores;
 use crate::node::answers::unexpected_response_error;
+use crate::node::blocking::blocking;
 use crate::node::rewind;
 use crate::send::spool::record::PointContent;
 
@@ -124,6 +126,19 @@ pub(super) fn not_replicated_error(why: &str) -> Refusal {
         .remedy("try again once `landfall vm show VM` shows that the disk is replicated")
 }
 
+/// Warns about the images that may not fit because they grow in large units. Performs blocking I/O.
+fn scattering_warnings(actions: &[(DiskTarget, DiskAction)]) -> Result<Vec<String>, Refusal> {
+    let mut warnings = Vec::new();
+    for (_, action) in actions {
+        if let DiskAction::Written { image, content, .. } = action
+            && let Some(file) = file_usage(image)?
+        {
+            warnings.extend(file.scattering_warning(image, *content, allocation_unit(image)));
+        }
+    }
+    Ok(warnings)
+}
+
 impl Restores {
     /// Asks the other site how the `wanted` disks map to those of its newest recovery point, whose content is
     /// `present`.
@@ -219,6 +234,8 @@ impl Restores {
         let mut notes =
             Vec::from_iter(shortage.map(|shortage| format!("{shortage}; if the space is not enough, use --in-place")));
         notes.extend(self.disks.other_definitions_note(report.vm.id, plan).await);
+        let actions = plan.actions.clone();
+        notes.extend(blocking(move || scattering_warnings(&actions)).await?);
         if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {
             notes.push(
                 "the VM is shut off and stays off after the restore; run `landfall vm start` to start it".to_owned(),

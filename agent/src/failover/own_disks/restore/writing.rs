@@ -106,8 +106,8 @@ impl Restores {
                 .record
                 .written_disks()
                 .all(|disk| disks.disk(&disk.image.target).is_some_and(|disk| disk.new_because.is_some()));
-            let growth =
-                if all_images_new { Some(reserve_growth(job, disks.certain_growth(point, session)?)?) } else { None };
+            // The log must not take the space by which the images will grow.
+            let growth = reserve_growth(job, disks.expected_growth(point, session)?)?;
             let location = self.disks.round_log_location(disks, point, session, &mut bytes)?;
             drop(growth);
             if bytes > location.bytes {
@@ -123,8 +123,7 @@ impl Restores {
                     );
                     return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY));
                 }
-                ensure_parts_allowed(job, point)?;
-                return reserve_growth(job, disks.certain_growth(point, session)?).map(|_| false);
+                return ensure_parts_allowed(job, point).map(|()| false);
             }
             disks.begin_round(point.clone(), Scope::Whole, self.disks.reset_log(job.vm, &location)?)?;
         }
@@ -294,11 +293,10 @@ impl Restores {
             .await?;
         // Fetching may have taken days, during which the definition could be edited.
         self.check_definition(&job).await?;
-        // New recovery points may arrive until the first write, so the newest one is known only now.
-        if job.record.undo.is_none() {
-            let step = RestoreRequest::KeepNewest(job.record.target);
-            self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await?;
-        }
+        // New recovery points may arrive until the first write, so the newest one is known only now. This also tells
+        // the other site that its newest point is about to be replaced.
+        let step = RestoreRequest::KeepNewest(job.record.target);
+        self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await?;
         let undo =
             job.record.undo.map_or("this restore has no undo point".to_owned(), |point| restore.undo_note(point));
         Ok([new_images, job.record.notes, vec![undo]].concat())
@@ -358,7 +356,11 @@ impl Restores {
         while disks.holds().is_none() {
             self.stage_next_part(disks, job, &mut target)?;
             done += self.disks.log_path(job.vm).metadata().map_or(0, |log| log.len());
-            let _growth = ReservedGrowth::for_images(disks.check()?)?;
+            let _growth = ReservedGrowth::while_writing(disks.check()?).map_err(|why| {
+                // Ask for the space of all remaining parts, or the operator would have to free some for each.
+                let growth = disks.expected_growth(&target.point, &mut target.session).unwrap_or_default();
+                ReservedGrowth::while_writing(growth).err().unwrap_or(why)
+            })?;
             disks.write(uses, &|_| ())?;
             self.tasks.set_error(job.vm, Task::Restore, None);
             self.report_progress(job, done, total)?;

@@ -97,6 +97,11 @@ struct ActiveRound {
     begun: Instant,
 }
 
+/// Returns the name of the file in which this host records the disks of the failback `id`.
+pub(super) fn record_name(id: PromotionId) -> String {
+    format!("failback-{id}.json")
+}
+
 impl Failbacks {
     fn inbound(&self, vm: VmId) -> Result<Inbound, Refusal> {
         self.node.state().site.inbound.get(&vm).copied().ok_or_else(run_ended_error)
@@ -120,7 +125,7 @@ impl Failbacks {
             std::fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
             durable::sync_folder(durable::folder_of(&folder))?;
             let _guard = sender_folder.lock_blocking();
-            HomeDisks::open(&folder.join(format!("failback-{id}.json")), sender_folder.indexes()?)
+            HomeDisks::open(&folder.join(record_name(id)), sender_folder.indexes()?)
         });
         let disks = disks.await?;
         let choice = Arc::new(Mutex::new(ImageSelection::from_disks(&disks)));
@@ -273,7 +278,7 @@ impl Failbacks {
             } else {
                 self.ensure_in_place_allowed(active_round, bytes, Some(&location))?;
                 if known_bytes.is_none() {
-                    ReservedGrowth::for_images(disks.certain_growth(&active_round.point, &mut active_round.session)?)?;
+                    ReservedGrowth::for_images(disks.expected_growth(&active_round.point, &mut active_round.session)?)?;
                 }
                 Scope::Part(location.part_bytes())
             };
