@@ -122,3 +122,7 @@ pub const REPLACED_IMAGES: Level = Level(9);
 pub const BEHIND_REPORTS: Level = Level(9);
 /// An exclusion is bound to the disk's image instead of its name.
 pub const EXCLUDED_IMAGES: Level = Level(9);
+/// The replica site records that a restore has begun to write and has finished, even if it cannot relist the target.
+pub const REPORTED_RESTORES: Level = Level(9);
+/// A replica that a reversal makes from half-restored disks cannot be started until its first change set has arrived.
+pub const TORN_IMPORTS: Level = Level(9);

@@ -113,9 +113,21 @@ pub enum RestoreRequest {
     Release(PointName),
     /// Retains the point for another week, because the restore ended early and may be retried.
     Postpone(PointName),
-    /// Retains the newest point for a week, because the VM is about to be restored to the given point without saving
-    /// its present state.
+    /// Retains the newest point for a week, because the VM's disks are about to be overwritten with the given point.
     KeepNewest(PointName),
+    /// Reports that the VM's disks contain this point, whether or not it can be listed again.
+    Finished(Form<9>, PointName),
+}
+
+/// What the replica site knows of a restore that has not been followed by a recovery point yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedRestore {
+    /// The point to which the VM is restored.
+    pub target: PointName,
+    /// The newest point before the first write. It has the state that the restore replaces.
+    pub replaced: PointName,
+    /// When the primary site reported that the disks are written, or `None` if it has not.
+    pub finished_at: Option<UnixMillis>,
 }
 
 /// A state change that the replica site commits for a restore or a failback.
@@ -142,6 +154,8 @@ pub enum RecoveryStep {
     ForgetImages(PromotionId),
     /// Retains the last point before a restore until the given time, if a slot is free.
     KeepPrevious(PointName, UnixMillis),
+    /// Records the VM's latest restore, or forgets it.
+    Restore(Form<9>, Option<ReportedRestore>),
 }
 
 impl RecoveryStep {

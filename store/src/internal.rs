@@ -8,7 +8,7 @@ pub use crate::state::exclusions::exclusions;
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::new_images::images_to_follow;
 pub use crate::state::restore::check_restore;
-pub use crate::state::restore_targets::{is_relisting, pinned_points};
+pub use crate::state::restore_targets::{is_relisting, pinned_points, reported_restore, restore_pins};
 pub use crate::state::run_options::{choices_of, committed_choices, with_force};
 pub use crate::state::second_version::{divergence, diverging_failover, second_version};
 pub use crate::state::takeover::{

@@ -1,7 +1,7 @@
 //! Golden bytes of a failback in rounds, and of a restore in place.
 
 use landfall_proto::id::{MemberId, Root, UnixMillis};
-use landfall_proto::internal::{RecoveryStep, RestoreRequest, RunChoices};
+use landfall_proto::internal::{RecoveryStep, ReportedRestore, RestoreRequest, RunChoices};
 use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::FetchUse;
@@ -88,11 +88,19 @@ pub fn choices() -> RunChoices {
 
 #[test]
 fn recoveries() {
-    use RestoreRequest::{KeepNewest, Pin, Plan, Postpone, Release, Relist};
+    use RestoreRequest::{Finished, KeepNewest, Pin, Plan, Postpone, Release, Relist};
     let (point, until) = (point_name(), UnixMillis(5));
     check_all(
         "restore_request",
-        &[Plan(Vec::new(), choices()), Pin(point), Relist(point), Release(point), Postpone(point), KeepNewest(point)],
+        &[
+            Plan(Vec::new(), choices()),
+            Pin(point),
+            Relist(point),
+            Release(point),
+            Postpone(point),
+            KeepNewest(point),
+            Finished(Form, point),
+        ],
     );
     let relist = RecoveryStep::Relist { epoch: Default::default(), from: point, number: 9, previous: point, until };
     check_all(
@@ -103,6 +111,10 @@ fn recoveries() {
             RecoveryStep::ServeDisks(promotion_id(), 7),
             RecoveryStep::ForgetImages(promotion_id()),
             RecoveryStep::KeepPrevious(point, until),
+            RecoveryStep::Restore(
+                Form,
+                Some(ReportedRestore { target: point, replaced: point, finished_at: Some(until) }),
+            ),
         ],
     );
 }

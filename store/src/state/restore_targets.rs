@@ -5,7 +5,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::RecoveryStep;
+use landfall_proto::internal::{RecoveryStep, ReportedRestore};
 use landfall_proto::model::{Label, PointName};
 
 use super::forks::{Fork, failover_changed_error};
@@ -24,6 +24,16 @@ pub(super) fn is_reserved(label: &Label) -> bool {
 /// Returns the points pinned by restores of `vm`, in the order they were pinned.
 pub fn pinned_points(state: &State, vm: VmId) -> impl Iterator<Item = PointName> {
     state.site.labels.get(&vm).into_iter().flatten().filter(|label| label.text == TARGET_LABEL).map(|label| label.point)
+}
+
+/// Returns the labels that pin a point for a restore of `vm` at `now`, including those of older versions.
+pub fn restore_pins(state: &State, vm: VmId, now: UnixMillis) -> impl Iterator<Item = &Label> {
+    state.site.labels_of(vm, now).filter(|label| [TARGET_LABEL, Label::IN_PLACE].contains(&label.text.as_str()))
+}
+
+/// Returns the latest restore of `vm` that its primary site has reported. A recovery point may have followed it.
+pub fn reported_restore(state: &State, vm: VmId) -> Option<ReportedRestore> {
+    state.site.reported_restores.get(&vm).copied()
 }
 
 /// Returns true if `fork` relists a restore's target. Other forks to the primary always follow a failover's fork.
@@ -59,6 +69,8 @@ impl State {
             RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),
             // Ignore full label slots: they must not block a restore (invariant R22), nor be evicted by it (R17).
             RecoveryStep::KeepPrevious(point, until) => drop(self.label_previous_point(entry, vm, point, until)),
+            RecoveryStep::Restore(_, Some(restore)) => self.site.reported_restores.put(vm, restore),
+            RecoveryStep::Restore(_, None) => _ = self.site.reported_restores.take(&vm),
         }
         Ok(())
     }

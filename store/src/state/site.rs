@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
-use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, RunChoices};
+use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, ReportedRestore, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, LaunchImage, Moment, Outcome, PointName,
@@ -136,6 +136,8 @@ site_tables! {
     51, level 9: pub(super) exclusions: Table<VmId, Exclusions>,
     /// Replicas whose primary has reported that it has gone back in time.
     52, level 9: pub(super) behind: Table<VmId, BehindReport>,
+    /// The latest restore of each replica's VM, until the primary site has replicated its result.
+    53, level 9: pub(super) reported_restores: Table<VmId, ReportedRestore>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -192,6 +194,7 @@ impl SiteState {
         self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
+        self.reported_restores.take(&vm);
         self.timed_pauses.take(&vm);
         self.consents.take(&vm);
         self.served_disks.take(&vm);

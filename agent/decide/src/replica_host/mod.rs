@@ -10,5 +10,6 @@ pub mod leftover;
 pub mod placement;
 pub mod points;
 pub mod quota;
+pub mod reported_restores;
 pub mod reserve;
 pub mod take_over;

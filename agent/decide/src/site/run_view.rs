@@ -247,7 +247,13 @@ fn restore_summary(
     primary: Option<&Primary>,
     choices: &RunChoices,
 ) -> String {
+    const PAUSE_NOTE: &str = " Its replication is paused until you run `landfall vm resume`.";
     let is_rewind = run.goal == Goal::Rewind;
+    let is_paused = primary.is_some_and(|primary| primary.paused.is_some());
+    // A restore that a pause keeps from sending ends at once, and its row keeps the pause as the obstacle.
+    let is_unsent = !is_rewind
+        && progress.note.is_some()
+        && (progress.obstacle.is_some() || progress.fault.as_ref().is_some_and(|why| why.code == codes::CANNOT_SEND));
     let number = progress.point.map_or(0, |point| point.sequence);
     let (point, peer) = (format!("point {number} of {}", Utc(progress.taken_at.unwrap_or_default())), &run.peer);
     match state {
@@ -264,10 +270,15 @@ fn restore_summary(
             format!("The restore of {name} to {point} failed after stopping the VM.")
         }
         RunState::Planned => format!("{name} would be restored to {point}."),
-        RunState::Running => format!("{name} is being restored to {point}."),
-        RunState::Succeeded if primary.is_some_and(|primary| primary.paused.is_some()) => {
-            format!("{name} is restored to {point}. Its replication is paused until you run `landfall vm resume`.")
+        RunState::Running if !is_rewind && progress.step == RunStep::Finishing => {
+            format!("{name} is restored to {point}, but its restored disks are not replicated to {peer} yet.")
         }
+        RunState::Running => format!("{name} is being restored to {point}."),
+        _ if is_unsent => {
+            let pause_note = if is_paused { PAUSE_NOTE } else { "" };
+            format!("{name} is restored to {point}, but its restored disks were not replicated to {peer}.{pause_note}")
+        }
+        RunState::Succeeded if is_paused => format!("{name} is restored to {point}.{PAUSE_NOTE}"),
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
         // The note, which names the undo point, is set just before the first write.
         _ if progress.note.is_some() => {

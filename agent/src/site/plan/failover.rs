@@ -17,7 +17,7 @@ use landfall_store::State;
 
 use super::storage_faults::{lacks_readable_points, row_without_points};
 use crate::codes;
-use crate::decide::replica_host::arrival_times;
+use crate::decide::replica_host::{arrival_times, reported_restores};
 use crate::decide::site;
 use crate::decide::site::capacity;
 use crate::decide::site::run::repeated_commands::{EXCEPTED, may_rewind};
@@ -108,6 +108,10 @@ pub(in crate::site) async fn find_point(
 ) -> Result<Option<Point>, Refusal> {
     let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
     let (vm, mut points) = (replica.vm.id, fetch_points(context, state, replica).await?);
+    let restored = reported_restores::restored_point(state, vm, &points, before);
+    if let Some(restored) = restored.filter(|point| up_to.is_none_or(|up_to| point.sequence <= up_to)) {
+        return Ok(Some(restored.clone()));
+    }
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
     let seen_sequence = async {
         match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), REQUEST_TIMEOUT).await {
@@ -186,6 +190,9 @@ pub(in crate::site) async fn plan_failover(
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
         plan.notes.extend(plan.run.taking_part().filter(must_stop).map(|row| (row.vm, note.to_owned())));
     }
+    let restore_note =
+        |row: &RunVm| Some((row.vm, reported_restores::start_note(&state, row.vm, row.progress.point?)?));
+    plan.notes.extend(plan.run.taking_part().filter_map(restore_note));
     // A VM that has already moved here keeps its host. Only a drill needs additional memory for such a VM.
     replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
     assign_hosts(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));

@@ -1,14 +1,11 @@
 //! The per-VM `failover` commands: each builds a plan, collects its blockers and commits the first step.
 //! [`crate::failover`] does the actual work on the responsible node; a command at most waits for the result.
 
-use std::time::Duration;
-
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
@@ -16,15 +13,16 @@ use landfall_store::State;
 use landfall_store::state::FILLED_BY;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
-use tokio::time::timeout;
 
 use self::intact_point::plan_verification;
 use self::loss::select_point;
+pub(crate) use self::newest_point::pin_newest_point;
 use super::readable_points::readable_report;
 use super::{branches, network, planned};
 use crate::codes;
+use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::replica_host::reported_restores::{restored_point, start_note};
 use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
-use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, newest_reachable, resolve};
 use crate::vms::status::failover_status::full_status;
@@ -33,11 +31,9 @@ use crate::vms::status::reports::remedy_if_down;
 pub(crate) mod history;
 mod intact_point;
 mod loss;
+mod newest_point;
 mod primary;
 mod wait;
-
-/// How long a replica host may take to choose a point. It first finishes the change set that it is applying.
-const CHOOSE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// A failover command's plan and blockers, and the inputs for committing it.
 struct PreparedAction {
@@ -90,27 +86,6 @@ pub async fn run_action(
     match commit_action(context, id, &request, prepared, branch).await {
         Ok(()) => Ok(FailoverAnswer::Status(Box::new(full_status(context, id).await))),
         Err(refusal) => Err(with_next_step_remedy(context, id, request.action, refusal).await),
-    }
-}
-
-/// Pins the newest point if the primary may still be sending, and returns its number. `None` if that is unnecessary,
-/// or the replica host is unreachable, busy or too old; the newest listed point is then used.
-pub(crate) async fn pin_newest_point(
-    context: &AgentContext,
-    vm: VmId,
-    action: FailoverAction,
-    force: bool,
-) -> Option<u64> {
-    let primary_may_send = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
-    let state = context.node.state();
-    let is_receiving = !state.vm(vm).is_pinned() || (action == FailoverAction::Test && state.makes_own_points(vm));
-    let holder = state.replicas.get(&vm).filter(|_| primary_may_send && is_receiving)?.holder;
-    if holder == context.node.me {
-        return timeout(CHOOSE_DEADLINE, context.replicas.pin_newest(vm)).await.ok()?.ok();
-    }
-    match rpc::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, holder, CHOOSE_DEADLINE).await? {
-        MemberAnswer::Chosen(sequence) => Some(sequence),
-        _ => None,
     }
 }
 
@@ -327,14 +302,16 @@ async fn prepare_replica(
     }
     match readable_report(context, state, replica).await {
         Ok(holder) => {
+            let restored = restored_point(state, vm, &holder.points, None);
             let chosen = match request.point {
                 Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
-                None => newest_reachable(&holder.points),
+                None => restored.or(newest_reachable(&holder.points)),
             };
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
                     select_point(context, replica, &holder.points, point, prepared).await;
-                    prepared.is_recovery |= newest_reachable(&holder.points) != Some(point);
+                    prepared.is_recovery |= ![restored, newest_reachable(&holder.points)].contains(&Some(point));
+                    prepared.plan.warnings.extend(start_note(state, vm, point_name(point)));
                     if point.state == PointState::Damaged {
                         intact_point::plan_repair(context, state, replica, &holder, point, request, prepared).await;
                     } else {

@@ -11,7 +11,7 @@ use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::{Command, Frequency, Label, Outcome, Replica, SiteChange, VmSpec};
+use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::state::{FormerOptions, check_start};
 use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
@@ -22,6 +22,7 @@ use crate::cluster::owner::disable_notices;
 use crate::codes;
 use crate::decide::cluster::disable_notice::PeerNotice;
 use crate::decide::replica_host::placement;
+use crate::decide::replica_host::reported_restores::refuse_removal;
 use crate::decide::send::disk_size::needs_operator;
 use crate::node::levels::check_frequency;
 use crate::node::{Node, assignment, confirm, member_view, peers};
@@ -291,7 +292,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     } else if let Some(detach) = super::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
-        refuse_target_of_restore(node, id)?;
+        refuse_removal(&state, id, node.outside.clock.wall(), node.config.testing.day_ms())?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
     } else if state.site.protection.is_some() || state.guests().next().is_some() {
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
@@ -303,18 +304,6 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     }
     node.events.record(Happening::info("replication_disabled", format!("{vm_name} is no longer replicated")).vm(id));
     Ok(VmDisabled { uuid: id, name: vm_name, replica_left, ends_by_itself })
-}
-
-/// Fails while an in-place restore may need the replica, which is then the only complete copy of the VM.
-fn refuse_target_of_restore(node: &Node, vm: VmId) -> Result<(), Refusal> {
-    let state = node.state();
-    let target = state.site.labels_of(vm, node.outside.clock.wall()).find(|label| label.text == Label::IN_PLACE);
-    let Some(point) = target.map(|label| label.point.sequence) else { return Ok(()) };
-    let message = format!("an in-place restore at the primary site may still need recovery point {point} of VM {vm}");
-    Err(Refusal::new(Class::Refused, codes::SITE_RUN, message).field("vm").remedy(format!(
-        "wait until `landfall site status` at the primary site shows that the restore has finished; then disable \
-         replication at that site, or first run `landfall point remove {vm} --point {point}` here"
-    )))
 }
 
 /// Moves a replica to another node of this cluster.

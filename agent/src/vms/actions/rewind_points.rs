@@ -64,6 +64,7 @@ pub(crate) async fn handle_member_request(
                 RestoreRequest::Pin(point) => context.replicas.pin_target(vm, point).await?,
                 RestoreRequest::KeepNewest(target) => context.replicas.keep_newest(vm, target).await?,
                 RestoreRequest::Relist(point) => context.replicas.relist_target(vm, point).await?,
+                RestoreRequest::Finished(_, point) => context.replicas.record_finished(vm, point).await?,
                 RestoreRequest::Release(point) => context.replicas.release_target(vm, point, None).await?,
                 RestoreRequest::Postpone(point) => {
                     context.replicas.release_target(vm, point, Some(Label::DAYS)).await?
@@ -98,7 +99,11 @@ pub(crate) async fn handle_primary_request(
     request: RewindRequest,
 ) -> Result<RewindAnswer, Refusal> {
     let state = context.node.state();
-    let holder = assignment::replica_readable_by(&state, from, vm)?.holder;
+    let holder = match request {
+        // A restore that a failover has ended must still be able to give up its pin.
+        RewindRequest::Restore(_, RestoreRequest::Postpone(_)) => assignment::replica_sent_by(&state, from, vm)?.holder,
+        _ => assignment::replica_readable_by(&state, from, vm)?.holder,
+    };
     match request {
         RewindRequest::Make(Which::Before(time)) => {
             let answer = send_to_member(context, holder, vm, request).await?;
@@ -136,6 +141,7 @@ pub(crate) async fn handle_primary_request(
             RestoreRequest::Pin(_)
             | RestoreRequest::KeepNewest(_)
             | RestoreRequest::Relist(_)
+            | RestoreRequest::Finished(..)
             | RestoreRequest::Release(_)
             | RestoreRequest::Postpone(_),
         )

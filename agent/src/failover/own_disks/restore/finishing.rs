@@ -1,9 +1,10 @@
 //! The last steps of a restore: attaches any new images to the VM, and resumes replication from the restored state.
 
-use landfall_proto::Refusal;
 use landfall_proto::internal::RestoreRequest;
+use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
-use landfall_proto::model::Primary;
+use landfall_proto::model::{PointName, Primary};
+use landfall_proto::{Refusal, feature};
 use landfall_replica::internal::Recovering;
 use tokio::time::timeout;
 
@@ -31,12 +32,22 @@ impl Restores {
         self.end_writing(vm, job.record.token).await?;
         let Some(primary) = self.node.state().primaries.get(&vm).cloned() else { return Ok(()) };
         self.senders.end_wait_behind(vm).await?;
+        // If this fails, `resume_protection` repeats it.
+        _ = timeout(PEER_DEADLINE, self.report_finished(&primary, job.record.target)).await;
         // The sender is at the undo point, and finds the restored blocks like any other writes.
         if job.record.relisted.is_none() && job.record.undo.is_some() {
             return Ok(());
         }
         self.disks.release_images(vm).await?;
         self.restart_sender(job, &primary).await
+    }
+
+    /// Tells the replica site that the VM's disks contain `target`, so that it does not rely on its newest point.
+    async fn report_finished(&self, primary: &Primary, target: PointName) -> Result<(), Refusal> {
+        if self.node.state().level_with(&primary.to) < feature::REPORTED_RESTORES {
+            return Ok(());
+        }
+        rewind::notify_restore_step(&self.node, primary, RestoreRequest::Finished(Form, target)).await
     }
 
     /// Resets the sender to the restore's target. Drops its queued changes, which would bring back the replaced state.
@@ -71,13 +82,21 @@ impl Restores {
     }
 
     /// Waits for the restored VM's first recovery point, then unpins the target, which no replica copy needs any more.
-    pub(super) async fn resume_protection(&self, restore: &Restore) -> Result<(), Refusal> {
-        let is_paused = restore.choices.no_undo && self.senders.ensure_not_paused(restore.vm()).is_err();
-        if !is_paused {
-            drop(self.until_cancelled(restore, self.senders.create_point(restore.vm(), false)).await?);
+    /// If replication is paused at either site, returns that obstacle instead of waiting.
+    pub(super) async fn resume_protection(&self, restore: &Restore) -> Result<Option<Refusal>, Refusal> {
+        let vm = restore.vm();
+        let target = restore.progress.point.filter(|_| !restore.is_legacy);
+        if let Some(target) = target {
+            self.until_cancelled(restore, self.report_finished(&restore.primary, target)).await?;
         }
-        let Some(target) = restore.progress.point.filter(|_| !restore.is_legacy) else { return Ok(()) };
-        let step = if is_paused { RestoreRequest::Postpone(target) } else { RestoreRequest::Release(target) };
-        self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await
+        let pause = self.senders.ensure_not_paused(vm).err();
+        if pause.is_none() {
+            drop(self.until_cancelled(restore, self.senders.create_point(vm, false)).await?);
+        }
+        if let Some(target) = target {
+            let step = if pause.is_some() { RestoreRequest::Postpone(target) } else { RestoreRequest::Release(target) };
+            self.until_cancelled(restore, rewind::notify_restore_step(&self.node, &restore.primary, step)).await?;
+        }
+        Ok(pause)
     }
 }

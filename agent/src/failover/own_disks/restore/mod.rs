@@ -172,8 +172,9 @@ impl Restores {
                 }
             }
             RestoreStep::Sending => {
-                self.resume_protection(restore).await?;
-                progress.at(terminal_step(progress), self.node.outside.clock.wall())
+                let pause = self.resume_protection(restore).await?;
+                let ended = progress.at(terminal_step(progress), self.node.outside.clock.wall());
+                Progress { obstacle: pause.map(|pause| (pause, ended.since)), ..ended }
             }
             // The leader monitors the guest's boot.
             RestoreStep::Booting | RestoreStep::Booted => return Ok(()),

@@ -1,15 +1,16 @@
-//! Pins and releases the recovery point to which a primary restores its VM, and *relists* it as the newest point. See
-//! `store/src/state/restore_targets.rs`.
+//! Pins and releases the recovery point to which a primary restores its VM, records how far the restore is, and
+//! *relists* the point as the newest. See `store/src/state/restore_targets.rs`.
 
 use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::RecoveryStep;
+use landfall_proto::internal::{RecoveryStep, ReportedRestore};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Label, PointName};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
-use landfall_store::internal::{is_relisting, pinned_points};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::internal::{is_relisting, pinned_points, reported_restore};
 use tokio::time::timeout;
 
 use crate::codes;
@@ -55,6 +56,11 @@ impl Replicas {
 
     /// Releases the pin on `point`, immediately or after `days` days.
     pub(crate) async fn release_target(&self, vm: VmId, point: PointName, days: Option<u64>) -> Result<(), Refusal> {
+        // A finished restore keeps its pin only if its result is not replicated, and must then be remembered too.
+        let is_over = |restore: ReportedRestore| days.is_none() || restore.finished_at.is_none();
+        if reported_restore(&self.node.state(), vm).is_some_and(|restore| restore.target == point && is_over(restore)) {
+            self.record_restore(vm, None).await?;
+        }
         if pinned_points(&self.node.state(), vm).all(|pinned| pinned != point) {
             return Ok(());
         }
@@ -62,15 +68,35 @@ impl Replicas {
         self.node.proposer.commit(RecoveryStep::Pin(point, until).command(vm)).await.map(drop)
     }
 
-    /// Retains the newest point for a week, unless it has the content of the restore's `target`.
+    async fn record_restore(&self, vm: VmId, restore: Option<ReportedRestore>) -> Result<(), Refusal> {
+        let state = self.node.state();
+        if state.level < feature::REPORTED_RESTORES || reported_restore(&state, vm) == restore {
+            return Ok(());
+        }
+        self.node.proposer.commit(RecoveryStep::Restore(Form, restore).command(vm)).await.map(drop)
+    }
+
+    /// Records that the VM's disks contain the restore's `target`.
+    pub(crate) async fn record_finished(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
+        let is_open = |restore: &ReportedRestore| restore.target == target && restore.finished_at.is_none();
+        let Some(restore) = reported_restore(&self.node.state(), vm).filter(is_open) else { return Ok(()) };
+        let finished_at = Some(self.node.outside.clock.wall());
+        self.record_restore(vm, Some(ReportedRestore { finished_at, ..restore })).await
+    }
+
+    /// Prepares for the first write of a restore: records the restore, and retains the newest point for a week, unless
+    /// it has the content of the restore's `target`.
     pub(crate) async fn keep_newest(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
+        // The restore drops the changes that did not fit, and its sender is stopped until the disks are written.
+        self.quotas.forget(vm);
         // Do not wait for the store's lock: a transfer that the restore does not wait for may hold it.
         if let Some(newest) = self.newest_listed_name(vm).await {
             if newest.root == target.root {
-                return Ok(());
+                return self.record_restore(vm, None).await;
             }
             let step = RecoveryStep::KeepPrevious(newest, self.days_from_now(Label::DAYS));
             self.node.proposer.commit(step.command(vm)).await?;
+            self.record_restore(vm, Some(ReportedRestore { target, replaced: newest, finished_at: None })).await?;
             if self.newest_listed_name(vm).await == Some(newest) {
                 return Ok(());
             }
