@@ -23,8 +23,8 @@ pub(crate) struct RemoveArgs {
     /// Recovery point number from `point list`. Can be repeated. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", value_delimiter = ',', required_unless_present = "older_than")]
     point: Vec<u64>,
-    /// Delete all recovery points that this site received at least this long ago. Default: none. Example: --older-than
-    /// 7d
+    /// Delete the recovery points that this site received at least this long ago, except the newest and those that a
+    /// failover, test or restore needs. Default: none. Example: --older-than 7d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "point")]
     older_than: Option<Duration>,
     /// List the matching recovery points without deleting them. Default: off.
@@ -35,9 +35,10 @@ pub(crate) struct RemoveArgs {
     yes: bool,
 }
 
+/// Lists the removed points, and marks those that retention would not have removed yet.
 fn format_points(PointsRemoved { points, kept, .. }: &PointsRemoved) -> String {
-    let format_point = |point: &u64| format!("{point}{}", if kept.contains(point) { " (kept)" } else { "" });
-    points.iter().map(format_point).collect::<Vec<_>>().join(", ")
+    let mark = |point: &u64| if kept.contains(point) { " (labelled or long-term)" } else { "" };
+    points.iter().map(|point| format!("{point}{}", mark(point))).collect::<Vec<_>>().join(", ")
 }
 
 pub(super) async fn run(removal: RemoveArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {

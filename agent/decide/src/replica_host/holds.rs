@@ -4,24 +4,38 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionState, RunStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
+use landfall_store::internal::restore_pins;
 
 use super::take_over;
 
 /// Number of days for which the branch and recovery points of a canceled failover are retained.
 pub const BRANCH_RETENTION_DAYS: u64 = 7;
 
-/// Returns the holds on point `sequence` of `vm`. `day_ms` is the length of a day.
-pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
-    let record = state.vm(vm);
+/// Returns the points from which `vm` runs or is about to start, and the point that its failback reads.
+fn uses(state: &State, vm: VmId) -> [(HoldReason, Option<PointName>); 5] {
     let waiting_row = state.site.run_of(vm).filter(|(_, row)| row.progress.step == RunStep::Waiting);
-    let uses = [
-        (HoldReason::Test, record.test.map(|test| test.point)),
+    [
+        (HoldReason::Test, state.vm(vm).test.map(|test| test.point)),
         (HoldReason::Failover, state.runs_from(vm)),
         (HoldReason::Failover, state.rewinds_to(vm)),
         (HoldReason::Run, waiting_row.and_then(|(_, row)| row.progress.point)),
         (HoldReason::Run, state.outbound(vm).and_then(|outbound| outbound.point)),
-    ];
-    let matching_uses = uses.into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
+    ]
+}
+
+/// Returns the points of `vm` that an operation depends on, so that they must not be removed for their age.
+pub fn points_in_use(state: &State, vm: VmId, now: UnixMillis) -> Vec<PointName> {
+    let start = state.vm(vm).promotion.map(|failover| failover.point);
+    let pins = restore_pins(state, vm, now).map(|pin| pin.point);
+    // An undo point is the only copy of what its restore has overwritten.
+    let undo_points = state.site.labels_of(vm, now).filter(|label| label.undoes).map(|label| label.point);
+    uses(state, vm).into_iter().filter_map(|(_, point)| point).chain(start).chain(pins).chain(undo_points).collect()
+}
+
+/// Returns the holds on point `sequence` of `vm`. `day_ms` is the length of a day.
+pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_ms: u64) -> Vec<Hold> {
+    let matching_uses =
+        uses(state, vm).into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
     let mut holds: Vec<Hold> = matching_uses.map(|(reason, _)| reason.undated()).collect();
     holds.extend(failover_holds(state, vm, sequence, now, day_ms));
     if let Some(kept) = state.site.kept(vm, sequence) {

@@ -16,6 +16,7 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::replica_host::arrival_times::{had_arrived_by, point_name};
+use crate::decide::replica_host::holds::points_in_use;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::answers::unexpected_response_error;
 use crate::node::levels::require_level;
@@ -50,15 +51,13 @@ async fn points_by_host(
     if host_points.is_empty() { Err(no_replica_error(vm)) } else { Ok(host_points) }
 }
 
-/// Returns the `points` that `request` selects. Selection by age spares the newest point and any that a VM runs from.
+/// Returns the `points` that `request` selects. Selection by age spares the newest point and those in use.
 fn select_points(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
-    let record = state.vm(vm);
-    let (start, test) = (record.promotion.map(|failover| failover.point), record.test.map(|failover| failover.point));
-    let needed = [points.last().map(point_name), start, state.runs_from(vm), test];
+    let mut needed = points_in_use(state, vm, now);
+    needed.extend(points.last().map(point_name));
     let cutoff = request.older_than_seconds.map(|age| UnixMillis(now.0.saturating_sub(age.saturating_mul(1000))));
     let is_old = |point: &Point| {
-        cutoff.is_some_and(|cutoff| had_arrived_by(state, vm, point, cutoff))
-            && !needed.contains(&Some(point_name(point)))
+        cutoff.is_some_and(|cutoff| had_arrived_by(state, vm, point, cutoff)) && !needed.contains(&point_name(point))
     };
     points.iter().filter(|point| request.points.contains(&point.sequence) || is_old(point)).map(point_name).collect()
 }
