@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionState;
@@ -104,7 +104,9 @@ impl Failover {
             }
             Task::OfferHome => self.failed_over.offer_failback_point(run.as_ref()?, state.outbound(vm)?.token).boxed(),
             Task::CompleteRound => self.failbacks.complete_round(vm).boxed(),
-            Task::FetchRound => self.failbacks.fetch_round(vm).boxed(),
+            Task::FetchRound => {
+                self.restores.yield_to_failback(vm).and_then(move |()| self.failbacks.fetch_round(vm)).boxed()
+            }
             Task::Arrive => self.failbacks.complete_failback(vm).boxed(),
             Task::BringUp => self.failed_over.start_or_roll_back(run.as_ref()?).boxed(),
             Task::RetainPoint => self

@@ -2,7 +2,7 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::model::{Answer, FailoverStep, Outcome, Promotion, PromotionId, PromotionState, Return, Side};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature};
 
 use super::InboundStage;
 use super::replica::new_replica;
@@ -142,7 +142,12 @@ impl State {
         }
         let holder = self.require_primary(vm)?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
         let branch = !self.departures.contains(&vm);
+        let is_torn = self.level >= feature::TORN_IMPORTS && self.site.half_restored.contains(&vm);
         self.convert_to_replica(entry, vm, from, back.id, holder)?;
+        if is_torn {
+            // `finish_demotion` must still know that the disks are no state of the VM.
+            self.site.half_restored.put(vm, ());
+        }
         self.returns.put(vm, Return { branch, ..back });
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
@@ -221,8 +226,12 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.returns.take(&vm);
+        // Half-written disks serve only as the base for the first change set, so no failover may start from them. A
+        // rewind has chosen an older point.
+        let is_torn = self.level >= feature::TORN_IMPORTS && self.site.half_restored.take(&vm).is_some();
+        let is_startable = !is_torn || self.rewinds_to(vm).is_some();
         if let Some(replica) = self.replicas.edit(&vm) {
-            replica.acknowledged = true;
+            replica.acknowledged |= is_startable;
             replica.in_sync.insert(replica.holder);
         }
         self.resume_rewind(entry, vm);

@@ -106,6 +106,21 @@ fn a_cluster_keeps_a_replica_only_of_what_it_has_given_away() {
 }
 
 #[test]
+fn no_failover_starts_from_imported_disks_that_a_restore_left_half_written() {
+    let mut p = primary();
+    p.state.level = landfall_proto::feature::TORN_IMPORTS;
+    p.ok(step(FailoverStep::Depart { id: id(1) }));
+    p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
+    p.ok(step(FailoverStep::Departed { id: id(1) }));
+    p.state.site.half_restored.put(it(), ());
+    p.ok(returns(1, None, false));
+    p.ok(step(FailoverStep::Returned { id: id(1) }));
+    assert!(!p.state.vm(it()).is_startable() && !p.state.site.is_being_restored(it()));
+    p.ok(Command::Acknowledged { vm: it(), epoch: p.replica(VM).epoch });
+    assert!(p.state.vm(it()).is_startable());
+}
+
+#[test]
 fn a_replica_that_is_placed_anew_descends_from_the_promotion_that_its_primary_runs_under() {
     let mut r = replica();
     let placed = |r: &Bench, lineage: Option<PromotionId>| {

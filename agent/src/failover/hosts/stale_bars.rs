@@ -65,7 +65,7 @@ impl Failover {
         let state = self.node.state();
         let mut notes = BTreeMap::from_iter(self.local.overdue_starts(&state).into_iter().map(|note| (note.vm, note)));
         let lost_restores = self.complete_lost_restores(&state, &bars.reserved);
-        notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored_note(*vm))));
+        notes.extend(lost_restores.iter().map(|vm| (*vm, half_restored_note(&state, *vm))));
         let needs_lock = |vm: &VmId| state.vm(*vm).peer().is_some() || lost_restores.contains(vm);
         for vm in bars.locked.into_iter().filter(|vm| !needs_lock(vm)) {
             // This site may have lost the record that another site runs the VM, so an operator must unlock a local VM.
@@ -241,18 +241,22 @@ fn unread_record_note(vm: VmId) -> Note {
     }
 }
 
-fn half_restored_note(vm: VmId) -> Note {
+fn half_restored_note(state: &State, vm: VmId) -> Note {
+    let remedy = match state.vm(vm).rival {
+        Some(rival) => format!("run `landfall site failback` at {} to overwrite the images", rival.from),
+        None => format!(
+            "start the host that ran the restore, if it is down. Otherwise run `landfall failover unplanned \
+             {vm}` at the other site to start the VM there, or `landfall vm unbar {vm}` on this host to use the \
+             images as they are"
+        ),
+    };
     Note {
         vm,
         code: HALF_WRITTEN_CODE.to_owned(),
         message: "a restore was interrupted and may have left the VM's disk images half written, so the VM is blocked \
              from starting and is not being replicated"
             .to_owned(),
-        remedy: format!(
-            "start the host that ran the restore, if it is down. Otherwise run `landfall failover unplanned \
-             {vm}` at the other site to start the VM there, or `landfall vm unbar {vm}` on this host to use the \
-             images as they are"
-        ),
+        remedy,
     }
 }
 

@@ -78,11 +78,9 @@ impl RunContext<'_> {
                 run_error(codes::TAKEN_BACK, "the VM left its host or was failed over during the restore", remedy),
             );
         }
-        // The first point after the restore would never be sent, and a failback would wait for this run.
-        if step > RestoreStep::Writing && vm.rival.is_some() {
-            let message =
-                format!("the VM's disks were restored, but {} failed the VM over in the meantime", self.run.peer);
-            return self.fail(row, run_error(codes::BRANCHED, message, status_remedy(row)));
+        // The other site neither serves the rest nor accepts a point, and a failback would wait for this run.
+        if vm.rival.is_some() {
+            return self.fail(row, self.failed_over_error(row, step));
         }
         if let Some(overdue) = self.overdue_error(row) {
             return self.fail(row, overdue);
@@ -125,6 +123,17 @@ impl RunContext<'_> {
         }
     }
 
+    fn failed_over_error(&self, row: &RunVm, step: RestoreStep) -> Refusal {
+        let peer = &self.run.peer;
+        if step > RestoreStep::Writing {
+            let message = format!("the VM's disks were restored, but {peer} failed the VM over in the meantime");
+            return run_error(codes::BRANCHED, message, status_remedy(row));
+        }
+        let message = format!("{peer} failed the VM over while its disks were being written, so they are half written");
+        let remedy = format!("run `landfall site failback` at {peer} to overwrite them and bring the VM back");
+        run_error(codes::BRANCHED, message, remedy)
+    }
+
     /// Records an obstacle and fails the VM after `minutes`. Successive errors share one timer, since the VM may be
     /// off.
     fn block_cumulatively(&self, row: &RunVm, fault: Refusal, minutes: u64) -> Option<RunAction> {
@@ -135,7 +144,9 @@ impl RunContext<'_> {
             .filter(|(recorded, _)| recorded.code != codes::UNDO_PENDING)
             .map_or(self.now, |(_, since)| *since);
         if self.has_passed(since, minutes) {
-            return self.fail(row, fault);
+            let is_restored = RestoreStep::from_stored(row.progress.step) == RestoreStep::Sending;
+            return self
+                .fail(row, if is_restored { Refusal { code: codes::CANNOT_SEND.into(), ..fault } } else { fault });
         }
         let is_new = row.progress.obstacle.as_ref().is_none_or(|(recorded, _)| recorded.code != fault.code);
         advance(row, Progress { obstacle: Some((fault, since)), ..row.progress.clone() }, None).filter(|_| is_new)

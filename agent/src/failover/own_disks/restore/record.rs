@@ -29,6 +29,8 @@ use crate::node::rewind;
 use crate::node::rewind::BuiltPoint;
 
 pub(super) const PLAN_FILE: &str = "plan.json";
+/// The file in which `HomeDisks` records the write progress.
+pub(super) const DISKS_FILE: &str = "disks.json";
 /// Subdirectory of the VM's sender folder that holds the restore's hash indexes.
 const INDEX_DIR: &str = "restore";
 /// Timeout for optional requests to the other site that delay the VM's start.
@@ -126,7 +128,7 @@ impl Restores {
             let record: RestoreRecord = read.map_err(|error| fault("read", &file, &error))?;
             let disks = match cached_job.filter(|cached_job| cached_job.record.token == record.token) {
                 Some(cached_job) => cached_job.disks,
-                None => Arc::new(HomeDisks::open(&folder.join("disks.json"), IndexFolder::open(&indexes)?)?.into()),
+                None => Arc::new(HomeDisks::open(&folder.join(DISKS_FILE), IndexFolder::open(&indexes)?)?.into()),
             };
             Ok(RestoreJob { vm, record, disks })
         })

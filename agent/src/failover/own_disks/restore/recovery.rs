@@ -12,8 +12,9 @@ use landfall_replica::image::restore::late_log;
 use landfall_store::State;
 
 use super::compat::LEGACY_RECORD_FILE;
-use super::record::PLAN_FILE;
+use super::record::{DISKS_FILE, PLAN_FILE};
 use crate::failover::own_disks::restore::Restores;
+use crate::failover::own_disks::rounds::record_name;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{WRITING_MARKER, half_written_error, is_half_written, restore_dir};
 
@@ -46,11 +47,11 @@ impl Restores {
 
     /// Returns true if this host has a valid saved plan of a restore of `vm`. The plan is invalid once the site has
     /// lifted the start block, as `vm unbar` can while this host is down, because the VM may have written its images
-    /// since.
+    /// since. While the VM is failed over, the plan waits for a failback to discard it, or for the failover to end.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_barred = state.level < feature::HALF_RESTORED || state.site.half_restored.contains(&vm);
-        is_barred && self.has_record(vm)
+        is_barred && state.vm(vm).rival.is_none() && self.has_record(vm)
     }
 
     /// Finishes a restore that is gone from the committed state, for example after `cluster recover`. Half-written
@@ -76,6 +77,29 @@ impl Restores {
             self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
         }
         self.clear_restore(vm).await
+    }
+
+    /// Discards a restore that a failover has ended, before a failback reuses its log file and overwrites its images.
+    /// The half-written marker stays until the failback has completed the images.
+    pub(in crate::failover) async fn yield_to_failback(&self, vm: VmId) -> Result<(), Refusal> {
+        if !self.has_record(vm) {
+            return Ok(());
+        }
+        self.close_job(vm).await?;
+        let (folder, log) = (restore_dir(&self.node, vm), self.disks.log_path(vm));
+        let failback_record = self.node.state().site.inbound.get(&vm).map(|inbound| record_name(inbound.id));
+        blocking(move || {
+            // Under an older version, the failback may have begun its own log already.
+            if failback_record.is_none_or(|name| !folder.join(name).exists()) {
+                durable::remove(&late_log(&log))?;
+                durable::remove(&log)?;
+            }
+            [PLAN_FILE, LEGACY_RECORD_FILE, DISKS_FILE]
+                .iter()
+                .try_for_each(|name| durable::remove(&folder.join(name)))?;
+            durable::sync_folder(&folder)
+        })
+        .await
     }
 
     /// Clears the half-written marker of `vm`, because an operator has abandoned its restore.
