@@ -55,7 +55,7 @@ impl History {
         }
     }
 
-    fn replicated_writes(&self) -> Content {
+    pub(super) fn replicated_writes(&self) -> Content {
         let points = self.vms().flat_map(|vm| self.reachable_points(vm, self.world.agents_of(AWAY)[0]));
         points.flat_map(|point| point.disks.into_values().flatten()).collect()
     }
@@ -79,7 +79,7 @@ impl History {
         image
     }
 
-    async fn restart_agents(&mut self, site: usize) {
+    pub(super) async fn restart_agents(&mut self, site: usize) {
         for host in self.world.hosts_of(site) {
             self.world.kill_agent(host).await;
             self.world.start_agent(host).await;

@@ -11,6 +11,7 @@ use super::commands::date;
 use super::terminal::Answer;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
 use super::{History, live};
+use crate::hypervisor::Domain;
 use crate::seeds::each_seed;
 
 const HOME: usize = 0;
@@ -20,9 +21,9 @@ const DB: usize = 0;
 /// Too little for the log of a busy guest's whole round.
 pub(super) const TIGHT_ROOM: u64 = 440 << 10;
 
-/// How far the database is when the trouble comes.
+/// How far the database's failback or restore is when the trouble comes.
 #[derive(Clone, Copy, Debug)]
-enum Moment {
+pub(super) enum Moment {
     Step { site: usize, step: RunStep },
     HalfWritten,
 }
@@ -47,17 +48,28 @@ impl History {
         Some(self.world.state(HOME)?.site.inbound.get(&self.id(vm))?.content)
     }
 
-    async fn until(&mut self, moment: Moment) {
+    /// Returns true if a restore has written some of the database's disks at home, but not all.
+    fn is_half_restored(&self) -> bool {
+        let is_writing = self.world.state(HOME).is_some_and(|state| state.site.half_restored.contains(&self.id(DB)));
+        let all = self.hypervisors();
+        let is_torn =
+            |domain: &Domain| !domain.definition.read().is_ok_and(|disks| all.ledger.time_of(DB, &disks).is_ok());
+        is_writing && all.hosts[0].domains.get(&self.id(DB)).is_some_and(is_torn)
+    }
+
+    pub(super) async fn until(&mut self, moment: Moment) {
         let step_at = |state: &State| state.site.run_of(self.id(DB)).map(|(_, row)| row.progress.step);
         let deadline = self.now() + 10 * MINUTE;
         while !match moment {
             Moment::Step { site, step } => self.world.state(site).is_some_and(|state| step_at(&state) >= Some(step)),
-            Moment::HalfWritten => self.content_at_home(DB).is_some_and(|content| !content.is_whole()),
+            Moment::HalfWritten => {
+                self.content_at_home(DB).is_some_and(|content| !content.is_whole()) || self.is_half_restored()
+            }
         } {
-            assert!(self.now() < deadline, "the failback does not come to {moment:?}");
+            assert!(self.now() < deadline, "the run does not come to {moment:?}");
             sleep(Duration::from_millis(1)).await;
         }
-        self.record(&format!("the failback has come to {moment:?}"));
+        self.record(&format!("the run has come to {moment:?}"));
     }
 
     /// R21: until its hand-back, a VM has its points on two hosts.

@@ -21,6 +21,7 @@ mod partitions;
 mod people;
 mod proportions;
 mod restored_hosts;
+mod restores;
 mod restores_in_place;
 mod stories;
 mod terminal;

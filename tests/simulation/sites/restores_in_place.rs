@@ -18,7 +18,7 @@ const AWAY: usize = 1;
 const DB: usize = 0;
 
 /// The storage location gets twice this: enough for one part, but not for the whole log of 368 KiB.
-const TIGHT_ROOM: u64 = 170 << 10;
+pub(super) const TIGHT_ROOM: u64 = 170 << 10;
 
 impl History {
     fn step_of_restore(&self) -> Option<RunStep> {
@@ -41,7 +41,7 @@ impl History {
     }
 
     /// Stops the guests' writes, and waits until the other site has them all.
-    async fn quiesce_guests(&mut self) {
+    pub(super) async fn quiesce_guests(&mut self) {
         self.hypervisors().hosts[0].are_guests_idle = true;
         self.pass(2 * INTERVAL).await;
     }

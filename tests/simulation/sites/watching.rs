@@ -8,7 +8,7 @@ use std::time::Duration;
 use landfall_kit::ledger::{Arrival, Content, Disks, Permit};
 use landfall_kit::sim::WALL_START;
 use landfall_proto::id::Root;
-use landfall_proto::model::Goal;
+use landfall_proto::model::{Goal, RunStep};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::manifest::PointEntry;
 use landfall_store::state::Phase;
@@ -32,6 +32,8 @@ pub struct Watch {
     set_back: Vec<Started>,
     /// The time as of which each VM was last announced to start, after the loss of its host.
     pub announced: BTreeMap<usize, Duration>,
+    /// The time of the target of each restore that has begun to write, by the target's root hash.
+    restored: BTreeMap<Root, u64>,
     /// What plans and accepted commands have printed.
     pub printed: String,
     /// The hosts that were restored from a backup.
@@ -64,6 +66,7 @@ impl History {
     pub(super) fn watch(&mut self) {
         self.note_who_could_know();
         self.note_who_is_kept_off();
+        self.note_restores();
         self.read_new_points();
         self.check_no_needless_wait();
         let started = std::mem::take(&mut self.hypervisors().started);
@@ -75,6 +78,14 @@ impl History {
         let faults = self.hypervisors().faults.join("\n");
         assert!(faults.is_empty(), "{faults}");
         assert!(!super::HAS_PANICKED.load(std::sync::atomic::Ordering::Relaxed), "an agent has panicked");
+    }
+
+    fn note_restores(&mut self) {
+        for state in self.world.sites().filter_map(|site| self.world.state(site)) {
+            let writing = state.site.restores().filter(|(.., row)| row.progress.step >= RunStep::Released);
+            let targets = writing.filter_map(|(.., row)| Some((row.progress.point?.root, row.progress.taken_at?.0)));
+            self.watch.restored.extend(targets);
+        }
     }
 
     fn note_who_is_kept_off(&self) {
@@ -133,7 +144,10 @@ impl History {
                 // The loss counts from the command. Its point may be read back before the failover is committed.
                 let typed_at = self.failovers_typed_at.iter().map(|at| WALL_START.0 + at.as_millis() as u64);
                 let typed_at = typed_at.rev().find(|at| *at <= promotion.started_at.0);
-                typed_at.unwrap_or(promotion.started_at.0) - promotion.loss.millis
+                let announced = typed_at.unwrap_or(promotion.started_at.0) - promotion.loss.millis;
+                // The ledger learns of a restore when its VM starts. If the site is lost before that, the restore's own
+                // plan has announced the loss of the writes after its target.
+                self.watch.restored.get(&promotion.point.root).map_or(announced, |target| announced.min(*target))
             }),
             Permit::Restart { .. } => self.watch.announced.get(vm).map(|at| WALL_START.0 + at.as_millis() as u64),
             _ => {
