@@ -8,7 +8,6 @@
 //! | a disk is open for this agent | the VM's failback or restore is in progress |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -189,12 +188,14 @@ impl Failover {
             let mut images = old.unfinished();
             images.retain(|image| refuse_used(&image.path, &uses, |_| true).is_ok());
             for image in images.iter_mut().filter(|image| image.path.is_file()) {
-                let renamed = PathBuf::from(format!("{}{ABANDONED_SUFFIX}", image.path.display()));
-                if !renamed.exists() {
-                    durable::rename(&image.path, &renamed)?;
-                    durable::sync_folder(durable::folder_of(&renamed))?;
-                    image.path = renamed;
+                let mut renamed = image.path.clone();
+                // An earlier abandoned failback may have taken the first name.
+                while renamed.exists() {
+                    renamed.as_mut_os_string().push(ABANDONED_SUFFIX);
                 }
+                durable::rename(&image.path, &renamed)?;
+                durable::sync_folder(durable::folder_of(&renamed))?;
+                image.path = renamed;
             }
             old.forget().map(|()| images)
         })

@@ -54,6 +54,21 @@ fn an_abandoned_image_stays_blocked_until_its_users_are_known() {
 }
 
 #[test]
+fn an_image_that_is_abandoned_for_the_second_time_is_renamed_too() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let (image, _) = history.leave_half_written_image(PromotionId(1));
+            let earlier = image.with_extension("raw.half-written");
+            fs::write(&earlier, "earlier").unwrap();
+            assert!(history.wait_until(4 * A_WHILE, |history| !history.is_image_blocked()).await);
+            assert!(!image.exists(), "a VM could start from the half-written image");
+            assert_eq!(fs::read_to_string(earlier).unwrap(), "earlier");
+        })
+        .await
+    });
+}
+
+#[test]
 fn a_half_written_image_stays_blocked_while_its_record_cannot_be_read() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
