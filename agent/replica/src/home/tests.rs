@@ -264,12 +264,12 @@ fn hashes_that_are_lost_or_damaged_are_rebuilt_from_the_data() {
         for point in &store.manifest().points {
             let path = store.folder().join(&point.disks[0].leaves);
             if is_lost {
-                crate::image::durable::remove(&path).unwrap();
+                durable::remove(&path).unwrap();
                 continue;
             }
-            let first_hash = crate::image::HashIndex::open(&path).unwrap().unwrap().read(0, 1).unwrap()[0];
+            let first_hash = HashIndex::open(&path).unwrap().unwrap().read(0, 1).unwrap()[0];
             let at = fs::read(&path).unwrap().windows(32).position(|bytes| bytes == first_hash).unwrap();
-            crate::image::durable::set_read_only(&path, false).unwrap();
+            durable::set_read_only(&path, false).unwrap();
             fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0xa5; 32], at as u64).unwrap();
         }
         let old_copy = sites.images();
