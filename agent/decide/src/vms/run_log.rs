@@ -28,6 +28,9 @@ pub struct RunLog {
     /// False until this process has made an observation.
     #[serde(skip)]
     is_observing: bool,
+    /// The VMs that were just found to have stopped while nobody observed them.
+    #[serde(skip)]
+    found_stopped: Vec<VmId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +48,8 @@ struct Period {
     from: UnixMillis,
     /// When the VM was last seen running.
     to: UnixMillis,
+    /// If nobody saw the VM stop: when it was noticed that the period had ended.
+    ended_by: Option<UnixMillis>,
     /// False if the VM was already running when observation began, and its uptime has not been asked for since.
     is_dated: bool,
     /// The guest's write counter when its replication stopped, and at the last sample.
@@ -92,20 +97,41 @@ impl RunLog {
         for observed in vms {
             let log = self.vms.entry(observed.vm).or_default();
             log.note_replication(observed.replicated_at);
+            let last_run = were_open.get(&observed.vm).copied();
+            let continues = last_run.is_some() && (is_continuous || (is_same_boot && last_run == observed.run));
+            if let Some(period) = log.periods.last_mut().filter(|_| last_run.is_some() && !continues) {
+                period.ended_by = Some(now);
+                self.found_stopped.extend(observed.run.is_none().then_some(observed.vm));
+            }
             let Some(run) = observed.run else { continue };
             log.open_run = Some(run);
-            let continues =
-                were_open.remove(&observed.vm).is_some_and(|last| is_continuous || (is_same_boot && last == run));
+            were_open.remove(&observed.vm);
             match log.periods.last_mut().filter(|_| continues) {
                 Some(period) => period.to = period.to.max(now),
                 None => {
-                    log.periods.push(Period { from: now, to: now, is_dated: is_continuous, counters: None });
+                    let period = Period { from: now, to: now, ended_by: None, is_dated: is_continuous, counters: None };
+                    log.periods.push(period);
                     log.periods.drain(..log.periods.len().saturating_sub(PERIODS_MAX));
                     has_started = true;
                 }
             }
         }
         has_started || !were_open.is_empty()
+    }
+
+    /// Returns, once, the VMs that have stopped unobserved. Their images may show when that was.
+    pub fn take_found_stopped(&mut self) -> Vec<VmId> {
+        std::mem::take(&mut self.found_stopped)
+    }
+
+    /// Records that the images of `vm`, which has stopped unobserved, were last written at `time`.
+    pub fn record_last_write(&mut self, vm: VmId, time: UnixMillis) {
+        // A write just before the observation may be Landfall's own.
+        let is_guests = |period: &&mut Period| period.ended_by.is_some_and(|by| time.0 + CONTINUOUS_MILLIS < by.0);
+        if let Some(period) = self.vms.get_mut(&vm).and_then(|log| log.periods.last_mut()).filter(is_guests) {
+            let counters = period.counters.filter(|_| time <= period.to);
+            *period = Period { to: period.to.max(time), ended_by: None, counters, ..*period };
+        }
     }
 
     /// Returns the running VMs whose start is unknown, or whose writes are not replicated according to `is_diverging`.
@@ -156,7 +182,9 @@ impl RunLog {
         };
         let mut activity = VersionActivity::default();
         let mut written = Some(0_u64);
+        let mut unobserved_until = self.unobserved_until;
         for period in log.iter().flat_map(|log| &log.periods) {
+            unobserved_until = unobserved_until.max(period.ended_by.unwrap_or_default());
             let is_later = earliest.is_some_and(|earliest| period.from > earliest);
             let from = if is_later { period.from } else { period.from.max(latest) };
             if period.to < from {
@@ -170,7 +198,7 @@ impl RunLog {
         VersionActivity {
             written_bytes: written,
             is_running: log.is_some_and(|log| log.open_run.is_some()),
-            has_gaps: !activity.ran_through && (earliest != Some(latest) || self.unobserved_until > latest),
+            has_gaps: !activity.ran_through && (earliest != Some(latest) || unobserved_until > latest),
             ..activity
         }
     }

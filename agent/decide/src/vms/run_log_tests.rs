@@ -44,10 +44,24 @@ fn an_old_copy_that_starts_with_its_host_has_not_run_through_the_failover() {
         ran_millis: 70_000,
         written_bytes: Some(9),
         is_running: true,
-        has_gaps: false,
+        // Nobody saw the first run end.
+        has_gaps: true,
     };
     assert_eq!(log.activity(VM, FailoverTime::At(at(2000))), expected);
-    assert_eq!(log.activity(VM, FailoverTime::Before(at(5020))), VersionActivity { has_gaps: true, ..expected });
+    assert_eq!(log.activity(VM, FailoverTime::Before(at(5020))), expected);
+}
+
+#[test]
+fn the_last_write_to_its_images_shows_how_long_an_unobserved_vm_ran() {
+    for (last_write, ran_through, has_gaps) in [(120, false, false), (3000, true, false), (4999, false, true)] {
+        let mut log = stored_log();
+        watch(&mut log, 5000..5002, "second", None);
+        assert!(log.activity(VM, FailoverTime::At(at(2000))).has_gaps);
+        assert_eq!(log.take_found_stopped(), [VM]);
+        log.record_last_write(VM, at(last_write));
+        let activity = log.activity(VM, FailoverTime::At(at(2000)));
+        assert_eq!((activity.ran_through, activity.has_gaps), (ran_through, has_gaps), "written at {last_write}");
+    }
 }
 
 #[test]

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{FailoverTime, VersionActivity};
+use landfall_replica::image::{FileStamp, Image};
 use landfall_store::State;
+use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 use tokio::time::{Instant, timeout};
 
 use crate::decide::vms::run_log::{ObservedVm, Sample};
+use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::vms::context::AgentContext;
 
@@ -82,10 +85,29 @@ async fn observe(context: &AgentContext) -> Option<bool> {
             .peer_sender_status(report.vm.id)
             .and_then(|sender| Some(sender.acknowledged?.taken_at)),
     };
-    let mut log = context.run_log.lock().await;
-    let vms: Vec<ObservedVm> = node.vms.vms()?.iter().filter(is_recorded).map(to_observed).collect();
-    // The saved log is up to a minute old, so a restart of the agent alone is no gap.
-    Some(log.observe(node.outside.clock.wall(), &boot_id, &vms, 2 * node.config.testing.minute_ms()))
+    let (has_changed, found_stopped) = {
+        let mut log = context.run_log.lock().await;
+        let vms: Vec<ObservedVm> = node.vms.vms()?.iter().filter(is_recorded).map(to_observed).collect();
+        // The saved log is up to a minute old, so a restart of the agent alone is no gap.
+        let has_changed = log.observe(node.outside.clock.wall(), &boot_id, &vms, 2 * node.config.testing.minute_ms());
+        (has_changed, log.take_found_stopped())
+    };
+    // If a mount hangs, the log keeps its gaps.
+    _ = timeout(SAMPLE_TIMEOUT, record_last_writes(context, found_stopped)).await;
+    Some(has_changed)
+}
+
+/// Dates the end of runs that nobody observed by the modification times of the images. Volumes have no such time.
+async fn record_last_writes(context: &AgentContext, vms: Vec<VmId>) {
+    for report in vms.into_iter().filter_map(|vm| context.node.vms.vm(vm)) {
+        let mut images = report.images.clone();
+        images.retain(|image| is_disk_of_guest(image.target.as_str()));
+        let modified = |image: &Image| u64::try_from(FileStamp::of(&image.path).ok()??.mtime_nanos / 1_000_000).ok();
+        let times = blocking(move || Ok(images.iter().map(modified).collect::<Option<Vec<u64>>>())).await;
+        if let Some(time) = times.ok().flatten().and_then(|times| times.into_iter().max()) {
+            context.run_log.lock().await.record_last_write(report.vm.id, UnixMillis(time));
+        }
+    }
 }
 
 /// Returns true if what `vm` writes here does not reach the other site.

@@ -118,6 +118,27 @@ fn a_vm_that_outlived_the_agent_is_a_second_version_until_the_failover_is_cancel
 }
 
 #[test]
+fn a_vm_that_ran_while_its_agent_was_down_is_a_second_version_after_a_reboot() {
+    tell(1, |seed| async move {
+        live(two_sites(seed, ONE_HOST), async |history| {
+            history.world.kill_agent(0).await;
+            history.pass(A_WHILE).await;
+            history.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
+            history.pass(A_WHILE).await;
+            history.world.power_off(&[0]).await;
+            history.pass(A_WHILE).await;
+            history.repair_all().await;
+            let answer = history.type_at(history.world.agents_of(1)[0], "site failback --yes", false).await;
+            assert_eq!(answer.failure()["code"], "second_version", "{answer:?}");
+            // The database has started with its host, so its images no longer show when it stopped.
+            let plan = history.expect(1, "site failback db --dry-run", 0).await;
+            assert!(plan.contains("db: the version at home.example.com has run for at least"), "{plan}");
+        })
+        .await
+    });
+}
+
+#[test]
 fn an_old_copy_needs_a_choice_only_after_it_has_run_for_a_day() {
     const DAY: Duration = Duration::from_secs(150);
     tell(1, |seed| async move {
