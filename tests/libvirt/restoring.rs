@@ -220,3 +220,33 @@ fn the_definition_on_another_host_follows_a_restore_into_a_new_image() {
         });
     }
 }
+
+#[test]
+fn a_vm_that_starts_from_a_replaced_image_is_not_replicated() {
+    let Some(site) = site("a start from a replaced image", &["p1", "p2", "p3", "r1"]) else { return };
+    let ([home, other, ..], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("four hosts") };
+    let (p1, p2) = (p.first(), p.node("p2"));
+    let machine = Machine::running(&site, home, MAIL, &["vda"]);
+    let image = machine.folder.join("vda.qcow2");
+    replicated(&r, &p);
+    let outdated = Machine::at(&site, other, MAIL);
+    outdated.define(&[Disk::of("vda", &image)], "");
+    let line = format!("vm restore {MAIL} --point {} --yes", p1.cli(["point", "create", MAIL])["point"]);
+    p2.end_agent();
+    home.virsh(&["destroy", MAIL]);
+    std::fs::remove_file(&image).unwrap();
+    eventually(LONG, "the VM to be off", || p1.cli(["vm", "show", MAIL])["vm_state"] != "running");
+    let answer = p1.call_within(LONG, line.split(' '));
+    assert_eq!(answer.code, Some(0), "{answer}");
+
+    outdated.image("vda", "256M");
+    outdated.start();
+    p2.start();
+    p2.wait_ready();
+    let is_on_hold = || p1.cli(["vm", "show", MAIL]).to_string().contains("the VM uses another image on p2");
+    eventually(LONG, "replication to wait", is_on_hold);
+    other.virsh(&["destroy", MAIL]);
+    eventually(LONG, "the new image", || other.virsh(&["dumpxml", MAIL]).contains("mail-vda.qcow2"));
+    outdated.start();
+    eventually(LONG, "replication to continue", || !is_on_hold());
+}

@@ -23,6 +23,7 @@ pub mod peers;
 pub mod placements;
 pub mod propose;
 pub mod quarantines;
+pub(crate) mod replaced_images;
 pub(crate) mod rewind;
 pub mod rollback_gate;
 pub mod rpc;

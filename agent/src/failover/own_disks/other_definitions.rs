@@ -2,7 +2,7 @@
 //!
 //! A definition that kept the replaced image would start the VM without the writes since the restore, and the replica
 //! would follow it. The new image is committed, so a host that is down updates its definition when it returns. A host
-//! that cannot reach the image is then unable to start the VM.
+//! that cannot reach the image is then unable to start the VM. If the VM starts there first, its replication waits.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::failover::own_disks::OwnImages;
+use crate::node::replaced_images::{are_disks_chosen, missed_image};
 use crate::node::vm_locations;
 use crate::node::workers::Wake;
 
@@ -75,7 +76,10 @@ impl OwnImages {
             return;
         }
         for (vm, _) in images_to_follow(&self.node.state(), self.node.me) {
-            self.tasks.spawn_upkeep(self, vm, |this| async move { this.follow_new_images(vm).await });
+            let is_running = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
+            if !is_running || missed_image(&self.node, vm).is_none() {
+                self.tasks.spawn_upkeep(self, vm, |this| async move { this.follow_new_images(vm).await });
+            }
         }
     }
 
@@ -88,32 +92,40 @@ impl OwnImages {
             let format = if new.raw { ImageFormat::Raw } else { ImageFormat::Qcow2 };
             // A definition does not include the size.
             let image = Image { target: new.target.clone(), path: PathBuf::from(&new.path), format, bytes: 0 };
-            self.update_definition(vm, &image).await?;
+            if !self.update_definition(vm, &image).await? {
+                continue;
+            }
             let change = SiteChange::ImageFollowed(Form, self.node.me, vm, new);
             self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
         }
         Ok(())
     }
 
-    /// Points this host's definition of `vm`, if it has one, to `image`, and records what happened.
-    async fn update_definition(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
+    /// Points this host's definition of `vm`, if it has one, to `image`, and records what happened. Returns false
+    /// if that must wait until the VM has stopped.
+    async fn update_definition(&self, vm: VmId, image: &Image) -> Result<bool, Refusal> {
         let service = self.node.vms.service()?;
         let reports = service.list_vm(vm).await?;
         let outdated = reports.iter().find(|report| report.role == VmRole::Primary && !uses_image(report, image));
-        let Some(report) = outdated else { return Ok(()) };
+        let Some(report) = outdated else { return Ok(true) };
+        let (state, is_running) = (self.node.state(), report.state == VmState::Running);
+        let is_chosen = are_disks_chosen(&self.node, &state, vm);
+        if is_running && !is_chosen && state.primaries.contains(&vm) {
+            return Ok(false);
+        }
         let (name, host, target, path) = (&report.vm.name, &self.node.name, &image.target, image.path.display());
         let restored = format!("a restore gave disk {target} of {name} the new image {path}");
-        let event = if report.state == VmState::Running {
-            // Only a person can tell which image has the data that counts, so the definition stays as it is.
+        let event = if is_running || is_chosen {
+            // A person has chosen this image, or nothing would have warned them of a switch, so the definition stays.
             let message = format!(
-                "{restored}, but the VM is running on {host} from another image; unless that is intended, shut the VM \
-                 down, and correct the path with `virsh edit {vm}` on {host}"
+                "{restored}, but the VM uses another image on {host}; give it the same path on every host, with \
+                 `virsh edit {vm}`"
             );
             Happening::critical("replaced_image_runs", message)
         } else {
             match self.tasks.call_service("update a VM's definition", service.replace_image(vm, image)).await {
                 // This definition does not have the disk.
-                Err(why) if why.class == Class::NotFound => return Ok(()),
+                Err(why) if why.class == Class::NotFound => return Ok(true),
                 replaced => replaced?,
             }
             let message = format!(
@@ -123,6 +135,6 @@ impl OwnImages {
             Happening::warning("definition_updated", message)
         };
         self.node.events.record(event.vm(vm).node(host));
-        Ok(())
+        Ok(true)
     }
 }

@@ -11,6 +11,7 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use crate::codes;
 use crate::node::blocking::blocking;
+use crate::node::replaced_images::missed_image;
 use crate::send::source::SourceReader;
 use crate::send::spool::Spool;
 use crate::send::spool::backlog::Backlog;
@@ -41,9 +42,22 @@ fn are_older_than(images: &[Image], time: UnixMillis) -> bool {
 }
 
 impl SourceReader {
-    /// Returns the cached error from [`Self::reject_outdated_disks`], unless the VM has run since.
+    /// Fails if a restore has replaced one of the VM's images, or with the cached error from
+    /// [`Self::reject_outdated_disks`], unless the VM has run since.
     pub(crate) fn ensure_not_known_outdated(&self) -> Result<(), Refusal> {
-        let run = self.node.vms.vm(self.primary.vm.id).map(|report| report.run);
+        let (vm, host) = (self.primary.vm.id, &self.node.name);
+        if let Some(new) = missed_image(&self.node, vm) {
+            let message = format!(
+                "replication is on hold because a restore gave disk {} the new image {}, but the VM uses another image \
+                 on {host}",
+                new.target, new.path
+            );
+            return Err(Refusal::new(Class::Refused, codes::OLDER_DISKS, message).field("vm").remedy(format!(
+                "shut the VM down on {host}, and start it again once `virsh domblklist {vm}` shows the new image; or, \
+                 to overwrite the replica with the image in use, run `landfall vm resync {vm}`"
+            )));
+        }
+        let run = self.node.vms.vm(vm).map(|report| report.run);
         match &self.outdated {
             Some(outdated) if Some(outdated.run) == run => Err(outdated.refusal.clone()),
             _ => Ok(()),

@@ -1,0 +1,30 @@
+//! Notices that this host's definition of a VM still has an image that a restore on another host has replaced.
+
+use landfall_proto::id::VmId;
+use landfall_proto::model::LaunchImage;
+use landfall_store::State;
+use landfall_store::internal::images_to_follow;
+
+use super::Node;
+
+/// Returns true if a person has chosen this host's disks of `vm`, with a resync since the host became its sender.
+pub fn are_disks_chosen(node: &Node, state: &State, vm: VmId) -> bool {
+    let primary = state.primaries.get(&vm).filter(|primary| primary.sender == Some(node.me));
+    primary.is_some_and(|primary| primary.resync > Some(primary.sender_epoch.0))
+}
+
+/// Returns the new image that the replicated `vm` should use on this host but does not, unless a person has accepted that.
+pub fn missed_image(node: &Node, vm: VmId) -> Option<LaunchImage> {
+    let state = node.state();
+    if !state.primaries.contains(&vm) || are_disks_chosen(node, &state, vm) {
+        return None;
+    }
+    let (_, new) = images_to_follow(&state, node.me).into_iter().find(|(other, new)| {
+        let is_replaced = |path: &std::path::Path| path.as_os_str() != new.path.as_str();
+        *other == vm
+            && node.vms.vm(vm).is_some_and(|report| {
+                report.images.iter().any(|image| image.target == new.target && is_replaced(&image.path))
+            })
+    })?;
+    Some(new)
+}
