@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::commands::date;
 use super::stories::A_WHILE;
 use super::watching::{points_in, read_point};
-use super::world::{INTERVAL, MINUTE, SiteShape};
+use super::world::{INTERVAL, MINUTE, SiteShape, cap};
 use super::{History, live};
 use crate::disk::DiskCopy;
 use crate::hypervisor::Domain;
@@ -349,4 +349,35 @@ fn a_resync_accepts_the_restored_disks_and_keeps_the_newer_data() {
             .await
         },
     );
+}
+
+#[test]
+fn a_failover_does_not_start_from_the_undo_point_of_a_restored_host() {
+    let name = "sites::restored_hosts::a_failover_does_not_start_from_the_undo_point_of_a_restored_host";
+    each_seed(name, 1, |seed| async move {
+        live(sites(seed, 1), async |history| {
+            let backup = history.back_up();
+            history.pass(A_WHILE).await;
+            let newer = history.restore_and_wait(backup).await;
+            history.hypervisors().hosts[HOST].holds_shutdowns = true;
+            history.expect(HOME, &format!("vm restore db --point {} --yes --no-wait", newer[0].0), 0).await;
+            history.pass(INTERVAL).await;
+            assert!(history.newest_states()[0].0 > newer[0].0, "the restore has not sent its undo point");
+            history.world.power_off(&[HOST]).await;
+            history.pass(A_WHILE).await;
+
+            // A cancelled failover lists the undo point again.
+            for command in [None, Some("site cancel --yes")] {
+                if let Some(command) = command {
+                    history.expect(AWAY, command, 0).await;
+                    history.pass(INTERVAL).await;
+                }
+                let plan = history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
+                assert!(plan.contains("went back in time"), "{plan}");
+                let promotion = history.world.state(AWAY).unwrap().promotions.get(&history.id(0)).cloned();
+                assert_eq!(promotion.unwrap().point.sequence, newer[0].0);
+            }
+        })
+        .await
+    });
 }

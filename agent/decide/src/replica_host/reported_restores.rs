@@ -1,24 +1,36 @@
 //! Uses what the primary site has reported of a restore, as long as no recovery point has the restore's result.
 //!
-//! Until then, the newest point holds the state that the restore replaced, which may be the work of ransomware.
+//! Until then, the newest point holds the state that the restore replaced, which may be the work of ransomware. If the
+//! VM's host has gone back in time, the restore's undo points hold its outdated disks, even if the restore never writes.
 
-use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::ReportedRestore;
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::{BehindReport, ReportedRestore};
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::model::{Label, PointName};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{is_relisting, pinned_points, reported_restore, restore_pins};
+use landfall_store::internal::{behind_report, is_relisting, pinned_points, reported_restore, restore_pins};
 
 use super::arrival_times::point_name;
 use crate::codes;
 
+/// Returns true if a cancelled failover has listed the primary's last point again, as number `sequence`.
+fn is_forked_back(state: &State, vm: VmId, sequence: u64) -> bool {
+    state.fork_of(vm).is_some_and(|fork| fork.number == sequence && fork.run.is_none() && !is_relisting(&fork))
+}
+
+/// Returns the primary's report that `vm` is behind its replica, unless `points` show that the wait has ended.
+pub fn current_behind_report(state: &State, vm: VmId, points: &[Point]) -> Option<BehindReport> {
+    let (report, newest) = behind_report(state, vm).zip(points.last())?;
+    let is_copy = |point: &Point| point.sequence <= report.newest && point.root == newest.root;
+    let is_covered =
+        newest.sequence <= report.newest || (is_forked_back(state, vm, newest.sequence) && points.iter().any(is_copy));
+    (is_covered && !state.vm(vm).is_failed_over()).then_some(report)
+}
+
 /// Returns the restore of `vm` that replaces the state in `point`, if any.
 fn restore_replacing(state: &State, vm: VmId, point: PointName) -> Option<ReportedRestore> {
-    // A cancelled failover lists the primary's last point again under a new number.
-    let is_forked_back = state
-        .fork_of(vm)
-        .is_some_and(|fork| fork.number == point.sequence && fork.run.is_none() && !is_relisting(&fork));
+    let is_forked_back = is_forked_back(state, vm, point.sequence);
     reported_restore(state, vm)
         .filter(|restore| restore.replaced == point || (is_forked_back && restore.replaced.root == point.root))
 }
@@ -31,23 +43,46 @@ fn has_all_disks(state: &State, vm: VmId, restore: &ReportedRestore) -> bool {
     })
 }
 
-/// Returns the point from which `vm` starts in place of the newest of `points`: the target of a restore that had
-/// finished by `before`. Never leaves out a disk to do so.
-pub fn restored_point<'a>(
+/// Returns the point from which `vm` starts in place of the newest of `points`, if that holds an outdated state.
+pub fn preferred_point<'a>(
     state: &State,
     vm: VmId,
     points: &'a [Point],
     before: Option<UnixMillis>,
 ) -> Option<&'a Point> {
+    restored_point(state, vm, points, before).or_else(|| newer_data(state, vm, points, before))
+}
+
+/// Returns the point with the VM's newest data, if the later `points` have the disks of a host that went back in time.
+fn newer_data<'a>(state: &State, vm: VmId, points: &'a [Point], before: Option<UnixMillis>) -> Option<&'a Point> {
+    let report = current_behind_report(state, vm, points).filter(|_| before.is_none() && !state.vm(vm).is_pinned())?;
+    let (_, earlier) = points.split_last()?;
+    earlier.iter().find(|point| point.sequence == report.point && point.state == PointState::Listed)
+}
+
+/// Returns the target of a restore that had finished by `before`. Never leaves out a disk to do so.
+fn restored_point<'a>(state: &State, vm: VmId, points: &'a [Point], before: Option<UnixMillis>) -> Option<&'a Point> {
     let restore = restore_replacing(state, vm, point_name(points.last()?))?;
     let has_finished = restore.finished_at.is_some_and(|at| before.is_none_or(|before| at <= before));
     let target = points.iter().find(|point| point_name(point) == restore.target && point.state == PointState::Listed);
     target.filter(|_| has_finished && !state.vm(vm).is_pinned() && has_all_disks(state, vm, &restore))
 }
 
-/// Returns what a plan must say if it starts `vm` from `point`, and a restore has replaced or chosen that point.
+/// Returns what a plan must say if it starts `vm` from `point`, and a restore has added, replaced or chosen that point.
 pub fn start_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
     let site = &state.replicas.get(&vm)?.primary;
+    let behind = behind_report(state, vm).filter(|report| report.point < report.newest);
+    let behind = behind.filter(|report| (report.point..=report.newest).contains(&point.sequence));
+    restore_note(state, vm, site, point).or(behind.map(|report| {
+        format!(
+            "the VM's host at {site} went back in time; recovery point {} has the newer data, and the points after it \
+             have that host's older disks",
+            report.point
+        )
+    }))
+}
+
+fn restore_note(state: &State, vm: VmId, site: &Fqdn, point: PointName) -> Option<String> {
     let Some(restore) = restore_replacing(state, vm, point) else {
         let restore = reported_restore(state, vm).filter(|restore| restore.target == point)?;
         return restore.finished_at.map(|_| {

@@ -4,10 +4,11 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::control::Point;
 use landfall_proto::model::Replica;
 use landfall_store::State;
-use landfall_store::internal::{behind_report, exclusions};
+use landfall_store::internal::exclusions;
 
 use super::reason::{Reasons, Verdict};
 use crate::codes;
+use crate::replica_host::reported_restores::current_behind_report;
 use crate::send::behind;
 
 /// Adds a warning for each disk of the primary `vm` that is replicated although it has the name of an excluded disk.
@@ -24,11 +25,10 @@ pub fn with_reused_names(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
     reasons.into_verdict(verdict.state)
 }
 
-/// Adds the primary site's report that it is behind `replica`, unless that has received another point since.
+/// Adds the primary site's report that it is behind `replica`, unless the wait has ended.
 pub fn with_behind_report(state: &State, replica: &Replica, points: &[Point], verdict: Verdict) -> Verdict {
     let vm = replica.vm.id;
-    let newest = points.last().map(|point| point.sequence).filter(|_| !state.vm(vm).is_failed_over());
-    let Some(report) = behind_report(state, vm).filter(|report| Some(report.newest) == newest) else { return verdict };
+    let Some(report) = current_behind_report(state, vm, points) else { return verdict };
     let mut reasons = Reasons::new(vm);
     let message = format!(
         "replication waits, because the VM's host at {} is older than the replica, which has newer data in recovery \

@@ -51,7 +51,7 @@ impl Transport {
                 return spool.record_listed_points(listed).await;
             }
             self.retain_replaced(newer, listed).await?;
-            self.report_behind(None).await;
+            self.report_behind(None).await?;
         }
         // Record the points first. With the new term but without them, a migration would look like a rollback.
         spool.record_listed_points(listed).await?;
@@ -61,21 +61,22 @@ impl Transport {
     /// Fails unless a restore needs the VM's present state as its undo point.
     async fn wait_for_restore(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
         let vm = self.primary.vm.id;
-        match target_awaiting_undo(&self.node.state(), vm) {
-            // The restore has pinned its target. The label outlasts it, for any disk that the VM no longer has.
-            Some(target) if target == newer => {
-                if is_newest(newer, listed) {
-                    _ = self.retain_replaced(newer, listed).await;
-                }
-                Ok(())
-            }
-            Some(_) => self.retain_replaced(newer, listed).await,
-            None => {
-                let newest = listed.last().map_or(0, |point| point.sequence);
-                self.report_behind(Some(BehindReport { point: newer.sequence, newest })).await;
-                Err(behind::waiting_error(vm, self.node.name.as_str(), newer.sequence))
-            }
+        let newest = listed.last().map_or(0, |point| point.sequence);
+        let Some(target) = target_awaiting_undo(&self.node.state(), vm) else {
+            // Each attempt repeats the report, and the wait is the error that matters.
+            _ = self.report_behind(Some(BehindReport { point: newer.sequence, newest })).await;
+            return Err(behind::waiting_error(vm, self.node.name.as_str(), newer.sequence));
+        };
+        // Each session sends at most one point. A failover must not take that one for the VM's newest data.
+        self.report_behind(Some(BehindReport { point: newer.sequence, newest: newest + 1 })).await?;
+        if target != newer {
+            return self.retain_replaced(newer, listed).await;
         }
+        // The restore has pinned its target. The label outlasts it, for any disk that the VM no longer has.
+        if is_newest(newer, listed) {
+            _ = self.retain_replaced(newer, listed).await;
+        }
+        Ok(())
     }
 
     /// Has the replica site retain the `newer` point for a week, before the VM's older disks displace it.
@@ -96,13 +97,11 @@ impl Transport {
         rewind::ask_replica_site(&self.node, &self.primary, request).await.map(drop)
     }
 
-    /// Tells the replica site, so that it alerts too. Each attempt repeats this, so a failure is only logged.
-    async fn report_behind(&self, report: Option<BehindReport>) {
-        if self.destination.level(&self.node.state()) >= feature::BEHIND_REPORTS
-            && let Err(refusal) =
-                rewind::ask_replica_site(&self.node, &self.primary, RewindRequest::Behind(Form, report)).await
-        {
-            tracing::info!(vm = %self.primary.vm.name, %refusal, "cannot tell the replica site whether replication waits");
+    /// Tells the replica site, so that it alerts too and knows which point has the newest data.
+    async fn report_behind(&self, report: Option<BehindReport>) -> Result<(), Refusal> {
+        if self.destination.level(&self.node.state()) < feature::BEHIND_REPORTS {
+            return Ok(());
         }
+        rewind::ask_replica_site(&self.node, &self.primary, RewindRequest::Behind(Form, report)).await.map(drop)
     }
 }

@@ -108,7 +108,7 @@ pub(in crate::site) async fn find_point(
 ) -> Result<Option<Point>, Refusal> {
     let before = before.filter(|_| !planted::is(Bug::BeforeIgnored));
     let (vm, mut points) = (replica.vm.id, fetch_points(context, state, replica).await?);
-    let restored = reported_restores::restored_point(state, vm, &points, before);
+    let restored = reported_restores::preferred_point(state, vm, &points, before);
     if let Some(restored) = restored.filter(|point| up_to.is_none_or(|up_to| point.sequence <= up_to)) {
         return Ok(Some(restored.clone()));
     }

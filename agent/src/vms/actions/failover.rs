@@ -21,7 +21,7 @@ use super::readable_points::readable_report;
 use super::{branches, network, planned};
 use crate::codes;
 use crate::decide::replica_host::arrival_times::point_name;
-use crate::decide::replica_host::reported_restores::{restored_point, start_note};
+use crate::decide::replica_host::reported_restores::{preferred_point, start_note};
 use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, newest_reachable, resolve};
@@ -302,7 +302,7 @@ async fn prepare_replica(
     }
     match readable_report(context, state, replica).await {
         Ok(holder) => {
-            let restored = restored_point(state, vm, &holder.points, None);
+            let restored = preferred_point(state, vm, &holder.points, None);
             let chosen = match request.point {
                 Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
                 None => restored.or(newest_reachable(&holder.points)),

@@ -6,10 +6,10 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_store::State;
-use landfall_store::internal::reported_restore;
+use landfall_store::internal::{behind_report, reported_restore};
 use tokio::time::timeout;
 
-use crate::decide::replica_host::reported_restores::restored_point;
+use crate::decide::replica_host::reported_restores::preferred_point;
 use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
@@ -44,7 +44,8 @@ pub(crate) async fn pin_newest_point(
 
 /// Returns true if `vm` starts from the target of a restore by default, instead of from its newest point.
 async fn is_restored(context: &AgentContext, state: &State, vm: VmId) -> bool {
-    let Some(replica) = state.replicas.get(&vm).filter(|_| reported_restore(state, vm).is_some()) else { return false };
+    let is_reported = reported_restore(state, vm).is_some() || behind_report(state, vm).is_some();
+    let Some(replica) = state.replicas.get(&vm).filter(|_| is_reported) else { return false };
     let report = release::holder_report(context, state, replica).await;
-    report.is_ok_and(|holder| restored_point(state, vm, &holder.points, None).is_some())
+    report.is_ok_and(|holder| preferred_point(state, vm, &holder.points, None).is_some())
 }
