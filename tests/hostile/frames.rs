@@ -12,7 +12,7 @@ use crate::{SOON, cluster};
 const FRAMES: [(&[u8], &str, &str); 4] = [
     (&[0xff, 0xff, 0xff, 0xff], "a frame of 4294967295 bytes is longer than the ", "length"),
     (&[0, 0, 0, 0], "the message is empty", "length"),
-    (&[0, 0, 0, 3, 9, 1, b'x'], "the message has format level 9, but this agent only reads up to level ", "format"),
+    (&[0, 0, 0, 3, 99, 1, b'x'], "the message has format level 99, but this agent only reads up to level ", "format"),
     (&[0, 0, 0, 10, 1, 253, 0, 0, 0, 0, 0, 0, 1, 0], "the message is malformed: ", "message"),
 ];
 

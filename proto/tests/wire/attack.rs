@@ -301,7 +301,7 @@ async fn bad_frames_cost_the_connection_and_nothing_else() {
         (&[0xff, 0xff, 0xff, 0xff], "a frame of 4294967295 bytes is longer than the "),
         (&[0, 1, 0x40, 1, 0], "a frame of 81921 bytes is longer than the 81920 allowed here"),
         (&[0, 0, 0, 0], "the message is empty"),
-        (&[0, 0, 0, 3, 9, 1, b'x'], "the message has format level 9, but this agent only reads up to level "),
+        (&[0, 0, 0, 3, 99, 1, b'x'], "the message has format level 99, but this agent only reads up to level "),
         (&[0, 0, 0, 10, 1, 253, 0, 0, 0, 0, 0, 0, 1, 0], "the message is malformed: "),
     ];
     for (frame, told) in frames {
