@@ -1,6 +1,6 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
-pub use crate::state::behind::behind_report;
+pub use crate::state::behind::{behind_report, ordered_resync};
 pub use crate::state::consent::has_consent;
 pub use crate::state::disks::append_excluded_disks;
 pub use crate::state::downtime::downtime_seconds;
@@ -10,7 +10,7 @@ pub use crate::state::new_images::images_to_follow;
 pub use crate::state::restore::check_restore;
 pub use crate::state::restore_targets::{is_relisting, pinned_points, reported_restore, restore_pins};
 pub use crate::state::run_options::{choices_of, committed_choices, with_force};
-pub use crate::state::second_version::{divergence, diverging_failover, second_version};
+pub use crate::state::second_version::{divergence, diverging_failover, failed_over_at, second_version};
 pub use crate::state::takeover::{
     awaits_choice, choice_remedy, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home,
     takeover_here, takeovers,

@@ -1,14 +1,23 @@
-//! The replica site's record that a primary has gone back in time. It only raises an alert: the sender does the waiting.
+//! The replica site's record that a primary has gone back in time. The sender does the waiting.
 
-use landfall_proto::Refusal;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{Position, VmId};
 use landfall_proto::internal::BehindReport;
+use landfall_proto::{Refusal, feature};
 
 use super::State;
 
 /// Returns the primary's last report that the disks of `vm` are older than its replica.
 pub fn behind_report(state: &State, vm: VmId) -> Option<BehindReport> {
     state.site.behind.get(&vm).copied()
+}
+
+/// Returns the last resync of the primary `vm` that an operator has requested. The end of a split brain requests one too,
+/// which older levels cannot tell apart.
+pub fn ordered_resync(state: &State, vm: VmId) -> Option<Position> {
+    match state.level >= feature::BEHIND_REPORTS {
+        true => state.site.ordered_resyncs.get(&vm).copied(),
+        false => state.primaries.get(&vm)?.resync,
+    }
 }
 
 impl State {

@@ -2,7 +2,7 @@
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, Outcome};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
@@ -119,6 +119,9 @@ impl State {
     /// Requests a resync before the next change set is sent.
     pub(super) fn request_resync(&mut self, entry: Entry, vm: VmId) -> Answer {
         self.edit_sending(vm)?.resync = Some(entry.position);
+        if self.level >= feature::BEHIND_REPORTS {
+            self.site.ordered_resyncs.put(vm, entry.position);
+        }
         Ok(Outcome::Done)
     }
 }

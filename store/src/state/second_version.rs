@@ -4,7 +4,7 @@
 //! The site that the VM left judges that from the records of its hosts, and the other site copies the verdict. It blocks
 //! only what would replace that version, until an operator has chosen one.
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{Divergence, SecondVersion};
 use landfall_proto::model::{PromotionId, Side};
 
@@ -28,6 +28,12 @@ pub fn divergence(state: &State, vm: VmId) -> Option<Divergence> {
         // The other site may have failed the VM over again. That does not undo what the VM has done here.
         false => state.rivals.contains(&vm).then_some(Divergence { id, failed_over_at: None, ..row }),
     }
+}
+
+/// Returns when another site failed `vm` over, by this site's clock, even after this site has given its version up.
+pub fn failed_over_at(state: &State, vm: VmId) -> Option<UnixMillis> {
+    let rival = state.rivals.get(&vm)?;
+    state.site.diverged.get(&vm).filter(|row| row.id == rival.id)?.failed_over_at
 }
 
 /// Returns why the version of `vm` that a failover left behind may be in production, until that version is given up.

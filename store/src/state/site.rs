@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
+use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, Position, UnixMillis, VmId, VmName};
 use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, ReportedRestore, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
@@ -138,6 +138,8 @@ site_tables! {
     52, level 9: pub(super) behind: Table<VmId, BehindReport>,
     /// The latest restore of each replica's VM, until the primary site has replicated its result.
     53, level 9: pub(super) reported_restores: Table<VmId, ReportedRestore>,
+    /// The last resync of each VM that an operator has requested.
+    54, level 9: pub(super) ordered_resyncs: Table<VmId, Position>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -191,6 +193,7 @@ impl SiteState {
         self.stuck.take(&vm);
         self.exclusions.take(&vm);
         self.behind.take(&vm);
+        self.ordered_resyncs.take(&vm);
         self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);

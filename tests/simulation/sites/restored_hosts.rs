@@ -372,10 +372,38 @@ fn a_failover_does_not_start_from_the_undo_point_of_a_restored_host() {
                     history.expect(AWAY, command, 0).await;
                     history.pass(INTERVAL).await;
                 }
-                let plan = history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
+                let plan = history.expect(AWAY, &format!("site failover {} --dry-run", cap(HOME)), 0).await;
                 assert!(plan.contains("went back in time"), "{plan}");
+                history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
                 let promotion = history.world.state(AWAY).unwrap().promotions.get(&history.id(0)).cloned();
                 assert_eq!(promotion.unwrap().point.sequence, newer[0].0);
+            }
+        })
+        .await
+    });
+}
+
+#[test]
+fn no_failover_ends_the_wait_without_a_choice() {
+    each_seed("sites::restored_hosts::no_failover_ends_the_wait_without_a_choice", 1, |seed| async move {
+        live(sites(seed, 1), async |history| {
+            let backup = history.back_up();
+            history.pass(A_WHILE).await;
+            let newer = history.restore_and_wait(backup).await;
+            let answer = history.type_at(HOST, "failover planned db --yes", false).await;
+            assert_eq!(answer.failure()["code"], "behind_replica", "{answer:?}");
+
+            history.world.power_off(&[HOST]).await;
+            history.pass(A_WHILE).await;
+            history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
+            history.repair(1, true).await;
+            history.pass(A_WHILE).await;
+            history.expect(AWAY, "site cancel --yes", 0).await;
+            history.pass(2 * A_WHILE).await;
+            for (vm, (point, disks)) in history.newest_states().into_iter().enumerate() {
+                assert!(disks == newer[vm].1, "the restored host replaces the newer data");
+                let remedy = history.remedy_for_wait(HOME, vm).await.unwrap_or_default();
+                assert!(remedy.contains(&format!("--point {point}`")), "{remedy}");
             }
         })
         .await

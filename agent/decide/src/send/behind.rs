@@ -56,6 +56,9 @@ pub fn newer_point(saved: &Continuity, now: SenderTerm, known: &Knowledge, liste
     let is_only_sender =
         (then.is_only_host && now.is_only_host) || (then.epoch == now.epoch && known.last_sequence > 0);
     if let Some(newer) = saved.newer {
+        // A cancelled failover lists the point again, and retention may then remove the original.
+        let copy = listed.iter().rfind(|point| point.root == newer.root && point.state == PointState::Listed);
+        let newer = copy.map_or(newer, point_name);
         return (is_only_sender || listed.last().is_none_or(|newest| newest.sequence <= newer.sequence))
             .then_some(newer);
     }
@@ -69,9 +72,10 @@ pub fn newer_point(saved: &Continuity, now: SenderTerm, known: &Knowledge, liste
 }
 
 /// Returns true if a resync was requested since the sender last knew all points. An earlier request may have come back
-/// with the backup, and chooses nothing.
-pub fn is_resync_chosen(saved: &Continuity, now: SenderTerm) -> bool {
-    saved.term.is_some_and(|then| now.resync > then.resync)
+/// with the backup, and chooses nothing. Once the sender waits, only the request that an operator has `ordered` counts.
+pub fn is_resync_chosen(saved: &Continuity, now: SenderTerm, ordered: Option<Position>) -> bool {
+    let requested = if saved.newer.is_some() { ordered } else { now.resync };
+    saved.term.is_some_and(|then| requested > then.resync)
 }
 
 /// Returns the command that takes the replica's newer data.
@@ -171,8 +175,11 @@ mod tests {
     #[test]
     fn only_a_new_resync_request_is_a_choice() {
         let requested = |index| SenderTerm { resync: Some(Position::new(0, index)), ..term(5, true) };
-        assert!(!is_resync_chosen(&since(requested(7)), requested(7)));
-        assert!(is_resync_chosen(&since(requested(7)), requested(9)));
-        assert!(is_resync_chosen(&since(term(5, true)), requested(7)));
+        assert!(!is_resync_chosen(&since(requested(7)), requested(7), None));
+        assert!(is_resync_chosen(&since(requested(7)), requested(9), None));
+        assert!(is_resync_chosen(&since(term(5, true)), requested(7), None));
+        let waiting = Continuity { newer: Some(point_name(&point(8, 8))), ..since(requested(7)) };
+        assert!(!is_resync_chosen(&waiting, requested(9), requested(7).resync), "a failover was cancelled");
+        assert!(is_resync_chosen(&waiting, requested(9), requested(9).resync));
     }
 }

@@ -11,7 +11,7 @@ use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{Label, PointName, RunStep};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
+use landfall_store::internal::{choices_of, ordered_resync};
 
 use super::Transport;
 use crate::decide::replica_host::arrival_times::point_name;
@@ -43,7 +43,7 @@ impl Transport {
         let term = SenderTerm { epoch: self.primary.sender_epoch, is_only_host, resync: self.primary.resync };
         let saved = spool.continuity;
         if let Some(newer) = behind::newer_point(&saved, term, &spool.knowledge(), listed) {
-            if !behind::is_resync_chosen(&saved, term) {
+            if !behind::is_resync_chosen(&saved, term, ordered_resync(&state, vm)) {
                 spool
                     .save_continuity(Continuity { term: saved.term.or(Some(term)), newer: Some(newer), ..saved })
                     .await?;

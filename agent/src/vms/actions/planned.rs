@@ -96,7 +96,9 @@ pub(crate) async fn check_source_host(
     let left_out = stats.as_ref().and_then(|stats| stats.reading.0.left_out.as_ref());
     blockers.extend(left_out.map(|reason| unsupported_disks::move_blocked_error(primary, reason)));
     match stats.and_then(|stats| stats.fault) {
-        Some(error) if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS].contains(&error.code.as_str()) => {
+        Some(error)
+            if [codes::TWO_DEFINITIONS, codes::OLDER_DISKS, codes::BEHIND_REPLICA].contains(&error.code.as_str()) =>
+        {
             blockers.push(error)
         }
         Some(error) => plan
