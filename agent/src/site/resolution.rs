@@ -33,10 +33,11 @@ impl Choice<'_> {
         (self.keep == Side::Here) == self.vm.rival.is_some()
     }
 
-    /// Returns true if that version is only an old copy. Keeping it would set production back.
+    /// Returns true if that version is reported to be an old copy. Keeping it would set production back.
     fn keeps_old_copy(&self, state: &State) -> bool {
         let is_chosen = self.vm.rival.is_some_and(|rival| rival.keep == Some(Side::Here));
-        self.undoes_failover() && !(is_chosen || self.comparison.second.is_some() || awaits_choice(state, self.vm.id))
+        let may_be_in_use = is_chosen || self.comparison.second.is_some() || awaits_choice(state, self.vm.id);
+        self.undoes_failover() && self.comparison.is_reported && !may_be_in_use
     }
 
     fn request(&self) -> FailoverRequest {
@@ -62,8 +63,10 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
         choices.extract_if(.., |choice| !is_listed && choice.keeps_old_copy(&state)).collect();
     if let Some(first) = old_copies.first() {
         let names: Vec<String> = old_copies.iter().map(|choice| choice.name.clone()).collect();
-        let message =
-            format!("{keep} has only an old copy of {}, which is kept only if you name it", summarize_names(&names));
+        let message = format!(
+            "as far as {keep} knows, it has only an old copy of {}, which is kept only if you name it",
+            summarize_names(&names)
+        );
         if choices.is_empty() {
             return Err(Refusal::new(Class::Refused, codes::NO_BRANCH, message).field("keep").remedy(format!(
                 "run `landfall site failback` to move the VMs there with their current data; to return to an old copy \
@@ -72,6 +75,11 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
             )));
         }
         result.warnings.push(message);
+    }
+    if choices.iter().any(|choice| choice.undoes_failover() && !choice.comparison.is_reported) {
+        result.warnings.push(format!(
+            "{keep} has not said whether its versions are in use; check with `landfall vm list` there that they run"
+        ));
     }
     let check = async |choice: &Choice<'_>| {
         let request = FailoverRequest { dry_run: true, ..choice.request() };
@@ -82,7 +90,10 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
     if !request.dry_run {
         confirm_site(&state, keep, request.name.as_deref(), request.yes)?;
         let apply = async |choice: &Choice<'_>| {
-            let request = FailoverRequest { wait_seconds: request.wait_seconds, ..choice.request() };
+            // The choice is committed here, and a site that is cut off follows it when it returns.
+            let is_reachable = choice.vm.peer().is_none_or(|peer| !context.monitor.is_cut_off(peer));
+            let wait_seconds = request.wait_seconds.filter(|_| is_reachable || choice.keep == Side::There);
+            let request = FailoverRequest { wait_seconds, ..choice.request() };
             let vm: VmSelector = choice.vm.id.to_string().parse()?;
             let answer = Box::pin(failover::run_action(context, &vm, request)).await;
             answer.map(drop).map_err(|why| choice.name_error(why))

@@ -15,11 +15,13 @@ use landfall_api::shapes::doctor::{self, Finding};
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
+use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::{Goal, Replica, SiteRun, StepOutcome};
+use landfall_proto::model::{Goal, Replica, Side, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::awaits_choice;
+use landfall_store::state::VmRecord;
 
 use crate::codes;
 use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
@@ -126,7 +128,9 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
     let guests = || state.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
     // These VMs run at their home site again, and only that site can start a failback.
     let has_returned = guests().any(|vm| vm.rival.is_some());
-    let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(|vm| vm.is_home && vm.rival.is_some());
+    let is_kept_here = |vm: &VmRecord<'_>| vm.rival.is_some_and(|rival| rival.keep == Some(Side::Here));
+    let has_left = |vm: VmRecord<'_>| vm.is_home && vm.rival.is_some() && !is_kept_here(&vm);
+    let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(has_left);
     let is_back = vms_failed_over_home(state, cap).next().is_some();
     let is_away =
         guests().next().is_some() || related().any(|vm| vm.lineage.is_some() && vm.is_home && vm.replica.is_some());
@@ -184,6 +188,17 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
         ),
         None => None,
     }
+}
+
+/// Withdraws the advice to fail back to a site while a failed-over VM of that site has a split-brain alert.
+pub fn withhold_disputed_failbacks(state: &State, vms: &[VmStatus], status: &mut SiteStatus) {
+    let has_alert = |vm: &&VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::BRANCHED);
+    let disputed = vms.iter().filter(has_alert).map(|vm| state.vm(vm.uuid)).filter(VmRecord::is_failed_over);
+    let sites: Vec<&Fqdn> = disputed.filter_map(|vm| vm.peer()).collect();
+    for peer in status.peers.iter_mut().filter(|peer| sites.contains(&&peer.cap)) {
+        peer.next.take_if(|step| step.action == SiteAction::Failback && step.need == Need::Due);
+    }
+    status.next = next_site_step(state, &status.peers, &status.unprotected);
 }
 
 /// Suggests running the command `failback` once the site `cap` is reachable again.

@@ -6,7 +6,7 @@ use landfall_proto::model::Side;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choice_remedy, divergence};
+use landfall_store::internal::{choice_remedy, failed_over_at};
 
 use crate::codes;
 use crate::replica_host::quota::format_size;
@@ -22,8 +22,9 @@ pub fn failover_time(state: &State, vm: VmId, now: UnixMillis) -> Option<Failove
     if let Some(promotion) = record.promotion {
         return Some(FailoverTime::At(promotion.started_at));
     }
-    record.primary.filter(|_| !record.is_released() && record.rival.is_none_or(|rival| !rival.yielded))?;
-    let reported = divergence(state, vm).and_then(|known| known.failed_over_at).map(FailoverTime::At);
+    let reported = failed_over_at(state, vm).map(FailoverTime::At);
+    let has_yielded = record.rival.is_some_and(|rival| rival.yielded);
+    record.primary.filter(|_| !record.is_released() && (!has_yielded || reported.is_some()))?;
     let noticed_at = record.rival.map_or(UnixMillis(now.0.saturating_sub(UNREPORTED_MILLIS)), |rival| rival.since);
     Some(reported.unwrap_or(FailoverTime::Before(noticed_at)))
 }
@@ -77,9 +78,14 @@ pub fn describe_activity(site: &Fqdn, activity: &VersionActivity) -> String {
         (false, false) => format!("has run for {duration} since the failover"),
         (false, true) => format!("has run for at least {duration} since the failover"),
     };
-    let written = match activity.written_bytes {
-        Some(bytes) if bytes < 1 << 20 => "has written less than 1 MiB, and ".to_owned(),
-        Some(bytes) => format!("has written about {}, and ", format_size(bytes)),
+    let amount = activity.written_bytes.map(|bytes| match bytes < 1 << 20 {
+        true => "less than 1 MiB".to_owned(),
+        false => format!("about {}", format_size(bytes)),
+    });
+    // The counters of a VM end with it, and its last sample is up to a minute older.
+    let written = match amount {
+        Some(amount) if activity.is_running => format!("has written {amount}, and "),
+        Some(amount) => format!("wrote {amount} before its last minute, and "),
         None => String::new(),
     };
     let power = if activity.is_running { "running" } else { "off" };
@@ -133,8 +139,8 @@ mod tests {
         let text = |hosts: &[Option<VersionActivity>]| describe_activity(&site, &sum_activities(hosts.iter().copied()));
         assert_eq!(
             text(&[Some(ran(90_000))]),
-            "the version at home.example.com has run for 1 min 30 s since the failover; it has written about 3.0 GiB, \
-             and is off now"
+            "the version at home.example.com has run for 1 min 30 s since the failover; it wrote about 3.0 GiB before \
+             its last minute, and is off now"
         );
         assert!(text(&[Some(ran(90_000)), None]).contains("at least 1 min 30 s"));
         assert!(text(&[Some(ran(0))]).ends_with("has not run since the failover"));

@@ -71,7 +71,7 @@ async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
 }
 
 async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
-    let (peer_obstacles, status, vms, low_space, notes) = tokio::join!(
+    let (peer_obstacles, mut status, vms, low_space, notes) = tokio::join!(
         peer_obstacles,
         status(context),
         Box::pin(list(context)),
@@ -79,6 +79,7 @@ async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Ou
         notes::collect(&context.node, None)
     );
     let state = context.node.state();
+    site::withhold_disputed_failbacks(&state, &vms, &mut status);
     let notes: Vec<_> = notes.into_iter().map(|(_, note)| note).collect();
     let inputs = readiness::ReadinessInputs {
         state: &state,

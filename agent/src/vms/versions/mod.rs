@@ -22,6 +22,7 @@ use landfall_store::internal::{divergence, diverging_failover, second_version};
 use tokio::time::Instant;
 
 use crate::codes;
+use crate::decide::failover::peer_vm::excerpt;
 use crate::decide::vms::versions::{describe_activity, failover_time, judge, second_version_error, sum_activities};
 use crate::failover::split_brain::divergence::is_active_branch;
 use crate::node::answers::unexpected_response_error;
@@ -45,6 +46,8 @@ pub(crate) struct Comparison {
     pub(crate) lines: Vec<String>,
     /// Set if the version that was left behind may be in production.
     pub(crate) second: Option<SecondVersion>,
+    /// Whether the site with that version has reported on it.
+    pub(crate) is_reported: bool,
     /// Set if the other site could be asked, but did not answer.
     pub(crate) error: Option<Refusal>,
 }
@@ -111,7 +114,7 @@ async fn assess(context: &AgentContext, vm: VmId) -> Option<(VersionActivity, Op
     let (node, state) = (&context.node, context.node.state());
     let activity = collect_activity(context, vm, failover_time(&state, vm, node.outside.clock.wall())?).await;
     let record = state.vm(vm);
-    if record.is_failed_over() || record.rival.is_some_and(|rival| rival.keep == Some(Side::There)) {
+    if record.is_failed_over() || record.rival.is_some_and(|rival| rival.yielded || rival.keep == Some(Side::There)) {
         return Some((activity, None));
     }
     let second = second_version(&state, vm).or(judge(&activity, node.config.testing.day_ms()));
@@ -230,11 +233,13 @@ pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> C
     if let Some(((activity, second), site)) = here.zip(state.cap()) {
         comparison.lines.push(describe_activity(site, &activity));
         comparison.second = second;
+        comparison.is_reported = has_left;
     }
     match there {
         Ok(SiteAnswer::Activity(_, activity, second)) => {
             comparison.lines.push(describe_activity(other, &activity));
             comparison.second = if has_left { comparison.second } else { second };
+            comparison.is_reported |= !has_left;
             if let Some(promotion) = record.promotion.filter(|_| record.peer() == Some(other)) {
                 comparison.error = copy_verdict(node, vm, promotion.id, second).await.err();
             }
@@ -246,7 +251,12 @@ pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> C
             comparison.error = Some(why).filter(Refusal::is_retryable);
         }
         // The other site has no version of this failover, or has given it up.
-        _ => {}
+        Err(why) if why.class == Class::NotFound => comparison.is_reported |= !has_left,
+        Err(why) => {
+            let reason = excerpt(&why);
+            comparison.lines.push(format!("what the version at {other} has done is unknown: {reason}"));
+        }
+        Ok(_) => {}
     }
     comparison
 }

@@ -80,6 +80,8 @@ fn the_second_site_that_fails_a_vm_over_raises_an_alert() {
                 rejected.extend(shown["health_details"].as_array().unwrap().iter().any(is_alert).then_some(site));
             }
             assert_eq!(rejected.len(), 1, "Home accepts one failover, and the other site reports a split brain");
+            let status = history.world.read(rejected[0], "status").await.to_string();
+            assert!(!status.contains("`landfall site failback` to protect"), "{status}");
             history.expect(rejected[0], "failover resolve db --keep there --yes --wait", 0).await;
             assert_eq!(history.host_of_db(), 3 - rejected[0]);
         })

@@ -66,6 +66,32 @@ fn a_failback_does_not_replace_production_that_never_stopped() {
 }
 
 #[test]
+fn home_can_be_kept_at_either_site_while_the_link_is_down() {
+    tell(1, |seed| async move {
+        live(two_sites(seed, ONE_HOST), async |history| {
+            history.fail_over_without_link().await;
+            history.repair_all().await;
+            history.cut_link(0, 1);
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("site resolve --keep {} --yes", cap(0)), 0).await;
+            let status = history.world.read(0, "status").await.to_string();
+            assert!(!status.contains("site failback") && !status.contains("site adopt"), "{status}");
+            history.repair_all().await;
+            history.end().await;
+
+            // This time, Home has had no chance to report its version.
+            history.fail_over_without_link().await;
+            let plan = history.expect(1, &format!("site resolve --keep {} --dry-run", cap(0)), 0).await;
+            assert!(plan.contains("has not said whether its versions are in use"), "{plan}");
+            history.expect(1, &format!("site resolve --keep {} --yes", cap(0)), 0).await;
+            history.end().await;
+            assert_eq!([DB, WEB].map(|vm| history.sites_running(vm)), [[0], [0]]);
+        })
+        .await
+    });
+}
+
+#[test]
 fn the_evidence_survives_a_shutdown_and_each_vm_can_be_kept_at_another_site() {
     tell(1, |seed| async move {
         live(two_sites(seed, ONE_HOST), async |history| {
@@ -82,6 +108,8 @@ fn the_evidence_survives_a_shutdown_and_each_vm_can_be_kept_at_another_site() {
             history.expect(1, &format!("site resolve --keep {} --yes", cap(1)), 0).await;
             history.pass(A_WHILE).await;
             history.expect(0, "vm start web", 0).await;
+            let plan = history.expect(1, "site failback --dry-run", 0).await;
+            assert!(plan.contains("kept running through the failover"), "the plan omits Home's version: {plan}");
             let plan = history.world.read(1, "site failback --dry-run").await;
             assert!(plan["vms"][0]["point"].is_u64(), "the failback does not use rounds: {plan}");
             assert!(plan["vms"][0]["loss_seconds"].is_u64(), "the plan says that nothing is lost: {plan}");
