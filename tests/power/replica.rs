@@ -159,6 +159,11 @@ fn check_leaf_hashes(store: &ReplicaStore, point: u64, content: &[Vec<u8>]) -> R
             return Err(format!("the leaf hashes of {} are wrong", disk.target));
         }
     }
+    // A rebuild reads the whole disk, which a power cut must not cause.
+    let mut names = std::fs::read_dir(store.folder()).unwrap().map(|entry| entry.unwrap().file_name());
+    if names.any(|name| name.to_string_lossy().contains(".rebuilt.")) {
+        return Err("its leaf hashes had to be rebuilt".to_owned());
+    }
     Ok(())
 }
 
