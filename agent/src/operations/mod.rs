@@ -335,7 +335,7 @@ impl Operations for Agent {
     }
 
     async fn failover(&self, vm: VmSelector, request: FailoverRequest) -> Result<FailoverAnswer, Refusal> {
-        failover::run_action(&self.context()?, &vm, request).await
+        Box::pin(failover::run_action(&self.context()?, &vm, request)).await
     }
 
     async fn failover_status(&self, vm: VmSelector) -> Result<FailoverStatus, Refusal> {

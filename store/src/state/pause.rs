@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_pause_ends_by_itself_only_at_the_latest_end_that_was_given() {
         let (mut bench, _) = Bench::ready();
-        bench.state.level = landfall_proto::feature::TIMED_PAUSES;
+        bench.state.level = feature::TIMED_PAUSES;
         enable(&mut bench, None).unwrap();
         let id = vm(2).id;
         let pause_for = |hours| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, hours * HOUR)));

@@ -7,7 +7,7 @@ use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, Re
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
     Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, LaunchImage, Moment, Outcome, PointName,
-    Primary, PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
+    Primary, Profile, PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
 use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
@@ -213,9 +213,7 @@ impl State {
             SiteChange::Protect(rule) => self.set_protection(rule.as_ref())?,
             SiteChange::Exempt(vm) => self.site.add_exemption(*vm),
             SiteChange::Boot(vm, boot) => self.change_boot(*vm, *boot)?,
-            SiteChange::Profile(vm, profile) => {
-                self.change_plan(*vm, |plan| plan.profile = profile.clone().bounded())?
-            }
+            SiteChange::Profile(vm, profile) => self.change_profile(*vm, profile)?,
             SiteChange::Plans(from, plans) => self.record_peer_plans(from, plans),
             SiteChange::Unprotected(from, names) => self.record_unprotected(from, names)?,
             SiteChange::Proofs(from, proofs) => self.record_drill_results(from, proofs),
@@ -250,9 +248,7 @@ impl State {
             SiteChange::Stuck(_, vm, true) if self.replicated(*vm).is_some() => self.site.stuck.put(*vm, ()),
             SiteChange::Stuck(_, vm, _) => _ = self.site.stuck.take(vm),
             SiteChange::Bar(_, by, vm, left_by, volumes) => self.bar_volumes((*by, *vm, *left_by), volumes)?,
-            SiteChange::Barred(_, member, vm, volumes, why) => {
-                self.record_bar_answer(*member, *vm, volumes, why.as_ref())
-            }
+            SiteChange::Barred(_, by, vm, volumes, why) => self.record_bar_answer(*by, *vm, volumes, why.as_ref()),
             SiteChange::Provenances(_, from, all) => all.iter().for_each(|report| self.record_provenance(from, report)),
             SiteChange::Unexempt(_, from, count) => self.site_mut_if_paired(from)?.unexempt.put(from.clone(), *count),
             SiteChange::HasRules(_, from, has) => self.site_mut_if_paired(from)?.has_rules.put(from.clone(), *has),
@@ -281,6 +277,10 @@ impl State {
             _ => return Err(Refusal::invalid("change", "", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
+    }
+
+    fn change_profile(&mut self, vm: VmId, profile: &Profile) -> Result<(), Refusal> {
+        self.change_plan(vm, |plan| plan.profile = profile.clone().bounded())
     }
 
     fn change_boot(&mut self, vm: VmId, boot: Boot) -> Result<(), Refusal> {

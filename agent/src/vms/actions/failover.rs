@@ -83,8 +83,8 @@ pub async fn run_action(
         }
         return Ok(FailoverAnswer::Plan(Box::new(plan)));
     }
-    match commit_action(context, id, &request, prepared, branch).await {
-        Ok(()) => Ok(FailoverAnswer::Status(Box::new(full_status(context, id).await))),
+    match Box::pin(commit_action(context, id, &request, prepared, branch)).await {
+        Ok(()) => Ok(FailoverAnswer::Status(Box::new(Box::pin(full_status(context, id)).await))),
         Err(refusal) => Err(with_next_step_remedy(context, id, request.action, refusal).await),
     }
 }

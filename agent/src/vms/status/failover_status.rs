@@ -31,7 +31,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Returns the failover status of a VM.
 pub async fn status(context: &AgentContext, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
     let id = resolve(&context.node, vm).await?;
-    Ok(full_status(context, id).await)
+    Ok(Box::pin(full_status(context, id)).await)
 }
 
 /// Like [`basic_status`], but adds the VM's phase, next step, verification progress and stored branches.
