@@ -235,8 +235,8 @@ mod tests {
         let mut bytes = encode(&7_u32).unwrap();
         bytes.push(0);
         assert_eq!(decode::<u32>(&bytes), Err(CodecError::LeftOver(1)));
-        bytes[0] = 9;
-        assert_eq!(decode::<u32>(&bytes), Err(CodecError::UnknownFormat(9)));
+        bytes[0] = 99;
+        assert_eq!(decode::<u32>(&bytes), Err(CodecError::UnknownFormat(99)));
         assert_eq!(decode::<u32>(&[]), Err(CodecError::Empty));
     }
 }
