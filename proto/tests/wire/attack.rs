@@ -135,9 +135,9 @@ async fn both_ends_of_a_refused_connection_report_why_and_what_helps() {
     let there = ["certificate", "names a site whose CA has not signed it", "`landfall cluster leave --force` here"];
     both_report(&Attacker::new(Some((&forged, &p1_key)), broker), victim, here, there).await;
 
-    let here = ["protocol", "'landfall-broker/9'", "upgrade the older one"];
+    let here = ["protocol", "'landfall-broker/99'", "upgrade the older one"];
     let there = ["protocol", "does not speak the protocol", "upgrade the older one"];
-    both_report(&Attacker::new(Some((&p1.leaf, &p1_key)), "landfall-broker/9"), victim, here, there).await;
+    both_report(&Attacker::new(Some((&p1.leaf, &p1_key)), "landfall-broker/99"), victim, here, there).await;
 
     // The member's id is in parentheses, which is for people.
     let removed = Attacker::new(Some((&gone.leaf, &gone_key)), broker);
@@ -188,7 +188,7 @@ async fn nobody_gets_in_without_a_certificate_that_counts() {
     Attacker::new(Some((&p1.leaf, &key)), Alpn::Broker.name()).is_turned_away_by_tls(&r1.control, 51).await;
     // no_application_protocol
     let p1_key = p1.control.identity().key().clone();
-    for alpn in ["landfall-broker/9", "h3", "landfall-data/1"] {
+    for alpn in ["landfall-broker/99", "h3", "landfall-data/1"] {
         Attacker::new(Some((&p1.leaf, &p1_key)), alpn).is_turned_away_by_tls(&r1.control, 120).await;
     }
     // A key that vouches for itself has no business outside of join.
