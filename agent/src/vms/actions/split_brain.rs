@@ -124,7 +124,7 @@ pub(crate) async fn prepare_resolve(
                         codes::KEPT_HERE | codes::OTHER_PROMOTION | codes::NO_PRIMARY | ONLY_FROM_AWAY
                     )
                 };
-                blockers.into_iter().find(is_fatal).map_or(Ok(()), Err)?;
+                blockers.into_iter().find(is_fatal).map_or(Ok(()), |why| Err(with_way_to_follow(state, vm, why)))?;
             }
             match keep {
                 Side::Here => {
@@ -144,6 +144,14 @@ pub(crate) async fn prepare_resolve(
     };
     plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
     Ok(())
+}
+
+/// If the other site has chosen its own version, says how to follow that choice. A suspect site cannot enforce it.
+fn with_way_to_follow(state: &State, vm: VmId, why: Refusal) -> Refusal {
+    match state.vm(vm).peer().filter(|_| why.code == codes::KEPT_HERE && state.is_recovered(vm)) {
+        Some(peer) => why.remedy(format!("to follow that choice, run `landfall site resolve --keep {peer} {vm}` here")),
+        None => why,
+    }
 }
 
 /// Fails if the other site suspects that this one is compromised, and would not give up its version. If that site is
