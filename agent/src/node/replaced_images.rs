@@ -3,14 +3,15 @@
 use landfall_proto::id::VmId;
 use landfall_proto::model::LaunchImage;
 use landfall_store::State;
-use landfall_store::internal::{images_to_follow, ordered_resync};
+use landfall_store::internal::images_to_follow;
 
 use super::Node;
+use crate::decide::send::disk_choice::is_resync_ordered;
 
 /// Returns true if a person has chosen this host's disks of `vm`, with a resync since the host became its sender.
 pub fn are_disks_chosen(node: &Node, state: &State, vm: VmId) -> bool {
     let primary = state.primaries.get(&vm).filter(|primary| primary.sender == Some(node.me));
-    primary.is_some_and(|primary| ordered_resync(state, vm) > Some(primary.sender_epoch.0))
+    primary.is_some_and(|primary| is_resync_ordered(state, primary))
 }
 
 /// Returns the new image that the replicated `vm` should use on this host but does not, unless a person has accepted that.

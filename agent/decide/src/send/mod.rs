@@ -3,6 +3,7 @@
 pub mod application;
 pub mod behind;
 pub mod cycle;
+pub mod disk_choice;
 pub mod disk_format;
 pub mod disk_size;
 pub mod exclusions;

@@ -10,6 +10,7 @@ use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
 use crate::codes;
+use crate::decide::send::disk_choice::is_resync_ordered;
 use crate::node::blocking::blocking;
 use crate::node::replaced_images::missed_image;
 use crate::send::source::SourceReader;
@@ -73,8 +74,7 @@ impl SourceReader {
         backlog: &Backlog,
     ) -> Result<Option<SuspectDisks>, Refusal> {
         // A sender that is behind gets here only for the undo point of a restore.
-        let is_confirmed = spool.continuity.newer.is_some()
-            || self.primary.resync.is_some_and(|position| position > self.primary.sender_epoch.0);
+        let is_confirmed = spool.continuity.newer.is_some() || is_resync_ordered(&self.node.state(), &self.primary);
         let Some(newest) = backlog.base.filter(|_| instant.may_be_outdated && !is_confirmed) else { return Ok(None) };
         let mut foreign_points = spool.record.told.iter().filter(|point| point.taken_at > self.primary.created_at);
         let point = foreign_points.find(|point| match newest.is_part() {

@@ -1,0 +1,37 @@
+//! Decides whether an operator has chosen the sending host's disks of a VM, although they may be outdated.
+
+use landfall_proto::model::Primary;
+use landfall_store::State;
+use landfall_store::internal::ordered_resync;
+
+/// Returns true if an operator has requested a resync since the host in `sending` became the VM's sender.
+///
+/// The automatic resync after a split brain does not count. That choice is between sites, not between hosts.
+pub fn is_resync_ordered(state: &State, sending: &Primary) -> bool {
+    let vm = sending.vm.id;
+    // A failed-over VM has no automatic resyncs.
+    let ordered = if state.primaries.contains(&vm) { ordered_resync(state, vm) } else { sending.resync };
+    ordered > Some(sending.sender_epoch.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_api::shapes::next::Action;
+    use landfall_proto::feature;
+    use landfall_proto::model::Command;
+
+    use super::*;
+    use crate::vms::two_sites_tests::{Sites, VM, commit};
+
+    #[test]
+    fn the_resync_that_ends_a_split_brain_does_not_choose_a_hosts_disks() {
+        let [mut home, _] = Sites::new().after(1, Action::Unplanned).after(0, Action::KeepHere).states;
+        home.level = feature::BEHIND_REPORTS;
+        let primary = home.primaries.get(&VM).unwrap();
+        assert!(primary.resync > Some(primary.sender_epoch.0), "no automatic resync was requested");
+        assert!(!is_resync_ordered(&home, primary));
+
+        commit(&mut home, Command::Resync(VM)).unwrap();
+        assert!(is_resync_ordered(&home, home.primaries.get(&VM).unwrap()));
+    }
+}
