@@ -43,6 +43,16 @@ impl Site {
         }
         store
     }
+
+    /// Creates a replica with a branch, and returns a copy of it in another folder.
+    fn with_branch_and_copy(&mut self) -> ReplicaStore {
+        let mut store = self.with_branch();
+        let there = self.folder.path().join("there");
+        fs::create_dir(&there).unwrap();
+        transferred(&mut store, &there.join("r")).finish().unwrap();
+        drop(store);
+        ReplicaStore::open(&there.join("r"), VM).unwrap()
+    }
 }
 
 #[test]
@@ -62,29 +72,25 @@ fn a_branch_keeps_its_point_over_a_restart_until_it_is_removed() {
     assert!(!list_names(&site.replica()).unwrap().iter().any(|name| name.contains(&RUN.to_string())));
 }
 
-/// Copies what `store` has to `target`, where a replica may be.
-fn copied(store: &mut ReplicaStore, target: &Path) {
+/// Transfers what `store` has to `target`, where a replica may be, and returns the unfinished import.
+fn transferred(store: &mut ReplicaStore, target: &Path) -> Import {
     let mut source = store.copy_source(false).unwrap();
     let mut import = Import::begin(target, VM, source.listing().clone()).unwrap();
     while let Some(step) = import.next_step() {
         let piece = source.read(&step.file, step.offset, step.length).unwrap();
         import.feed(&piece).unwrap();
     }
-    import.finish().unwrap();
+    import
 }
 
 #[test]
 fn a_copy_that_takes_the_place_of_the_replica_leaves_its_branches_beside_it() {
     let mut site = Site::new();
-    let mut store = site.with_branch();
-    let (here, there) = (site.replica(), site.folder.path().join("there"));
-    fs::create_dir(&there).unwrap();
-    copied(&mut store, &there.join("r"));
-    drop(store);
-    let mut elsewhere = ReplicaStore::open(&there.join("r"), VM).unwrap();
+    let mut elsewhere = site.with_branch_and_copy();
+    let here = site.replica();
     assert_eq!(elsewhere.branches(), [], "a branch is where it was made");
     // The replica comes back to where the branch is.
-    copied(&mut elsewhere, &here);
+    transferred(&mut elsewhere, &here).finish().unwrap();
     let mut store = ReplicaStore::open(&here, VM).unwrap();
     check_points(&store, &site.primary.history);
     assert_eq!((store.branches(), branches_in(&here).len()), (vec![RUN], 0), "beside it, and told of");
@@ -101,17 +107,9 @@ fn a_copy_that_takes_the_place_of_the_replica_leaves_its_branches_beside_it() {
 #[test]
 fn a_copy_does_not_replace_a_folder_whose_branches_cannot_be_listed() {
     let mut site = Site::new();
-    let mut store = site.with_branch();
-    let (here, there) = (site.replica(), site.folder.path().join("there"));
-    fs::create_dir(&there).unwrap();
-    copied(&mut store, &there.join("r"));
-    drop(store);
-    let mut elsewhere = ReplicaStore::open(&there.join("r"), VM).unwrap();
-    let mut source = elsewhere.copy_source(false).unwrap();
-    let mut import = Import::begin(&here, VM, source.listing().clone()).unwrap();
-    while let Some(step) = import.next_step() {
-        import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
-    }
+    let mut elsewhere = site.with_branch_and_copy();
+    let here = site.replica();
+    let import = transferred(&mut elsewhere, &here);
     let finished = faults::without_listings(|| import.finish());
     assert_eq!(all_of(&here), [RUN], "the branch was deleted with the old folder");
     assert!(finished.is_err());
