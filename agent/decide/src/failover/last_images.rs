@@ -2,7 +2,7 @@
 
 use landfall_proto::id::VmId;
 use landfall_proto::internal::UNSTORED;
-use landfall_proto::model::{FailoverStep, PointName};
+use landfall_proto::model::{FailoverStep, PointName, PromotionId};
 use landfall_store::State;
 use landfall_store::internal::{LastImages, images_to_resume, last_images};
 
@@ -10,6 +10,11 @@ use landfall_store::internal::{LastImages, images_to_resume, last_images};
 pub fn unused_images(state: &State, vm: VmId) -> Option<LastImages> {
     let failover = state.vm(vm).promotion.map(|promotion| promotion.id);
     last_images(state, vm).filter(|images| failover.is_none() || images.resumed_by != failover)
+}
+
+/// Returns the last images of `vm` if the failover `id` has taken them over.
+pub fn resumed_images(state: &State, vm: VmId, id: PromotionId) -> Option<LastImages> {
+    last_images(state, vm).filter(|images| images.resumed_by == Some(id))
 }
 
 /// Returns the last images of `vm` if a failover can use them, and they are newer than the replica's `newest` point.

@@ -9,11 +9,11 @@ use landfall_proto::Refusal;
 use landfall_proto::model::FailoverStep;
 use landfall_proto::planted::{self, Bug};
 use landfall_replica::folder::closing::End;
-use landfall_store::internal::last_images;
 
 use super::image_cleanup::branch_expiry;
 use super::last_images::forget_resumed_images;
 use super::runs::DesiredRun;
+use crate::decide::failover::last_images::resumed_images;
 use crate::failover::failed_over::FailedOverVms;
 use crate::node::vm_locations;
 
@@ -36,7 +36,7 @@ impl FailedOverVms {
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
         let returned = if keep_branch { None } else { self.return_last_images(run, has_files).await? };
         // Last images hold writes from before this failover, so they must not expire with it.
-        let has_last_images = last_images(&self.node.state(), vm).is_some_and(|images| images.resumed_by == Some(id));
+        let has_last_images = resumed_images(&self.node.state(), vm, id).is_some();
         let end = if keep_branch || has_last_images { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
         if has_files {

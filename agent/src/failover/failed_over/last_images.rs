@@ -13,13 +13,14 @@ use landfall_store::internal::last_images;
 
 use super::image_cleanup::{branch_expiry, file_uses};
 use super::runs::DesiredRun;
+use crate::decide::failover::last_images::resumed_images;
 use crate::failover::failed_over::FailedOverVms;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 
 /// Forgets the last images of `vm` if the failover `id` has taken them over, and will not return them to their branch.
 pub(in crate::failover) async fn forget_resumed_images(node: &Node, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
-    let images = last_images(&node.state(), vm).filter(|images| images.resumed_by == Some(id));
+    let images = resumed_images(&node.state(), vm, id);
     match images {
         Some(images) => node.proposer.commit(RecoveryStep::ForgetImages(images.branch).command(vm)).await.map(drop),
         None => Ok(()),
@@ -30,8 +31,7 @@ impl FailedOverVms {
     /// Moves the VM's last images into `folder` if `run` starts from them. They stay on record for a cancel.
     pub(super) async fn resume_last_images(&self, run: &DesiredRun, folder: RunFolder) -> Result<RunFolder, Refusal> {
         let vm = run.replica.vm.id;
-        let Some(images) = last_images(&self.node.state(), vm).filter(|images| images.resumed_by == Some(run.id))
-        else {
+        let Some(images) = resumed_images(&self.node.state(), vm, run.id) else {
             return Ok(folder);
         };
         let remedy =
@@ -47,8 +47,7 @@ impl FailedOverVms {
         has_files: bool,
     ) -> Result<Option<Branch>, Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
-        let images = last_images(&self.node.state(), vm).filter(|images| images.resumed_by == Some(id));
-        let Some(images) = images else { return Ok(None) };
+        let Some(images) = resumed_images(&self.node.state(), vm, id) else { return Ok(None) };
         if has_files {
             let uses = Ok(file_uses(&self.node, vm).await?);
             let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
