@@ -1,9 +1,12 @@
 //! Notices that this host's definition of a VM still has an image that a restore on another host has replaced.
 
-use landfall_proto::id::VmId;
+use std::path::Path;
+
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::LaunchImage;
 use landfall_store::State;
 use landfall_store::internal::images_to_follow;
+use landfall_vm::service::VmReport;
 
 use super::Node;
 use crate::decide::send::disk_choice::is_resync_ordered;
@@ -14,6 +17,11 @@ pub fn are_disks_chosen(node: &Node, state: &State, vm: VmId) -> bool {
     primary.is_some_and(|primary| is_resync_ordered(state, primary))
 }
 
+/// Returns the image of the disk `target`, or `None` if `report` does not list that disk.
+pub fn image_in_use<'a>(report: &'a VmReport, target: &DiskTarget) -> Option<&'a Path> {
+    report.images.iter().find(|image| image.target == *target).map(|image| image.path.as_path())
+}
+
 /// Returns the new image that the replicated `vm` should use on this host but does not, unless a person has accepted that.
 pub fn missed_image(node: &Node, vm: VmId) -> Option<LaunchImage> {
     let state = node.state();
@@ -21,11 +29,9 @@ pub fn missed_image(node: &Node, vm: VmId) -> Option<LaunchImage> {
         return None;
     }
     let (_, new) = images_to_follow(&state, node.me).into_iter().find(|(other, new)| {
-        let is_replaced = |path: &std::path::Path| path.as_os_str() != new.path.as_str();
+        let is_replaced = |path: &Path| path != Path::new(&new.path);
         *other == vm
-            && node.vms.vm(vm).is_some_and(|report| {
-                report.images.iter().any(|image| image.target == new.target && is_replaced(&image.path))
-            })
+            && node.vms.vm(vm).is_some_and(|report| image_in_use(&report, &new.target).is_some_and(is_replaced))
     })?;
     Some(new)
 }

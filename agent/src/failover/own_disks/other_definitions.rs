@@ -18,7 +18,7 @@ use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::failover::own_disks::OwnImages;
-use crate::node::replaced_images::{are_disks_chosen, missed_image};
+use crate::node::replaced_images::{are_disks_chosen, image_in_use, missed_image};
 use crate::node::vm_locations;
 use crate::node::workers::Wake;
 
@@ -26,10 +26,6 @@ use crate::node::workers::Wake;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How old the other hosts' VM lists may be for a plan.
 const MAX_SURVEY_AGE: Duration = Duration::from_secs(2);
-
-fn uses_image(report: &VmReport, new: &Image) -> bool {
-    report.images.iter().any(|image| image.target == new.target && image.path == new.path)
-}
 
 impl OwnImages {
     /// Points this host's definition of `vm` to the new `image`, and has the other hosts do the same. Idempotent.
@@ -76,6 +72,7 @@ impl OwnImages {
             return;
         }
         for (vm, _) in images_to_follow(&self.node.state(), self.node.me) {
+            // This only saves a commit per check while the VM runs. `update_definition` decides, on a fresh report.
             let is_running = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
             if !is_running || missed_image(&self.node, vm).is_none() {
                 self.tasks.spawn_upkeep(self, vm, |this| async move { this.follow_new_images(vm).await });
@@ -106,7 +103,9 @@ impl OwnImages {
     async fn update_definition(&self, vm: VmId, image: &Image) -> Result<bool, Refusal> {
         let service = self.node.vms.service()?;
         let reports = service.list_vm(vm).await?;
-        let outdated = reports.iter().find(|report| report.role == VmRole::Primary && !uses_image(report, image));
+        // A disk that the report does not list may still be in the definition, so the VM service must check it.
+        let is_current = |report: &VmReport| image_in_use(report, &image.target) == Some(image.path.as_path());
+        let outdated = reports.iter().find(|report| report.role == VmRole::Primary && !is_current(report));
         let Some(report) = outdated else { return Ok(true) };
         let (state, is_running) = (self.node.state(), report.state == VmState::Running);
         let is_chosen = are_disks_chosen(&self.node, &state, vm);
