@@ -207,6 +207,13 @@ fn both_sites_name_the_way_home_in_one_order() {
 }
 
 #[test]
+fn an_ordinary_old_copy_demands_no_choice() {
+    let home = &Sites::new().after(1, Action::Unplanned).states[0];
+    let alert = build_view(home, &home.vm(VM), &Reports::default(), well()).verdict.details.remove(0);
+    assert!(alert.message.ends_with("and this site still has the old copy"), "{}", alert.message);
+}
+
+#[test]
 fn a_missing_permission_for_the_way_home_is_named_at_both_sites() {
     let mut left = Sites::new().after(0, Action::Planned);
     commit(&mut left.states[0], Command::Deauthorize(name("away.test"))).unwrap();

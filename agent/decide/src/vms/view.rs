@@ -9,7 +9,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, second_version};
+use landfall_store::internal::{LastImages, awaits_choice, second_version};
 use landfall_store::state::{Phase, VmRecord};
 
 use super::failed_over;
@@ -200,7 +200,8 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
         }
         Phase::Branched { keep, .. } => {
             let choice = match keep {
-                None => "and you must choose which one to keep",
+                None if awaits_choice(state, vm.id) => "and you must choose which one to keep",
+                None => "and this site still has the old copy",
                 Some(Side::Here) => "and that version is being set aside",
                 Some(Side::There) => "and that version will be kept",
             };
