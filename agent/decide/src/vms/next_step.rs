@@ -217,7 +217,7 @@ impl StepAdvisor<'_> {
                 with_alternatives(due_step(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
             }
             (_, Some(Side::Here)) => {
-                waiting_step(format!("{peer} stops its version of the VM once it learns of the choice"))
+                waiting_step(format!("waiting for {peer} to accept the choice and stop its version of the VM"))
             }
             (_, Some(Side::There)) if !yielded => {
                 waiting_step("the VM's old copy at this site is shutting down".to_owned())

@@ -214,6 +214,13 @@ fn an_ordinary_old_copy_demands_no_choice() {
 }
 
 #[test]
+fn a_choice_does_not_promise_that_the_other_site_follows_it() {
+    let chosen = Sites::new().after(1, Action::Unplanned).given(0, Action::KeepHere).unwrap();
+    let step = chosen.next(0, &Observed::default()).unwrap();
+    assert_eq!(step.sentence, "waiting for away.test to accept the choice and stop its version of the VM");
+}
+
+#[test]
 fn a_missing_permission_for_the_way_home_is_named_at_both_sites() {
     let mut left = Sites::new().after(0, Action::Planned);
     commit(&mut left.states[0], Command::Deauthorize(name("away.test"))).unwrap();
