@@ -59,6 +59,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     let here = state.cap().unwrap_or(&run.peer).clone();
     let from = if run.arrives && run.goal != Goal::Rewind { run.peer.clone() } else { here.clone() };
     let to = if run.arrives { here } else { run.peer.clone() };
+    let is_peer_down = silent_since.is_some();
     let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
     let unprotected =
         state.site.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
@@ -98,7 +99,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
         Some(row) => restore_summary(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
-        None => run_summary(state, run, &status),
+        None => run_summary(state, run, &status, is_peer_down),
     };
     let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
     let qualifier = if run.taking_part().count() > 1 { "longest " } else { "" };
@@ -291,7 +292,7 @@ fn restore_summary(
     }
 }
 
-fn run_summary(state: &State, run: &SiteRun, status: &RunStatus) -> String {
+fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: bool) -> String {
     let count = |results: &[RunResult]| status.vms.iter().filter(|vm| results.contains(&vm.result)).count();
     let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
     let (booted, unproven, failed) =
@@ -323,7 +324,10 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus) -> String {
             )
         }
         (_, Goal::Failover, _) => {
-            format!("{succeeded} of {vm_count} came up here.{warning_text} {}", after_failover(state, run))
+            format!(
+                "{succeeded} of {vm_count} came up here.{warning_text} {}",
+                after_failover(state, run, is_peer_down)
+            )
         }
         _ if all_stay_here => format!("{succeeded} of {vm_count} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{succeeded} of {vm_count} moved to {to} without errors."),
@@ -337,14 +341,15 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus) -> String {
 }
 
 /// Returns the advice at the end of a failover's summary.
-fn after_failover(state: &State, run: &SiteRun) -> String {
+fn after_failover(state: &State, run: &SiteRun, is_peer_down: bool) -> String {
     let peer = &run.peer;
+    let lead = if is_peer_down { format!("Once {peer} is back, run") } else { "Next, run".to_owned() };
     if run.vms.iter().any(|row| awaits_choice(state, row.vm)) {
         format!("{peer} has its own version too (split brain); run `landfall status` to see how to choose one.")
     } else if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) {
-        format!("Once {peer} is back, run `landfall status` to see how to keep this site's version.")
+        format!("{lead} `landfall status` to see how to keep this site's version.")
     } else {
-        format!("Once {peer} is back, run `landfall site failback`.")
+        format!("{lead} `landfall site failback`.")
     }
 }
 

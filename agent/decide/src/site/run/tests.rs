@@ -184,6 +184,16 @@ fn a_failback_from_a_full_site_succeeds_and_says_that_the_vm_is_not_protected() 
 }
 
 #[test]
+fn the_summary_of_a_failover_waits_only_for_a_site_that_is_unreachable() {
+    let mut done = run(Goal::Failover, vec![row(1, 5, RunStep::Booted)]);
+    done.ended_at = Some(UnixMillis(MINUTE));
+    let summary = |silent_since| run_status(&State::default(), Some(1), &done, silent_since).summary;
+    let [down, up] = [Some(UnixMillis(MINUTE)), None].map(summary);
+    assert!(down.contains("Once home.test is back, run `landfall site failback`."), "{down}");
+    assert!(up.contains("Next, run `landfall site failback`."), "{up}");
+}
+
+#[test]
 fn a_move_that_fails_after_its_vms_have_started_says_where_they_are() {
     let mut failed = run(Goal::Move, vec![row(1, 5, RunStep::Failed), row(2, 5, RunStep::Failed)]);
     failed.ended_at = Some(UnixMillis(MINUTE));
