@@ -23,7 +23,7 @@ pub fn space_warning(host: &NodeName, differing_bytes: Option<u64>, folder: &Pat
     let differing = match differing_bytes {
         Some(bytes) if bytes <= free_bytes => return None,
         Some(bytes) => format!("up to {} differ", format_size(bytes)),
-        None => "the VM's disks are too large to measure the changes in advance".to_owned(),
+        None => "the size of the changes is not known in advance".to_owned(),
     };
     Some(format!(
         "{differing}, and {host} has at most {} free to stage the changes, in {}",
@@ -58,5 +58,11 @@ mod tests {
             (warned.is_some(), check_space(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30).is_err())
         };
         assert_eq!([40, 41, 640, 641].map(judged), [(false, false), (true, false), (true, false), (true, true)]);
+    }
+
+    #[test]
+    fn a_missing_estimate_is_not_blamed_on_the_size_of_the_disks() {
+        let warning = space_warning(&"p1".parse().unwrap(), None, Path::new("/srv"), 1 << 20).unwrap();
+        assert!(warning.starts_with("the size of the changes is not known in advance, and p1"), "{warning}");
     }
 }
