@@ -129,8 +129,12 @@ impl RunContext<'_> {
             let message = format!("the VM's disks were restored, but {peer} failed the VM over in the meantime");
             return run_error(codes::BRANCHED, message, status_remedy(row));
         }
-        let message = format!("{peer} failed the VM over while its disks were being written, so they are half written");
-        let remedy = format!("run `landfall site failback` at {peer} to overwrite them and bring the VM back");
+        let message =
+            format!("{peer} failed the VM over while its disks were being written, which left them half written");
+        let remedy = format!(
+            "if the VM is still failed over, run `landfall site failback` at {peer} to overwrite them and bring the \
+             VM back"
+        );
         run_error(codes::BRANCHED, message, remedy)
     }
 
