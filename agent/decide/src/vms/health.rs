@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{MemberId, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{HolderFigures, Point, PointState, RunFigures, SenderFigures};
-use landfall_proto::model::{Primary, Replica};
+use landfall_proto::model::{Primary, Replica, Side};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::health_rules as rules;
@@ -245,11 +245,9 @@ pub fn primary_health<N: Display>(
     let interval = sender
         .testing_interval_ms
         .map_or_else(|| Duration::from_secs(u32::from(primary.frequency).into()), Duration::from_millis);
-    let starts_at = primary.starts_at.filter(|at| *at > now);
     match &sender.acknowledged {
         Some(point) => check_point_age(&mut reasons, point, interval, now),
-        None if primary.paused.is_some() && starts_at.is_none() => reasons.add_paused_without_point(),
-        None => reasons.add_incomplete(starts_at),
+        None => add_missing_point(&mut reasons, primary, sender, now),
     }
     if sender.unconfirmed.is_some() {
         let message = "the newest recovery point is not confirmed, because the replica host has no quorum";
@@ -273,6 +271,16 @@ pub fn primary_health<N: Display>(
         (Some(_), _) => ReplicationState::Replicating,
     };
     reasons.into_verdict(state)
+}
+
+/// Adds a warning that explains why `sender` knows of no recovery point.
+fn add_missing_point(reasons: &mut Reasons, primary: &Primary, sender: &SenderFigures, now: UnixMillis) {
+    let is_replica_paused = sender.fault.as_ref().is_some_and(|fault| Code::of(fault) == Some(Code::PausedAtReplica));
+    match primary.starts_at.filter(|at| *at > now) {
+        None if primary.paused.is_some() => reasons.add_paused_without_point(Side::Here),
+        None if is_replica_paused => reasons.add_paused_without_point(Side::There),
+        starts_at => reasons.add_incomplete(starts_at),
+    }
 }
 
 /// Adds a warning if the replica has fewer than `possible` complete copies.

@@ -205,6 +205,9 @@ fn a_paused_or_unfinished_primary_is_a_warning() {
     let verdict = of_primary(&paused, Some(&begun), NOW);
     assert_eq!(codes(&verdict), [("paused", Health::Warning), ("initial_copy_incomplete", Health::Warning)]);
     assert!(format!("{:?}", verdict.details[1]).contains("to resume replication"), "waiting is no use: {verdict:?}");
+    let fault = Some(Refusal::new(Class::Refused, Code::PausedAtReplica.word(), "it is paused"));
+    let verdict = of_primary(&primary(), Some(&SenderFigures { fault, ..begun }), NOW);
+    assert!(verdict.details[1].message.starts_with("replication is paused"), "{verdict:?}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::Stop;
+use landfall_proto::model::{Side, Stop};
 
 use crate::codes;
 
@@ -136,12 +136,17 @@ impl Reasons {
         self.set_remedy(Some(remedy.to_owned()));
     }
 
-    /// Adds a warning that a paused sender knows of no recovery point. That is also the case after a restore.
-    pub(crate) fn add_paused_without_point(&mut self) {
-        let command = self.vm_command("resume");
+    /// Adds a warning that a sender knows of no recovery point while the site `paused_at` has paused replication. That
+    /// is also the case after a restore.
+    pub(crate) fn add_paused_without_point(&mut self, paused_at: Side) {
+        let resume = self.vm_command("resume");
+        let (command, site) = match paused_at {
+            Side::Here => (resume.clone(), ""),
+            Side::There => (self.vm_command("show"), " at the replica's site"),
+        };
         let message = "replication is paused, and has not created a recovery point of the VM's current disks";
-        self.warning(codes::INITIAL_COPY_INCOMPLETE, message, command.clone());
-        self.advise(format!("run `{command}` to resume replication"));
+        self.warning(codes::INITIAL_COPY_INCOMPLETE, message, command);
+        self.advise(format!("run `{resume}`{site} to resume replication"));
     }
 
     /// Builds the verdict for a VM in `state` from the collected reasons.
