@@ -222,6 +222,14 @@ impl ReadinessInputs<'_> {
             names(is_late),
             doctor,
         );
+        // That site is up, and sends nothing here.
+        let is_refused = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::PRIMARY_REFUSES);
+        problems.add_for_vms(
+            (Level::Critical, codes::PRIMARY_REFUSES),
+            "the primary site refuses this site's requests about",
+            names(is_refused),
+            doctor,
+        );
         // An unreachable primary site is no obstacle, since that is when a takeover is needed.
         let is_broken = |vm: &VmStatus| {
             vm.health_details

@@ -10,6 +10,8 @@ impl History {
         let status = self.world.read(1, "status").await.to_string();
         assert!(status.contains("refuses"), "{status}");
         assert!(!status.contains("site failover") && !status.contains("failover unplanned"), "{status}");
+        let shown = self.world.call(1, "status").await.stdout;
+        assert!(!shown.contains("could take over from"), "{shown}");
         for line in [format!("site failover {} --yes", cap(0)), "failover unplanned db --yes".to_owned()] {
             let said = self.expect(1, &line, 3).await;
             assert!(said.contains("primary_refuses") && said.contains("--force"), "{said}");
