@@ -265,7 +265,12 @@ impl State {
         let is_resolved = rival.yielded || rival.keep == Some(Side::Here);
         if is_resolved && rival.keep != Some(keep) {
             let message = format!("the split brain of VM {vm} was already resolved in favour of the other version");
-            return Err(vm_error(codes::RESOLVED, message, "see `landfall failover status VM`"));
+            let remedy = format!(
+                "this site cannot change that choice; run `landfall failover status {vm}` at {} to see what is still \
+                 possible there",
+                rival.from
+            );
+            return Err(vm_error(codes::RESOLVED, message, &remedy));
         }
         if let Some(rival) = self.rivals.edit(&vm) {
             rival.keep = Some(keep);

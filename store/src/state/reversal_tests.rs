@@ -202,6 +202,8 @@ fn a_sibling_is_a_rival_and_a_late_word_of_an_earlier_one_is_not() {
     p.ok(step(FailoverStep::Yielded { id: id(5) }));
     assert!(!p.state.may_run(it()));
     assert_eq!(p.refused(step(FailoverStep::Resolve { id: id(5), keep: Side::Here })), "resolved");
+    let refusal = p.state.check(it(), &FailoverStep::Resolve { id: id(5), keep: Side::Here }).unwrap_err();
+    assert!(refusal.remedy.unwrap().contains(p.state.rivals.get(&it()).unwrap().from.as_str()));
     p.ok(returns(5, None, true));
     assert!(p.state.returns.get(&it()).unwrap().branch);
     assert_eq!(p.refused(rival(5, None)), "not_found", "it is a replica now");
