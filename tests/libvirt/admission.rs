@@ -53,7 +53,7 @@ fn a_move_needs_a_storage_that_qemu_can_enter_and_enough_memory() {
     allow_return(&p);
     let moves = ["failover planned mail --yes", "site failover Cluster-P --yes"];
 
-    says(r.first(), "doctor", "chmod o+x");
+    says(r.first(), "doctor", "setfacl -m u:65534:x");
     for line in moves {
         says(p.first(), &format!("{line} --overcommit"), "trial_failed");
     }

@@ -89,6 +89,7 @@ landfall_proto::declare_codes! {
     PROGRAM_MISSING = "program_missing", Stays, "The VM's program does not exist on this host, or cannot be run.";
     QEMU_ARGUMENTS = "qemu_arguments", Stays, "The VM has custom QEMU arguments, which may refer to resources of its original host.";
     READ_FOR_SNAPSHOTS = "read_for_snapshots", Stays, "A disk has internal snapshots, so it is read in full after each start.";
+    REPLICAS_EXPOSED = "replicas_exposed", Stays, "The permissions of a replica's directory cannot be set, so other local users may be able to read it.";
     SCRATCH_FULL = "scratch_full", Stays, "The scratch directory has too little free space to read a running VM.";
     SCRATCH_UNREACHABLE = "scratch_unreachable", Stays, "The QEMU user cannot access the scratch directory.";
     SECRET_MISSING = "secret_missing", Stays, "This host lacks a libvirt secret that the VM needs.";

@@ -58,6 +58,7 @@ use crate::admission::{Candidate, Verdict};
 use crate::aside::blocking;
 use crate::codes;
 use crate::config::StorageConfig;
+use crate::instant::Note;
 pub use crate::service::HOLD_MAX;
 use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole,
@@ -68,6 +69,7 @@ use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
 use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
 use crate::vm_path::location::{self, Location};
 use crate::vm_path::owner::{self, Claim};
+use crate::vm_path::privacy::Readers;
 pub use crate::vm_path::settings::{applied_settings, settings_file};
 pub use crate::vm_path::{SCAN_EVERY, service_socket};
 use crate::vm_path::{access_error, durable, settings};
@@ -129,7 +131,8 @@ impl Directory {
         inner.probe_locations().await;
         let scanning = tokio::spawn(scan::scan_forever(inner.clone())).abort_handle();
         let probing = tokio::spawn(probe_forever(inner.clone())).abort_handle();
-        Ok(Self { inner, tasks: vec![scanning, probing] })
+        let protecting = tokio::spawn(protect_forever(inner.clone())).abort_handle();
+        Ok(Self { inner, tasks: vec![scanning, probing, protecting] })
     }
 
     /// Completes once `vm_service.path` points to a different directory and no VM depends on the old one. The service
@@ -228,6 +231,14 @@ async fn probe_forever(inner: Arc<Inner>) {
     loop {
         ticks.tick().await;
         inner.probe_locations().await;
+    }
+}
+
+async fn protect_forever(inner: Arc<Inner>) {
+    loop {
+        // The VMs' commands run as this service's user, so no other user needs access.
+        inner.locations.iter().for_each(|location| location.clone().protect(Readers::default()));
+        tokio::time::sleep(location::PROTECT_INTERVAL).await;
     }
 }
 
@@ -420,6 +431,10 @@ impl VmService for Directory {
             Ok(())
         });
         drop(end_freezes.await);
+    }
+
+    async fn notes(&self) -> Result<Vec<Note>, Refusal> {
+        Ok(self.inner.locations.iter().filter_map(|location| location.exposure()).collect())
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

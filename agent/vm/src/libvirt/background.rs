@@ -37,6 +37,7 @@ pub(super) fn spawn_tasks(inner: &Arc<Inner>, cables: Option<UnixListener>) -> V
         tokio::spawn(poll_forever(inner.clone())),
         tokio::spawn(check_forever(inner.clone())),
         tokio::spawn(probe_forever(inner.clone())),
+        tokio::spawn(protect_forever(inner.clone())),
         tokio::spawn(watch_snapshots(inner.clone())),
         tokio::spawn(reconcile_pacemaker(inner.clone())),
         tokio::spawn(yield_to_pacemaker(inner.clone())),
@@ -73,6 +74,12 @@ impl Inner {
             _ => {}
         }
         *current = refusal;
+    }
+
+    /// Returns the problems of this host that the background checks have found.
+    pub(super) fn host_notes(&self) -> Vec<Note> {
+        let hook_problem = self.hook_problem.lock().clone();
+        self.locations.iter().filter_map(|location| location.exposure()).chain(hook_problem).collect()
     }
 
     pub(super) async fn probe_locations(&self) {
@@ -130,6 +137,16 @@ async fn probe_forever(inner: Arc<Inner>) {
     loop {
         ticks.tick().await;
         inner.probe_locations().await;
+    }
+}
+
+async fn protect_forever(inner: Arc<Inner>) {
+    while !inner.locations.is_empty() {
+        // Change nothing while QEMU's user is unknown, because a guess could lock a VM out of its images.
+        if let Ok(readers) = inner.replicas.readers().await {
+            inner.locations.iter().for_each(|location| location.clone().protect(readers.clone()));
+        }
+        sleep(location::PROTECT_INTERVAL).await;
     }
 }
 

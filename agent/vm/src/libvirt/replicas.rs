@@ -27,6 +27,7 @@ pub mod networks;
 pub mod offers;
 pub(super) mod origin;
 mod preflight;
+mod qemu_access;
 mod replica_xml;
 pub mod role;
 mod run;
@@ -55,8 +56,8 @@ use self::hook::{Conditions, Hook};
 use self::host::Host;
 use self::origin::Origin;
 use self::preflight::CachedPreflight;
+use self::qemu_access::{access_remedy, inaccessible_dir};
 use self::role::ROLE;
-use self::run_files::inaccessible_dir;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::codes;
@@ -203,6 +204,9 @@ impl Replicas {
             let remedy = "the VM may be running at the other site; see `landfall failover status`";
             return refused(codes::VM_LOCKED, "is blocked from starting on this host", remedy);
         }
+        if let Some(role) = &domain.role {
+            self.admit_qemu(Path::new(&role.folder)).await;
+        }
         let id = vm.to_string();
         let _allocating = self.huge_pages.begin_allocation(vm).await;
         let start = [&["start", &id], options].concat();
@@ -210,6 +214,8 @@ impl Replicas {
         if let Some(role) = domain.role.as_ref().filter(|_| started.is_err()) {
             let (root, images) = (self.root.clone(), PathBuf::from(&role.folder));
             if blocking(move || run_files::chown_tpm_state(&root, &images)).await? {
+                // swtpm's user may have been unknown before this attempt.
+                self.admit_qemu(Path::new(&role.folder)).await;
                 started = virsh.run(CHANGE, &start).await;
             }
         }
@@ -222,9 +228,9 @@ impl Replicas {
             return Err(Refusal::from(failure).field("vm").remedy(LONG_CHAIN_REMEDY));
         }
         let (refusal, user) = (Refusal::from(failure).field("vm"), self.cached_host().await?.user);
-        let blocked_dir = domain.role.and_then(|role| inaccessible_dir(Path::new(&role.folder), user));
+        let blocked_dir = domain.role.and_then(|role| inaccessible_dir(&self.root, Path::new(&role.folder), user));
         Err(match blocked_dir {
-            Some(folder) => refusal.remedy(run_files::access_remedy(&folder, user)),
+            Some(folder) => refusal.remedy(access_remedy(&folder, user)),
             None => refusal,
         })
     }

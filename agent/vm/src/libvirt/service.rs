@@ -305,7 +305,7 @@ impl VmService for Libvirt {
         let entries = self.inner.catalog.all();
         let all = entries.iter().flat_map(|entry| notes::vm_notes(entry)).chain(self.inner.instants.incidents.notes());
         let all = all.chain(entries.iter().filter_map(|entry| self.inner.host.boot_note(entry.domain.id)));
-        let all = all.chain(fs_freeze::notes(&self.inner.host)).chain(self.inner.hook_problem.lock().clone());
+        let all = all.chain(fs_freeze::notes(&self.inner.host)).chain(self.inner.host_notes());
         let is_current = |note: &Note| !entries.iter().any(|entry| notes::is_resolved(note, entry));
         Ok(all
             .chain(obstacles)

@@ -1,4 +1,4 @@
-//! Monitors the free space and writability of the storage locations for replicas.
+//! Monitors the free space and writability of the storage locations for replicas, and keeps the replicas private.
 //!
 //! A probe writes and syncs a small file in a separate task, so a hung disk appears in the report instead of blocking
 //! it.
@@ -8,17 +8,22 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use landfall_proto::seam::{Clock, Time};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
+use super::privacy::{Readers, protect_all};
 use crate::config::StorageConfig;
+use crate::instant::Note;
 use crate::service::StorageReport;
 
 /// The probe interval, short enough to notice an unwritable replica host within `node_down_after`.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the permissions of the VMs' directories are checked. A disk with open ones can be mounted at any time.
+pub(crate) const PROTECT_INTERVAL: Duration = Duration::from_secs(5);
 /// The duration after which a probe is reported as stuck. The slowest sync measured on a busy machine took 0.3 s.
 const SLOW_PROBE_THRESHOLD: Duration = Duration::from_secs(3);
 /// The name of the file that a probe writes.
@@ -29,6 +34,8 @@ const PROBE_FILE: &str = ".landfall-probe";
 pub(crate) struct Location {
     config: StorageConfig,
     state: Mutex<ProbeState>,
+    is_protecting: AtomicBool,
+    exposure: Mutex<Option<Note>>,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +49,29 @@ struct ProbeState {
 
 impl Location {
     pub(crate) fn new(config: StorageConfig) -> Arc<Self> {
-        Arc::new(Self { config, state: Mutex::default() })
+        Arc::new(Self {
+            config,
+            state: Mutex::default(),
+            is_protecting: AtomicBool::new(false),
+            exposure: Mutex::default(),
+        })
+    }
+
+    /// Starts limiting the VMs' directories to `readers`, unless the previous pass is still running on a hung disk.
+    pub(crate) fn protect(self: Arc<Self>, readers: Readers) {
+        if self.is_protecting.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        drop(spawn_blocking(move || {
+            let exposure = protect_all(&self.config.path, &readers);
+            *self.exposure.lock() = exposure;
+            self.is_protecting.store(false, Ordering::SeqCst);
+        }));
+    }
+
+    /// Returns a note if the last pass could not protect a VM's directory.
+    pub(crate) fn exposure(&self) -> Option<Note> {
+        self.exposure.lock().clone()
     }
 
     /// Returns the result of the last probe, or an error report if the current probe is stuck.

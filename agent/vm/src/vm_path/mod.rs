@@ -1,11 +1,13 @@
 //! The VM path, which is the directory configured as `vm_service.path`. Covers its ownership, the service's state
-//! files, and probes of the storage locations.
+//! files, and the probes and permissions of the storage locations.
 
+pub(crate) mod access;
 pub(crate) mod counter;
 pub(crate) mod durable;
 pub(crate) mod folder_visibility;
 pub(crate) mod location;
 pub(crate) mod owner;
+pub(crate) mod privacy;
 pub(crate) mod settings;
 
 use std::path::{Path, PathBuf};

@@ -4,14 +4,15 @@
 //! starts only with enough free space, and is aborted well before that runs out. Free space is polled, because
 //! libvirt's per-disk thresholds would miss what other programs write to the file system.
 
-use std::fs::{self, Metadata, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
+use crate::vm_path::access::Account;
 use crate::vm_path::owner::PRIVATE_FOLDER;
 use crate::vm_path::{access_error, durable};
 
@@ -76,8 +77,8 @@ impl Scratch {
 
     /// Fails if QEMU, which runs with the UID and GID in `user`, cannot reach the scratch directory.
     pub(in crate::libvirt) fn check_reachable(&self, user: (u32, u32)) -> Result<(), Refusal> {
-        let closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|metadata| !can_enter(&metadata, user));
-        let Some(closed) = self.folder.ancestors().find(closed) else { return Ok(()) };
+        let account = Account::read(Path::new("/"), user.0, Some(user.1));
+        let Some(closed) = account.inaccessible_dir(&self.folder) else { return Ok(()) };
         let message = format!(
             "the QEMU user (uid {}) cannot access directory {}, which it needs for scratch files",
             user.0,
@@ -87,16 +88,6 @@ impl Scratch {
             .field("vm_service.path")
             .remedy(format!("run `chmod o+x {}`", closed.display())))
     }
-}
-
-fn can_enter(folder: &Metadata, (user, group): (u32, u32)) -> bool {
-    let bit = match (folder.uid() == user, folder.gid() == group) {
-        _ if user == 0 => return true,
-        (true, _) => 0o100,
-        (_, true) => 0o010,
-        _ => 0o001,
-    };
-    folder.mode() & bit != 0
 }
 
 #[cfg(test)]

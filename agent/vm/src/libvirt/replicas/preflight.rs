@@ -10,6 +10,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::layout::{Layout, MANIFEST};
 use landfall_replica::image::ImageFormat;
+use landfall_replica::image::durable::folder_of;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -19,7 +20,7 @@ use super::host::{Host, HostExtras};
 use super::machine_disk::{self, Machine};
 use super::role::Role;
 use super::trial::{self, Outcome, Trial};
-use super::{Replicas, boot_disk, run_files, snapshots};
+use super::{Replicas, boot_disk, qemu_access, run_files, snapshots};
 use crate::admission::{self, Candidate, Freshness, Verdict};
 use crate::aside::blocking;
 use crate::codes;
@@ -149,7 +150,7 @@ impl Replicas {
             return Ok(verdict);
         }
         let trial = self.prepare_trial(&domain, (&host, extras), machine, candidate, wanted).await?;
-        let remedy = trial.inaccessible_dir.as_ref().map(|folder| run_files::access_remedy(folder, host.user));
+        let remedy = trial.inaccessible_dir.as_ref().map(|folder| qemu_access::access_remedy(folder, host.user));
         let remedy = remedy.or_else(|| (!trial.tpm.is_empty()).then(|| tpm_remedy(vm)));
         // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
         let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
@@ -194,11 +195,13 @@ impl Replicas {
             ..wanted
         };
         let (test, machine) = self.derive_on((host.clone(), extras), machine, &candidate.terms, wanted).await?;
-        let replica = candidate.folder.clone();
+        // The trial does not pass through the replica's directory, to which QEMU is admitted when the VM starts.
+        let storage = folder_of(&folder).to_owned();
+        let root = self.root.clone();
         let user = host.user;
         Ok(Trial {
             xml: definition::trial::trial_domain(Element::domain(&test.xml)?, domain, host).to_string(),
-            inaccessible_dir: blocking(move || Ok(run_files::inaccessible_dir(&replica, user))).await?,
+            inaccessible_dir: blocking(move || Ok(qemu_access::inaccessible_dir(&root, &storage, user))).await?,
             variables: machine.variables.filter(|_| test.keeps_variables),
             folder,
             disks,

@@ -35,6 +35,7 @@ impl Replicas {
             return Err(launching::no_definition_error(&run.command));
         };
         let (image, images) = (image.path.clone(), folder_of(&image.path).to_owned());
+        self.admit_qemu(&images).await;
         let part = if run.test { VmRole::Test } else { VmRole::FailedOver };
         let role = Role { part, folder: images.to_string_lossy().into_owned(), autostart: false };
         let old_role = old_domain.as_ref().and_then(|domain| domain.role.as_ref());

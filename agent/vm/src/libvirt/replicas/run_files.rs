@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::refusal::quoted;
 use landfall_replica::image::durable::{fault, folder_of, remove, replace, sync_folder};
 use landfall_replica::image::{ImageFormat, qcow2};
 use rustix::fs::{Mode, OFlags};
@@ -24,6 +23,7 @@ use super::definition::files::TPM_STATE;
 use super::definition::tree::Element;
 use super::machine_disk::{self, Machine, gather, tpm_folder, under_root};
 use super::origin::Origin;
+use super::qemu_access::SWTPM_LOG_DIR;
 use crate::launching::is_disk_of_guest;
 use crate::service::{Startup, StartupImage};
 
@@ -96,7 +96,7 @@ fn boot_file(images: &Path, name: &str) -> PathBuf {
 /// from swtpm's log directory, which exists after a start attempt. Returns true if the owner changed.
 pub(super) fn chown_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusal> {
     let file = boot_file(images, TPM_STATE);
-    let (Ok(logs), Ok(state)) = (fs::metadata(root.join("var/log/swtpm/libvirt/qemu")), fs::metadata(&file)) else {
+    let (Ok(logs), Ok(state)) = (fs::metadata(root.join(SWTPM_LOG_DIR)), fs::metadata(&file)) else {
         return Ok(false);
     };
     chown(&file, Some(logs.uid()), Some(logs.gid())).map_err(|error| fault("change", &file, &error))?;
@@ -189,40 +189,13 @@ pub(super) fn save_final_state(
     machine_disk::write(&images.join("machine.raw"), &machine)
 }
 
-/// Returns the remedy for a directory found by [`inaccessible_dir`].
-pub(super) fn access_remedy(folder: &Path, user: u32) -> String {
-    format!(
-        "give the QEMU user (uid {user}) access to the directory with `chmod o+x {}`",
-        quoted(&folder.to_string_lossy())
-    )
-}
-
-/// Returns the topmost ancestor of `path` that `user` cannot traverse. Ignores groups and ACLs.
-pub(super) fn inaccessible_dir(path: &Path, user: u32) -> Option<PathBuf> {
-    let is_denied = |folder: &&Path| {
-        let meta = fs::metadata(folder);
-        user != 0 && meta.is_ok_and(|meta| meta.mode() & 0o001 == 0 && (meta.uid() != user || meta.mode() & 0o100 == 0))
-    };
-    path.ancestors().filter(is_denied).last().map(Path::to_owned)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]
-    fn the_folder_that_keeps_qemu_out_is_found() {
-        let root = tempfile::tempdir().unwrap();
-        fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let (closed, images) = (root.path().join("a"), root.path().join("a/b/images"));
-        fs::create_dir_all(&images).unwrap();
-        assert_eq!(inaccessible_dir(&images, 64_055), None);
-        fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
-        fs::set_permissions(&images, fs::Permissions::from_mode(0o700)).unwrap();
-        assert_eq!(inaccessible_dir(&images, 64_055), Some(closed));
-        assert_eq!(inaccessible_dir(&images, 0), None);
+    fn the_tpm_state_has_the_name_for_which_swtpm_is_admitted() {
+        assert_eq!(boot_file(Path::new(""), TPM_STATE), Path::new(crate::vm_path::privacy::TPM_STATE_FILE));
     }
 
     #[test]

@@ -19,11 +19,12 @@ use super::definition::tree::Element;
 use super::hook::{create_folder, helper_id, write_atomic};
 use super::host::Host;
 use super::machine_disk::{tpm_folder, under_root};
-use super::run_files;
+use super::{qemu_access, run_files};
 use crate::admission::Freshness;
 use crate::aside::blocking;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble, Virsh};
+use crate::vm_path::privacy;
 
 /// The name of the trial domain and of its directory. Only one trial runs at a time.
 pub(super) const NAME: &str = "landfall-trial";
@@ -117,6 +118,8 @@ impl Trial {
     fn make_files(&self, user: u32) -> Result<(), Refusal> {
         remove_trial_dir(&self.folder);
         create_folder(&self.folder)?;
+        // The UEFI variables are the guest's. `doctor` reports a file system that refuses this for the replica itself.
+        _ = privacy::protect(&self.folder, &qemu_access::find_readers(&self.root, user));
         chain::create_base(&self.folder.join(BASE_IMAGE), DISK_BYTES)?;
         durable::set_read_only(&self.folder.join(BASE_IMAGE), true)?;
         for top in self.disks.values().filter_map(|layers| layers.first()) {

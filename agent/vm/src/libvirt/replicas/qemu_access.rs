@@ -1,0 +1,72 @@
+//! Lets QEMU and swtpm into the private directory of a VM, and explains why QEMU cannot reach a directory.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::Refusal;
+use landfall_proto::refusal::quoted;
+
+use super::Replicas;
+use crate::aside::{aside, blocking};
+use crate::vm_path::access::Account;
+use crate::vm_path::privacy::{self, Readers};
+
+/// A directory that libvirt gives to QEMU's user and group whenever its daemon starts.
+const QEMU_DIR: &str = "var/lib/libvirt/qemu";
+/// A directory that libvirt gives to swtpm's user. It exists after the first attempt to start a VM with a TPM.
+pub(super) const SWTPM_LOG_DIR: &str = "var/log/swtpm/libvirt/qemu";
+
+impl Replicas {
+    /// Returns the users who must enter the VMs' directories. Fails until libvirt has named QEMU's user.
+    pub(in crate::libvirt) async fn readers(&self) -> Result<Readers, Refusal> {
+        let user = self.qemu_user().await?;
+        let root = self.root.clone();
+        blocking(move || Ok(find_readers(&root, user))).await
+    }
+
+    /// Lets QEMU into the VM's directory that contains `images`, without waiting for the next scan of the storage.
+    ///
+    /// Errors are ignored, because QEMU may have access anyway. If it has none, the failed start names the directory.
+    pub(super) async fn admit_qemu(&self, images: &Path) {
+        let Some(folder) = vm_folder(images).map(Path::to_owned) else { return };
+        let Ok(readers) = self.readers().await else { return };
+        _ = aside(move || privacy::protect(&folder, &readers)).await;
+    }
+}
+
+/// Returns the readers on a host whose QEMU runs as `user`. `root` is the libvirt daemon's root. Performs blocking I/O.
+pub(super) fn find_readers(root: &Path, user: u32) -> Readers {
+    let owner = |folder: &str| fs::metadata(root.join(folder)).ok().map(|metadata| (metadata.uid(), metadata.gid()));
+    let configured = owner(QEMU_DIR);
+    Readers {
+        // `user` is read only once. After a change of qemu.conf, VMs may run as either user.
+        qemu: configured.map(|(uid, _)| uid).into_iter().chain([user]).collect(),
+        group: configured.filter(|(uid, _)| *uid == user).map(|(_, gid)| gid),
+        swtpm: owner(SWTPM_LOG_DIR).map(|(uid, _)| uid).filter(|uid| ![0, user].contains(uid)),
+    }
+}
+
+/// Returns the VM's directory for the `images` of a test, a failover or a failback.
+fn vm_folder(images: &Path) -> Option<&Path> {
+    if privacy::is_vm_folder(images.file_name()?.to_str()?) {
+        return Some(images);
+    }
+    let run = images.parent()?;
+    let name = run.file_name()?.to_str()?;
+    run.parent().filter(|_| name.starts_with("run-") || name.starts_with("test-"))
+}
+
+/// Returns the topmost directory in `path` that QEMU's `user` cannot enter. Performs blocking I/O.
+pub(super) fn inaccessible_dir(root: &Path, path: &Path, user: u32) -> Option<PathBuf> {
+    Account::read(root, user, find_readers(root, user).group).inaccessible_dir(path)
+}
+
+/// Returns the remedy for a directory found by [`inaccessible_dir`]. It admits no other user.
+pub(super) fn access_remedy(folder: &Path, user: u32) -> String {
+    format!(
+        "give the QEMU user (uid {user}) access to the directory with `setfacl -m u:{user}:x {}`. On a file system \
+         without ACLs, give the directory to QEMU's group, with execute permission",
+        quoted(&folder.to_string_lossy())
+    )
+}
