@@ -180,6 +180,19 @@ mod tests {
     }
 
     #[test]
+    fn a_folder_is_private_from_its_creation_to_its_removal() {
+        let site = Site::new();
+        let folder = site.folder();
+        let mode = |folder: &Path| fs::metadata(folder).unwrap().mode() & 0o777;
+        let files = vec![(MANIFEST.to_owned(), 1)];
+        let listing = landfall_proto::message::data::CopyListing { files, damaged: Vec::new() };
+        let _import = Import::begin(&folder, VM, listing).unwrap();
+        assert_eq!([mode(&folder), mode(&hidden_sibling(&folder, VM, IMPORT))], [0o700; 2]);
+        let aside = set_aside(&folder, VM, &manifest_of(&folder, VM).unwrap()).unwrap().unwrap();
+        assert_eq!(mode(&aside), 0o700);
+    }
+
+    #[test]
     fn only_folders_of_that_end_are_cleared() {
         let site = Site::new();
         let kept = [".not-a-vm.removed".to_owned(), format!(".{VM}.other"), format!("{VM}.removed")];

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use landfall_proto::Refusal;
@@ -15,9 +16,12 @@ use crate::image::durable::fault;
 
 /// Creates a replica's folder if it is missing. The folder is durable only once its store has been opened.
 ///
+/// Only the owner can enter a new folder, because the files of points are readable by everyone who reaches them. A VM
+/// service that runs VMs as another user must give that user access.
+///
 /// Never creates the parent storage location, because a missing location is probably not mounted.
 pub fn make_folder(folder: &Path) -> Result<(), Refusal> {
-    match fs::create_dir(folder) {
+    match fs::DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(fault("create", folder, &error)),
         _ => Ok(()),
     }

@@ -82,7 +82,8 @@ impl Import {
         let temporary = import_folder(folder, vm);
         ensure_no_vm_images(folder)?;
         remove_folder(&temporary)?;
-        fs::create_dir_all(&temporary).map_err(|error| fault("create", &temporary, &error))?;
+        fs::create_dir_all(durable::folder_of(&temporary)).map_err(|error| fault("create", &temporary, &error))?;
+        crate::folder::make_folder(&temporary)?;
         let layout = Layout::new(&temporary);
         Ok(Self {
             vm,

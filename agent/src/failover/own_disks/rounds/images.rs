@@ -287,8 +287,10 @@ impl Failbacks {
             for disk in wanted {
                 let path = folder.join(format!("{}.{}.qcow2", disk.target, disk.bytes));
                 if disks.disk(&disk.target).is_none_or(|existing| existing.image.path != path || !path.exists()) {
-                    std::fs::create_dir_all(&folder).map_err(|error| fault("create", &folder, &error))?;
-                    durable::sync_folder(durable::folder_of(&folder))?;
+                    let storage = durable::folder_of(&folder);
+                    std::fs::create_dir_all(storage).map_err(|error| fault("create", storage, &error))?;
+                    landfall_replica::folder::make_folder(&folder)?;
+                    durable::sync_folder(storage)?;
                     durable::remove(&path)?;
                     disks.add_new(&disk, path, String::new())?;
                 }
