@@ -21,6 +21,7 @@ mod outage;
 mod pinned;
 mod planned;
 mod point_files;
+mod privacy;
 mod program;
 mod recovered;
 mod reverse;

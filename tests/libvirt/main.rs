@@ -40,6 +40,7 @@ mod operators;
 mod oracle;
 mod outage;
 mod pacemaker;
+mod privacy;
 mod proportions;
 mod raw_disks;
 mod real_service;

@@ -26,6 +26,8 @@ pub enum Users {
     Root,
     /// Those of a user without rights, to whom libvirt gives the files of each VM, as on a plain installation.
     Nobody,
+    /// Like `Nobody`, but those of `libvirt-qemu`, so that `nobody` can play another local user.
+    Qemu,
 }
 
 /// The hosts of a test, in one network and with one folder that all of them see.
@@ -111,7 +113,11 @@ impl Host {
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--net", "/bin/sh", HOST]).arg(site);
         command.args([name, &number.to_string(), &lan.to_string()]).arg(capabilities);
-        command.arg(if users == Users::Root { "root" } else { "+65534" });
+        command.arg(match users {
+            Users::Root => "root",
+            Users::Nobody => "+65534",
+            Users::Qemu => "libvirt-qemu",
+        });
         let log = log(&folder.join("host.log"));
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
         let holder = command.process_group(0).spawn().expect("unshare");
