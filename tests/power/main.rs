@@ -14,6 +14,7 @@ mod full_disk;
 mod growth;
 mod matrix;
 mod own_disks;
+mod relocating;
 mod replica;
 mod store;
 mod trail;

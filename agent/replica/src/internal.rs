@@ -11,6 +11,7 @@ pub use crate::folder::fold_counter::{FoldCounter, count_folds};
 use crate::folder::layout::MANIFEST;
 use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
+pub use crate::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};

@@ -21,6 +21,7 @@
 //!   <point>.ticks, <point>.logs/    the rewind journal: the change sets that followed a point (`trail`)
 //!   staged.log                      a change set that is being staged or is fully staged
 //!   applying.log                    a change set that is being applied
+//!   moving                          marks the copy of a move to another storage location, until it is committed
 //!   rewriting                       marks that the change set is being applied to the base images in place
 //! ```
 //!
@@ -77,6 +78,7 @@ pub(crate) use chains::{fold_counter, reclaim};
 pub use copying::alike::Similar;
 pub use copying::copy::CopySource;
 pub use copying::import::{CopyStep, Import};
+pub(crate) use copying::relocation;
 pub use copying::{alike, copy, import};
 pub use damage::{overwritten, proofs, repair, sweep};
 pub use failovers::old_copy::Upload;

@@ -263,6 +263,15 @@ impl Shared {
         !self.lock_state().pins.is_empty()
     }
 
+    /// Returns true if any point has more than one reader. A copy pins every point, so it is then not the only one.
+    pub(super) fn has_several_readers(&self) -> bool {
+        self.lock_state().pins.values().any(|count| *count > 1)
+    }
+
+    pub(super) fn policy(&self) -> Arc<dyn Wants> {
+        Arc::clone(&self.policy)
+    }
+
     pub(super) fn is_frozen(&self) -> bool {
         self.lock_state().freezes > 0
     }

@@ -136,6 +136,20 @@ impl CopySource {
         Ok(runs)
     }
 
+    /// Fails if `store` has been reopened or a listed file replaced, so that what was read may be out of date.
+    pub(super) fn ensure_valid_for(&self, store: &ReplicaStore) -> Result<(), Refusal> {
+        if !std::ptr::eq(self.pin.shared(), &*store.shared) {
+            let message = "the replica was reopened while it was being copied";
+            return Err(Refusal::new(Class::Failed, Code::NotListed.word(), message).remedy("start the copy again"));
+        }
+        self.listed_size(MANIFEST).map(drop)
+    }
+
+    /// Returns true if the listed manifest is still that of `store`.
+    pub(super) fn has_manifest_of(&self, store: &ReplicaStore) -> Result<bool, Refusal> {
+        Ok(store.manifest().encode()? == self.manifest)
+    }
+
     /// Returns the size of a listed file. Fails if the listing is out of date.
     fn listed_size(&self, file: &str) -> Result<u64, Refusal> {
         if self.pin.shared().replacements() != self.replacements {

@@ -127,7 +127,7 @@ pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Lists all files in `folder` recursively, sorted by path.
-pub(super) fn list_files(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
+pub(in crate::folder) fn list_files(folder: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let list_error = |error| fault("list", folder, &error);
     let Some(entries) = none_if_missing("list", folder, fs::read_dir(folder))? else { return Ok(Vec::new()) };
     let mut files = Vec::new();
