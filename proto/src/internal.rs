@@ -6,7 +6,7 @@ use tokio::io::AsyncRead;
 
 use crate::codec;
 use crate::frame::{self, FrameError};
-use crate::id::{DiskTarget, Epoch, Root, UnixMillis, VmId};
+use crate::id::{DiskTarget, Epoch, MemberId, Root, StorageName, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
 use crate::model::{Command, DiskSpec, ImageName, PointName, PromotionId, SiteChange};
@@ -128,6 +128,24 @@ pub struct ReportedRestore {
     pub replaced: PointName,
     /// When the primary site reported that the disks are written, or `None` if it has not.
     pub finished_at: Option<UnixMillis>,
+}
+
+/// A step of moving a replica to another storage location.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageStep {
+    /// Asks every host with a copy to move it to this location.
+    Request(StorageName),
+    /// This host's files are in this location.
+    Arrived(MemberId, StorageName),
+    /// This host has given up moving its files to this location, for this reason.
+    Failed(MemberId, StorageName, String),
+}
+
+impl StorageStep {
+    /// Returns the command that commits this step for `vm`.
+    pub fn command(self, vm: VmId) -> Command {
+        Command::Site(Form, Box::new(SiteChange::Storage(Form, vm, self)))
+    }
 }
 
 /// A state change that the replica site commits for a restore or a failback.

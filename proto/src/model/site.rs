@@ -423,4 +423,6 @@ pub enum SiteChange {
     FollowExclusions(Form<9>, VmId, Vec<DiskTarget>, crate::internal::Exclusions),
     /// Records or withdraws a primary's report that a VM's disks are older than its replica.
     Behind(Form<9>, VmId, Option<crate::internal::BehindReport>),
+    /// A step of moving a replica to another storage location.
+    Storage(Form<9>, VmId, crate::internal::StorageStep),
 }

@@ -142,6 +142,7 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::ImageFollowed(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
         SiteChange::FollowExclusions(Form, vm(), vec!["vdb".parse().unwrap()], crate::golden_rounds::exclusions()),
         SiteChange::Behind(Form, vm(), Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
+        SiteChange::Storage(Form, vm(), landfall_proto::internal::StorageStep::Request("large".parse().unwrap())),
     ]
 }
 

@@ -67,6 +67,7 @@ mod setting;
 mod site;
 mod site_tables;
 mod snapshot;
+pub(crate) mod storage_moves;
 mod suspect;
 mod table;
 pub(crate) mod takeover;

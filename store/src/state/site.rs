@@ -23,6 +23,7 @@ use super::origin::Origin;
 use super::pause::TimedPause;
 use super::saved_options::FormerOptions;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
+use super::storage_moves::StorageMove;
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;
 use super::{Debt, Entry, Fork, PlannedRestart, Running, State, Stay, Table};
@@ -140,6 +141,8 @@ site_tables! {
     53, level 9: pub(super) reported_restores: Table<VmId, ReportedRestore>,
     /// The last resync of each VM that an operator has requested.
     54, level 9: pub(super) ordered_resyncs: Table<VmId, Position>,
+    /// Replicas that are moving to another storage location.
+    56, level 9: pub(super) storage_moves: Table<VmId, StorageMove>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -193,6 +196,7 @@ impl SiteState {
         self.stuck.take(&vm);
         self.exclusions.take(&vm);
         self.behind.take(&vm);
+        self.storage_moves.take(&vm);
         self.ordered_resyncs.take(&vm);
         self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
@@ -270,6 +274,7 @@ impl State {
             SiteChange::ImageFollowed(_, host, vm, image) => self.confirm_new_image(*host, *vm, image),
             SiteChange::FollowExclusions(_, vm, before, now) => self.follow_exclusions(*vm, before, now)?,
             SiteChange::Behind(_, vm, report) => self.record_behind(*vm, *report)?,
+            SiteChange::Storage(_, vm, step) => self.apply_storage_step(*vm, step)?,
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

@@ -6,6 +6,7 @@
 //! leader. A node that executes a leader's order checks again that the order comes from the current leader.
 
 use landfall_proto::id::{MemberId, Term, VmId};
+use landfall_proto::internal::StorageStep;
 use landfall_proto::model::{Command, Member, SiteChange};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
@@ -51,6 +52,7 @@ fn site_change_proposer(change: &SiteChange) -> AllowedProposer {
         | SiteChange::Owe(_, member, ..)
         | SiteChange::ImageReplaced(_, member, ..)
         | SiteChange::ImageFollowed(_, member, ..)
+        | SiteChange::Storage(_, _, StorageStep::Arrived(member, _) | StorageStep::Failed(member, ..))
         | SiteChange::Barred(_, member, ..) => AllowedProposer::Itself(member),
         _ => AllowedProposer::Anyone,
     }
@@ -181,7 +183,7 @@ mod tests {
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
         Site.Diverged any    Site.ImageReplaced itself  Site.ImageFollowed itself
-        Site.FollowExclusions sender  Site.Behind any
+        Site.FollowExclusions sender  Site.Behind any  Site.Storage any
     ";
 
     /// The messages of a file of golden bytes.
