@@ -3,6 +3,7 @@
 pub mod apply_limit;
 pub mod integrity;
 pub mod inventory;
+mod locations;
 pub mod obstacles;
 pub mod points;
 mod registration;
@@ -15,12 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, StorageName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, Point, PointState, StagingFaults, Traffic};
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
-use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::{Manifest, ReplicaStore, leftover};
 use landfall_replica::internal::{FoldCounter, count_folds};
@@ -31,7 +32,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub use self::points::history::ExportSummary;
 use self::retention::holds::StorePolicy;
-use crate::codes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::integrity::scrub::ScrubStatus;
@@ -75,6 +75,8 @@ pub struct Replicas {
     progress_counters: Arc<Mutex<BTreeMap<VmId, Pulse>>>,
     /// The storage location and last epoch of each former replica whose recovery points are still on this node.
     former_replicas: Arc<Mutex<BTreeMap<VmId, (StorageName, Epoch)>>>,
+    /// The new storage location of each replica that has moved on this node, until the site has committed it.
+    pub(crate) uncommitted_locations: Arc<Mutex<BTreeMap<VmId, StorageName>>>,
     pub(crate) arrival_times: retention::arrival_times::ArrivalTimes,
     point_timers: PointTimers,
     merge_queue: retention::merge::MergeQueue,
@@ -107,6 +109,7 @@ impl Replicas {
             scrub_statuses: Arc::default(),
             progress_counters: Arc::default(),
             former_replicas: Arc::default(),
+            uncommitted_locations: Arc::default(),
             arrival_times: retention::arrival_times::ArrivalTimes::default(),
             point_timers: PointTimers::default(),
             merge_queue: retention::merge::MergeQueue::default(),
@@ -119,20 +122,6 @@ impl Replicas {
         }
     }
 
-    /// Returns the folder of the replica of `vm`. Fails if this node has no storage location named `storage`.
-    pub fn folder(&self, storage: &StorageName, vm: VmId) -> Result<PathBuf, Refusal> {
-        let location = self.node.config.storage.iter().find(|location| location.name == *storage);
-        let location = location.ok_or_else(|| {
-            Refusal::new(Class::Failed, codes::NO_STORAGE, format!("this host has no storage location '{storage}'"))
-                .field("storage")
-                .remedy(
-                    "add a [[storage]] section with this name to the host's configuration file, then restart the \
-                     agent",
-                )
-        })?;
-        Ok(location.path.join(vm.to_string()))
-    }
-
     /// Returns the store of a replica, opening it if necessary. Opening completes work that a crash interrupted.
     pub async fn store(&self, replica: &Replica) -> Result<SharedStore, Refusal> {
         let vm = replica.vm.id;
@@ -143,11 +132,14 @@ impl Replicas {
         if let Some(store) = open.get(&vm) {
             return Ok(Arc::clone(store));
         }
-        let store = self
-            .open_store(replica)
-            .await
-            .map_err(|why| self.with_failover_remedy(replica, why))
-            .inspect_err(|refusal| self.record_open_error(vm, refusal))?;
+        let store = match self.open_store(replica).await {
+            Ok(store) => store,
+            Err(why) => {
+                let why = self.with_failover_remedy(replica, self.with_found_files(replica, why).await);
+                self.record_open_error(vm, &why);
+                return Err(why);
+            }
+        };
         self.open_errors.lock().remove(&vm);
         let store = Arc::new(AsyncMutex::new(store));
         open.insert(vm, Arc::clone(&store));

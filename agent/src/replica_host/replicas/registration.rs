@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_proto::id::{VmId, VmName};
+use landfall_proto::id::{StorageName, VmId, VmName};
 use landfall_proto::model::Replica;
 use landfall_replica::folder;
 use landfall_store::State;
@@ -56,11 +56,12 @@ impl Replicas {
 
     /// Registers or unregisters the replicas that match `filter`, according to `state`.
     ///
-    /// `names` tracks the registered names. A renamed VM is registered again, so that another VM can use its old name.
+    /// `names` tracks the registered names and storage locations. A renamed VM is registered again, so that another VM
+    /// can use its old name. So is a moved replica, because the registration names its folder.
     async fn sync_registrations(
         &self,
         state: &State,
-        names: &mut BTreeMap<VmId, VmName>,
+        names: &mut BTreeMap<VmId, (VmName, StorageName)>,
         filter: impl Fn(&VmId) -> bool,
     ) {
         let Ok(service) = self.node.vms.service() else { return };
@@ -85,14 +86,15 @@ impl Replicas {
                 self.listed_by_service.lock().insert(vm);
             }
             self.probe_if_due(replica).await;
-            let is_renamed = names.get(&vm).is_some_and(|name| *name != replica.vm.name);
-            if self.still_fails_to_open(replica).await || (registered && !is_lost && !is_renamed) {
+            let current = (replica.vm.name.clone(), self.location(&replica.storage, vm));
+            let has_changed = names.get(&vm).is_some_and(|before| *before != current);
+            if self.still_fails_to_open(replica).await || (registered && !is_lost && !has_changed) {
                 continue;
             }
             match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {
                 Ok(Ok(())) => {
                     self.unregistered.lock().remove(&vm);
-                    names.insert(vm, replica.vm.name.clone());
+                    names.insert(vm, current);
                     let epoch = replica.epoch;
                     self.node.registered.send_modify(|registered| {
                         Arc::make_mut(registered).insert(vm, epoch);
@@ -163,8 +165,12 @@ impl Replicas {
         };
         // Run both concurrently, because a `Place` request waits for both. If the folder is unavailable, the replica is
         // registered again later, or placed elsewhere and unregistered here.
-        let prepare_folder =
-            async { prepare_folder.await.inspect_err(|refusal| self.record_open_error(replica.vm.id, refusal)) };
+        let prepare_folder = async {
+            let Err(why) = prepare_folder.await else { return Ok(()) };
+            let why = self.with_found_files(replica, why).await;
+            self.record_open_error(replica.vm.id, &why);
+            Err(why)
+        };
         tokio::try_join!(prepare_folder, service.register(&registration))?;
         let message =
             format!("the replica of {} was registered on this host; it stays off until a failover", replica.vm.name);

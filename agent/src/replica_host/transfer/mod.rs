@@ -10,6 +10,7 @@
 
 mod destination;
 pub(crate) mod former_points;
+mod relocation;
 mod source;
 
 use std::collections::BTreeMap;
@@ -64,6 +65,7 @@ impl Purpose {
 pub async fn start(replicas: Replicas) {
     let node = replicas.node();
     remove_stale_imports(node).await;
+    relocation::start(&replicas);
     let wake = Wake::on_commit(CHECK_INTERVAL);
     node.start_worker("moves", wake, &replicas, |replicas, failures| {
         Box::pin(copy_next(replicas, Purpose::Hold, failures))

@@ -73,8 +73,9 @@ impl Replicas {
     /// have moved to this site.
     pub(crate) fn test_folders(&self, state: &State, filter: impl Fn(VmId) -> bool) -> Vec<(VmId, PathBuf)> {
         let vm_folders = |vm: VmId| {
-            let matches_storage =
-                |storage: &StorageName| state.replicas.get(&vm).is_none_or(|replica| replica.storage == *storage);
+            let matches_storage = |storage: &StorageName| {
+                state.replicas.get(&vm).is_none_or(|replica| self.location(&replica.storage, vm) == *storage)
+            };
             self.candidate_folders(vm)
                 .into_iter()
                 .filter(|(storage, _)| matches_storage(storage))
