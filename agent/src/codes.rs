@@ -78,6 +78,7 @@ landfall_proto::declare_codes! {
     SESSION_ENDED = "session_ended", Stays, "A replication session has ended.";
     STAYS_OFF = "stays_off", Stays, "The VM had been shut off for a long time, so Landfall does not start it.";
     STILL_COUNTED = "still_counted", Passes, "The recovery points were removed, but the count of retained points is not updated yet.";
+    STORAGE_MOVE_FAILED = "storage_move_failed", Stays, "Moving the replica to another storage location has failed or was cancelled.";
     STORE_FAILED = "store_failed", Stays, "The host's database failed, so the host no longer votes.";
     STORE_MISSING = "store_missing", Stays, "The host is a member of a site, but its database is missing.";
     TAKES_NO_PART = "takes_no_part", Stays, "The host is not taking part in the site's quorum.";

@@ -10,6 +10,7 @@ mod stage;
 
 mod joining;
 mod lines;
+mod locations;
 mod mending;
 mod oracle;
 mod pair;

@@ -27,6 +27,7 @@ use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
 };
+use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::internal::RunChoices;
@@ -46,7 +47,7 @@ use crate::site::report::overview;
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
-use crate::vms::actions::{options, rewind_points};
+use crate::vms::actions::{options, rewind_points, storage_move};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, resolve};
 use crate::vms::status::history;
@@ -204,6 +205,10 @@ impl SiteOperations for Agent {
             previous_findings: previous_findings.unwrap_or_default(),
         };
         Ok(RunReport { id, html: report.html() })
+    }
+
+    async fn vm_move_storage(&self, vm: VmSelector, request: VmStorageMove) -> Result<VmStorageMoved, Refusal> {
+        storage_move::move_storage(&self.context()?.node, &vm, request).await
     }
 
     async fn vm_select_disks(&self, vm: VmSelector, request: DiskSelection) -> Result<VmDetail, Refusal> {

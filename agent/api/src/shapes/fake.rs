@@ -216,6 +216,7 @@ answers! { fake, asked;
     PointStatus => samples::point();
     Vec<PointHolds> => Vec::new();
     VmExports => Self { uuid: samples::vm(), exports: Vec::new(), silent: Vec::new() };
+    VmStorageMoved => read(&json!({"uuid": samples::VM, "finished": true, "summary": "It has moved.", "warnings": []}));
     FailbackAllowed => read(&json!({"uuid": samples::VM, "summary": "It may come home unencrypted."}));
     VmUnbarred => read(&json!({"uuid": samples::VM, "summary": "It may start."}));
     TrailStatus => read(&json!({

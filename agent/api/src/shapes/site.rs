@@ -26,6 +26,7 @@ use super::restart::{LostHost, Restart, RestartedVm};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use super::seed::VmExports;
+use super::storage_move::{VmStorageMove, VmStorageMoved};
 use super::table::site_operations;
 use super::vm::{RecoveryPoints, VmDetail, VmSelector};
 use super::{Caller, Utc};

@@ -40,6 +40,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::settings::*;
     pub(crate) use crate::shapes::site::*;
     pub(crate) use crate::shapes::storage::*;
+    pub(crate) use crate::shapes::storage_move::*;
     pub(crate) use crate::shapes::token::*;
     pub(crate) use crate::shapes::vm::*;
     pub(crate) use crate::shapes::vm_set::*;
@@ -322,6 +323,10 @@ macro_rules! site_operations {
         PATCH "/v1/vms/{vm}/disks" => "vm set --exclude"
         call vm_select_disks(path vm: VmSelector, body request: DiskSelection)
             -> Result<VmDetail, Refusal> { Err(not_supported()) }
+        /// Moves every copy of a VM's replica to another storage location.
+        POST "/v1/vms/{vm}/storage" => "vm move --storage"
+        call vm_move_storage(path vm: VmSelector, body request: VmStorageMove)
+            -> Result<VmStorageMoved, Refusal> { Err(not_supported()) }
         /// Pauses a VM's replication, optionally for a limited time or waiting until its disks are released.
         PUT "/v1/vms/{vm}/pause" => "vm pause --wait"
         call vm_pause_with(path vm: VmSelector, body request: VmPause)

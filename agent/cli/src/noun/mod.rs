@@ -41,6 +41,7 @@ pub(super) mod vm;
 mod vm_behind;
 mod vm_brief;
 mod vm_disks;
+mod vm_move;
 mod vm_pause;
 mod vm_restore;
 mod vm_resync;

@@ -7,17 +7,16 @@ use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::restart::Restart;
 use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::vm::{
-    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus, replication_target,
+    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmPower, VmSelector, VmStatus, replication_target,
 };
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, NodeName};
+use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{Bandwidth, Frequency};
 
-use super::{rewind, vm_brief, vm_disks, vm_pause, vm_restore, vm_resync};
+use super::{rewind, vm_brief, vm_disks, vm_move, vm_pause, vm_restore, vm_resync};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -166,23 +165,8 @@ pub(crate) enum Verb {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
     },
-    /// Move a VM's replica to another host of this site without interrupting replication.
-    Move {
-        /// VM name, UUID, or first 8 digits of the UUID.
-        vm: VmSelector,
-        /// Destination host. Example: --to r2
-        #[arg(long, value_name = "HOST")]
-        to: NodeName,
-        /// Move a failed-over VM by shutting it down and starting it on the destination host, without data loss.
-        /// Default: off.
-        #[arg(long)]
-        restart: bool,
-        /// With --restart, start the VM even if there is not enough memory. Default: off.
-        #[arg(long, requires = "restart")]
-        overcommit: bool,
-        #[command(flatten)]
-        waiting: WaitArgs<{ 15 * MINUTE }>,
-    },
+    /// Move a VM's replica to another host or storage location of this site without interrupting replication.
+    Move(vm_move::MoveArgs),
     /// Use a portable disk instead of the network for initial replication.
     #[command(subcommand)]
     Seed(super::seed::Verb),
@@ -257,17 +241,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             set(&vm, options, BootSet { order, port }, disks.into(), session).await
         }
         Verb::Disable { vm, waiting } => disable(&vm, waiting.limit(), session).await,
-        Verb::Move { vm, to, restart: true, overcommit, waiting } => {
-            let mut request = Restart::default();
-            request.overcommit = overcommit;
-            (request.vm, request.to, request.wait_seconds) =
-                (Some(vm.to_string()), Some(to), waiting.transfer_limit(session.console().can_prompt()));
-            super::restart::move_vm(request, session).await
-        }
-        Verb::Move { vm, to, restart: false, waiting, .. } => {
-            let wait_seconds = waiting.transfer_limit(session.console().can_prompt());
-            move_replica(&vm, VmMove { to, wait_seconds }, session).await
-        }
+        Verb::Move(args) => vm_move::run(args, session).await,
         Verb::Pause(args) => vm_pause::run(args, session).await,
         Verb::Resume { vm } => {
             request_change(session, Method::POST, &vm_route(&vm, &["resume"]), "replication resumed").await
@@ -385,20 +359,6 @@ fn disable_summary(selector: &VmSelector, result: VmDisabled, one_sided: Option<
         .next(format!(
             "to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica"
         ))
-}
-
-async fn move_replica(vm: &VmSelector, request: VmMove, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let (path, to) = (vm_route(vm, &["move"]), &request.to);
-    let label = format!("moving the replica to {to}");
-    let answer = session.request(Method::POST, &path, Some(&request), request.wait_seconds, &label).await?;
-    let started_hint = (answer.shape::<VmLocation>()?.node != *to)
-        .then(|| format!("The move to {to} has started. Run `landfall vm locate` to see whether it has finished."));
-    if let Some(started_hint) = started_hint.as_ref().filter(|_| !session.is_brief()) {
-        session.console().hint(started_hint);
-    }
-    session.report(&answer, |_: VmLocation| {
-        Summary::new(started_hint.unwrap_or_else(|| format!("The replica of {vm} is now on {to}.")))
-    })
 }
 
 /// Sends a request without a body, and prints `message` on success.

@@ -25,7 +25,7 @@ const CHANGES: &str = "
     vm disable web: `landfall storage remove web` | vm pause web: `landfall vm resume web` | vm resume web: resumed
     vm pause a;b: `landfall vm resume 6f1c2a52-
     vm resync web: resync started | vm reset-statistics web: statistics reset | vm stop --all: No VMs are running
-    vm move web --to r2: is now on r2 | vm move web --to r1: has started
+    vm move web --to r2: is on r2 | vm move web --to r1: has started
     vm seed export web /tmp/out: vm seed import web | vm seed import web /tmp/out: vm resume web
     point export web /tmp/out: Exported and verified | point export web /tmp/out: on r2:
     point verify web: r1: verified

@@ -23,5 +23,6 @@ pub(crate) mod rights;
 pub(crate) mod seeds;
 pub(crate) mod split_brain;
 pub(crate) mod storage_checks;
+pub(crate) mod storage_move;
 pub(crate) mod unbar;
 pub(crate) mod verification;

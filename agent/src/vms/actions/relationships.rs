@@ -13,6 +13,7 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
 use landfall_store::state::{FormerOptions, check_start};
 use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
 use tokio::time::{Instant, sleep, timeout};
@@ -306,19 +307,24 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     Ok(VmDisabled { uuid: id, name: vm_name, replica_left, ends_by_itself })
 }
 
-/// Moves a replica to another node of this cluster.
-pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
-    let node = &context.node;
-    let id = resolve(node, vm).await?;
-    let state = node.state();
-    let replica = state.replicas.get(&id).ok_or_else(|| {
+/// Returns the replica of the VM `id`, which the operator called `vm`. Fails if this cluster has none.
+pub(super) fn replica_to_move<'a>(state: &'a State, id: VmId, vm: &VmSelector) -> Result<&'a Replica, Refusal> {
+    state.replicas.get(&id).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
             .remedy(match state.vm(id).peer() {
                 Some(site) => format!("run the command at the replica site, {site}"),
                 None => "run `landfall vm enable VM --to SITE` to enable replication first".to_owned(),
             })
-    })?;
+    })
+}
+
+/// Moves a replica to another node of this cluster.
+pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMove) -> Result<VmLocation, Refusal> {
+    let node = &context.node;
+    let id = resolve(node, vm).await?;
+    let state = node.state();
+    let replica = replica_to_move(&state, id, vm)?;
     let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {
         let names: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", request.to.as_str())
