@@ -4,6 +4,7 @@ pub mod capacity;
 pub mod estimate;
 pub mod hook_scripts;
 pub mod readiness;
+pub mod replacement;
 pub mod report;
 pub mod restore_source;
 pub mod run;

@@ -112,7 +112,7 @@ async fn estimate_vms(
 }
 
 /// Returns the site's bandwidth limit in kbit/s, averaged over a week, or `None` if any hour is unlimited.
-fn average_limit(state: &State) -> Option<u64> {
+pub(super) fn average_limit(state: &State) -> Option<u64> {
     let limit = &state.resolved_settings().bandwidth_limit;
     let hourly = (0..7 * 24).map(|hour| limit.at(UnixMillis(hour * HOUR_MILLIS)).kbit().map(u64::from));
     Some(hourly.sum::<Option<u64>>()? / (7 * 24))

@@ -10,16 +10,18 @@ use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::{Frequency, Protection, SiteChange, VmSpec};
+use landfall_proto::model::{Frequency, Primary, Protection, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
+use landfall_vm::faults::{fault_beside_encrypted, fault_without};
 use landfall_vm::launching::is_disk_of_guest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::destination;
+use super::{destination, estimate};
 use crate::codes;
 use crate::decide::site;
+use crate::decide::site::replacement::{self, StayingVm};
 use crate::node::Node;
 use crate::node::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
@@ -95,6 +97,13 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     let mut stranded = if request.to.is_some() { stranded_vms(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
     let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|entry| entry.uuid != **vm)).count() as u32;
+    // Without `--to`, the operator has not asked for another site, and may use several on purpose.
+    let stays = |primary: &&Primary| {
+        let is_handled = except.contains(&primary.vm.id) || stranded.iter().any(|entry| entry.uuid == primary.vm.id);
+        request.to.is_some() && primary.to != to && !is_handled
+    };
+    let staying: Vec<_> = state.primaries.values().filter(stays).map(|entry| staying_vm(entry, &inventory)).collect();
+    let mut warnings = replacement::warnings(&staying, &to, estimate::average_limit(&state));
     vms.splice(..0, stranded);
     reject_over_limit(&state, &to, &mut vms);
     if !request.dry_run {
@@ -118,8 +127,21 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
              change; run `landfall site failback` later to move them back"
         )
     });
-    let warnings = failback_warning.into_iter().chain(final_warning).chain(unlisted_warning).collect();
+    warnings.extend(failback_warning.into_iter().chain(final_warning).chain(unlisted_warning));
     Ok(SiteProtected { protection: rule_status(&rule), enabled, replicated, unprotected, warnings })
+}
+
+/// Describes a VM that stays with its replica site, including the flags without which `vm enable` would refuse it.
+fn staying_vm<'a>(primary: &'a Primary, inventory: &VmInventory) -> StayingVm<'a> {
+    let fault = inventory.vms.get(&primary.vm.id).and_then(|(_, local)| local.fault.clone());
+    let fault = fault_without(fault, &primary.excluded);
+    let other_fault = fault_beside_encrypted(fault.clone(), &primary.excluded, Some(&primary.vm));
+    StayingVm {
+        primary,
+        bytes: guest_bytes(&primary.vm),
+        is_untracked: other_fault.as_ref().is_some_and(|fault| Code::of(fault) == Some(Code::UntrackedDisk)),
+        is_encrypted: fault.is_some() && other_fault.is_none(),
+    }
 }
 
 /// Returns a warning if VMs may be missing from `inventory`, which would otherwise pass for the whole site.

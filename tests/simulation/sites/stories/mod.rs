@@ -10,6 +10,7 @@ mod outages;
 mod output;
 mod parts;
 mod refusals;
+mod replacements;
 mod restore_results;
 mod rounds;
 mod runs;
