@@ -147,6 +147,7 @@ landfall_proto::declare_codes! {
     UNREACHABLE_DATA = "unreachable_data", Stays, "One host cannot reach the data port of another.";
     VM_CRITICAL = "vm_critical", Stays, "The replication of some VMs is critical.";
     VM_GONE = "vm_gone", Stays, "The VM is no longer defined at its site.";
+    VM_NAMESAKE = "vm_namesake", Stays, "The VM seems to be down, but another VM at its site has its name and may have replaced it.";
     VM_SERVICE = "vm_service", Stays, "A host's VM service is stopped or degraded.";
     VM_STAYS_BEHIND = "vm_stays_behind", Stays, "VMs of this site would stay behind in a failback.";
     VM_STOPPED = "vm_stopped", Stays, "The VM stopped while it was booting.";

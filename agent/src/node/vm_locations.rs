@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::id::{MemberId, UnixMillis, VmId, VmName};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -31,6 +31,7 @@ const SURVEY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 pub struct HostSurvey {
     started_at: Instant,
     vms: BTreeMap<VmId, ObservedHosts>,
+    names: BTreeMap<VmId, VmName>,
     /// The hosts whose agent or VM service did not respond.
     pub unreachable: Vec<MemberId>,
 }
@@ -39,6 +40,11 @@ impl HostSurvey {
     /// Returns the hosts on which `vm` is running or shut off.
     pub fn locate(&self, vm: VmId) -> ObservedHosts {
         self.vms.get(&vm).cloned().unwrap_or_default()
+    }
+
+    /// Returns the VMs that are called `name`.
+    pub fn named(&self, name: &VmName) -> Vec<VmId> {
+        self.names.iter().filter(|(_, other)| *other == name).map(|(vm, _)| *vm).collect()
     }
 }
 
@@ -110,7 +116,12 @@ pub async fn recent_survey(node: &Node, max_age: Duration) -> Arc<HostSurvey> {
 
 async fn survey_hosts(node: &Node) -> HostSurvey {
     let (state, live) = (node.state(), member_view::liveness(node));
-    let mut survey = HostSurvey { started_at: Instant::now(), vms: BTreeMap::new(), unreachable: Vec::new() };
+    let mut survey = HostSurvey {
+        started_at: Instant::now(),
+        vms: BTreeMap::new(),
+        names: BTreeMap::new(),
+        unreachable: Vec::new(),
+    };
     let list_vms = async |host: MemberId| match host {
         _ if host == node.me => (host, node.vms.query_local_vms().await),
         _ if live.get(&host) == Some(&true) => (host, vm_list::fetch_from_member(node, host, LIST_TIMEOUT).await),
@@ -120,6 +131,7 @@ async fn survey_hosts(node: &Node) -> HostSurvey {
     for (host, vms) in join_all(hosts.map(list_vms).collect::<Vec<_>>()).await {
         survey.unreachable.extend(vms.is_none().then_some(host));
         for local in vms.into_iter().flatten().filter(|local| !local.replica) {
+            survey.names.insert(local.vm.id, local.vm.name.clone());
             let vm_hosts = survey.vms.entry(local.vm.id).or_default();
             if local.running { &mut vm_hosts.runs_on } else { &mut vm_hosts.off_on }.push(host);
         }

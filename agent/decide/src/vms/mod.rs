@@ -4,6 +4,7 @@ pub mod doubts;
 pub mod failed_over;
 pub mod health;
 pub mod health_rules;
+pub mod namesake;
 pub mod next_step;
 pub mod reason;
 pub mod reversal_status;

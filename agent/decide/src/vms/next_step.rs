@@ -17,6 +17,7 @@ use landfall_store::state::{Phase, VmRecord};
 
 pub(super) use self::remedies::step_remedy;
 pub use self::remedies::{describe_restart, force_cancel_remedy, lost_host_remedy, lost_images_remedy};
+use super::namesake::Namesake;
 use super::reversal_status::ReversalStatus;
 use crate::codes;
 
@@ -47,6 +48,8 @@ pub struct Observed {
     pub verified_percent: Option<u8>,
     /// During a reversal: the progress of sending a recovery point to the next replica site.
     pub sent_percent: Option<u8>,
+    /// Another VM with the same name, which may have replaced this one.
+    pub namesake: Option<Namesake>,
 }
 
 /// Returns the suggested next step for `vm`, or `None` if nothing can be done now.
@@ -77,9 +80,11 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
         Phase::Returning => waiting_step(format!(
             "the VM's old disks at this site are being turned into a replica; {peer} then sends the changes"
         )),
-        Phase::Sending => advisor.primary_step()?,
-        Phase::Receiving if observed.refusal.is_some() => advisor.refused_step(),
-        Phase::Receiving => advisor.replica_step()?,
+        Phase::Sending => advisor.namesake_step().or_else(|| advisor.primary_step())?,
+        Phase::Receiving if observed.refusal.is_some() => {
+            advisor.namesake_step().unwrap_or_else(|| advisor.refused_step())
+        }
+        Phase::Receiving => advisor.namesake_step().or_else(|| advisor.replica_step())?,
         Phase::Detached | Phase::Unprotected => return None,
     };
     // A test failover can run during any phase.
@@ -346,6 +351,18 @@ impl StepAdvisor<'_> {
                 waiting_step(sentence)
             }
         }
+    }
+
+    /// Returns the step that replaces the advice to fail over if a namesake may have replaced the VM.
+    fn namesake_step(&self) -> Option<NextStep> {
+        let namesake = self.seen.namesake.filter(|_| self.seen.old_disks_at.is_none())?;
+        // If the site is lost, this replica is all that is left. If it refuses, the name may be that of the same VM.
+        if namesake == Namesake::Reported && (self.seen.peer_silent || self.seen.refusal.is_some()) {
+            return None;
+        }
+        let site = if self.vm.primary.is_some() { Side::Here } else { Side::There };
+        let step = due_step(site, None, super::namesake::advice(self.state, self.vm, namesake));
+        Some(with_alternatives(step, self.vm.is_startable().then_some(Action::Unplanned)))
     }
 
     fn primary_step(&self) -> Option<NextStep> {

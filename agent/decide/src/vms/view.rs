@@ -12,10 +12,10 @@ use landfall_store::State;
 use landfall_store::internal::{LastImages, awaits_choice, second_version};
 use landfall_store::state::{Phase, VmRecord};
 
-use super::failed_over;
 use super::next_step::{Observed, command, next_step, step_remedy};
 use super::reason::{Reasons, Verdict};
 use super::versions::describe_second;
+use super::{failed_over, namesake};
 use crate::codes;
 use crate::failover::peer_vm::describe_refusal;
 use crate::operations::causes::format_seconds;
@@ -85,8 +85,16 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         reasons.extend(verdict.details);
         verdict = reasons.into_verdict(verdict.state);
     }
+    let may_be_down = reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(indicates_down);
+    // While both VMs replicate, their common name is no problem.
+    let namesake = match may_be_down || reports.seen.refusal.is_some() {
+        true => namesake::find(state, vm).or(reports.seen.namesake),
+        false => None,
+    };
+    verdict = namesake::with_warning(state, vm, namesake, verdict);
     let seen = Observed {
-        may_be_down: reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(indicates_down),
+        may_be_down,
+        namesake,
         peer_silent: reports.silent_since.is_some(),
         step: reports.run.as_ref().and_then(|run| Step::of(&run.step)),
         fault: reports.run.as_ref().and_then(|run| run.fault.clone()),

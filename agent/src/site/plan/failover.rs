@@ -21,6 +21,7 @@ use crate::decide::replica_host::{arrival_times, reported_restores};
 use crate::decide::site;
 use crate::decide::site::capacity;
 use crate::decide::site::run::repeated_commands::{EXCEPTED, may_rewind};
+use crate::decide::vms::namesake;
 use crate::decide::vms::verb::newer_data_error;
 use crate::failover::admission::Start;
 use crate::node::member_view;
@@ -185,6 +186,11 @@ pub(in crate::site) async fn plan_failover(
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
         super::primary_site::check_primary_site(context, &state, &mut plan).await;
+        let namesake_warning = |row: &RunVm| {
+            let warning = namesake::failover_warning(&state, row.vm)?;
+            Some(format!("{warning}. To skip this copy, add --except {}.", row.vm))
+        };
+        plan.warnings.extend(plan.run.taking_part().filter_map(namesake_warning));
         let must_stop =
             |row: &&RunVm| row.progress.point.is_some_and(|point| needs_rollback(&state, row.vm, point.sequence));
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";

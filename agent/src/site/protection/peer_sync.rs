@@ -67,6 +67,12 @@ fn split_requests<T: Serialize>(
     })
 }
 
+/// Returns true if this site replicates nothing although `peer` may store replicas from it, as after a reinstallation.
+/// Only a peer with such replicas reports whether it has mapping rules.
+fn has_forgotten_replicas(state: &State, peer: &Fqdn) -> bool {
+    state.primaries.is_empty() && state.replicas.is_empty() && state.site.has_rules.contains(peer)
+}
+
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
     let sent_vms = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
@@ -74,7 +80,8 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
         sent_vms().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
     let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
     let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
-    let mut updates = Vec::from_iter(sent_vms().next().map(|_| SiteRequest::Unprotected(unprotected.names.clone())));
+    let needs_names = sent_vms().next().is_some() || has_forgotten_replicas(state, peer);
+    let mut updates = Vec::from_iter(needs_names.then(|| SiteRequest::Unprotected(unprotected.names.clone())));
     if sent_vms().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::HISTORY) {
         let sent_matching = |predicate: &dyn Fn(VmId) -> bool| {
             let mut vms: Vec<VmId> = sent_vms().filter(|vm| predicate(*vm)).collect();
@@ -134,7 +141,7 @@ async fn sync_peers(context: &AgentContext, sync: &mut SyncState) {
     let state = node.state();
     let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());
     if !is_fresh {
-        if !state.primaries.is_empty() {
+        if !state.primaries.is_empty() || state.peers.keys().any(|peer| has_forgotten_replicas(&state, peer)) {
             *unprotected = count_unprotected(node).await;
         }
         *counted = Some((Instant::now(), state.primaries.len()));

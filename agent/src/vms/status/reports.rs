@@ -2,29 +2,34 @@
 
 use std::time::Duration;
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{MemberId, SenderEpoch, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::VmRecord;
+use landfall_store::state::{Phase, VmRecord};
 use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::failover::peer_vm::PeerVmState;
+use crate::decide::vms::namesake::Namesake;
 use crate::decide::vms::next_step::Observed;
 use crate::decide::vms::reason::Verdict;
 use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
 use crate::failover::split_brain::divergence::is_active_branch;
-use crate::node::peers;
+use crate::node::{Node, member_view, peers, vm_locations};
 use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};
 
 /// How long the other site may take to check a failback. It queries the VM's former host while `vm list` waits.
 const FAILBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How old the list of VMs in which a namesake is sought may be. All VMs of one `vm list` share that list.
+const SURVEY_MAX_AGE: Duration = Duration::from_secs(2);
+/// How long a status waits for that list.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the reports about a VM's failover. Sends no requests during normal operation.
 pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Reports {
@@ -50,8 +55,9 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         let Some(rival) = vm.rival.filter(|rival| !rival.yielded) else { return false };
         answer_is_running(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
-    let (run, reversal, runs_at_home, verified_percent, runs_here) =
-        tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs);
+    let namesake = unreplicated_namesake(&context.node, state, vm);
+    let (run, reversal, runs_at_home, verified_percent, runs_here, namesake) =
+        tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake);
     let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
     let dispute = reversal.as_ref().filter(|_| is_accepted && vm.promotion.is_some_and(is_active_branch));
     let dispute = dispute.and_then(find_dispute);
@@ -60,9 +66,21 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         Some(Err(refusal)) if refusal.class != Class::Unreachable => ReversalStatus::Blocked(refusal),
         _ => ReversalStatus::Silent,
     };
-    let observed = Observed { reversal, dispute, verified_percent, ..Observed::default() };
+    let observed = Observed { reversal, dispute, verified_percent, namesake, ..Observed::default() };
     let runs_twice = runs_here || runs_at_home == Some(PeerVmState::Running);
     Reports { seen: observed, run, silent_since, runs_twice, ..Reports::default() }
+}
+
+/// Returns an unreplicated VM of this site that has the name of the primary `vm`, if `vm` has lost its host.
+async fn unreplicated_namesake(node: &Node, state: &State, vm: &VmRecord<'_>) -> Option<Namesake> {
+    let primary = vm.primary.filter(|_| matches!(vm.phase(), Phase::Sending))?;
+    let is_up = |host: MemberId| host == node.me || member_view::liveness(node).get(&host) == Some(&true);
+    if primary.sender_epoch == SenderEpoch::default() || primary.sender.is_some_and(is_up) {
+        return None;
+    }
+    let survey = timeout(SURVEY_TIMEOUT, vm_locations::recent_survey(node, SURVEY_MAX_AGE)).await.ok()?;
+    let is_unreplicated = |other: &VmId| state.vm(*other).peer().is_none();
+    survey.named(&primary.vm.name).into_iter().find(is_unreplicated).map(Namesake::Unreplicated)
 }
 
 /// Returns the error with which the primary site refuses questions about `replica`. That site is asked only if the

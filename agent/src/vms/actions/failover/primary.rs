@@ -10,6 +10,7 @@ use super::PreparedAction;
 use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::decide::operations::unreachable_peer;
+use crate::decide::vms::namesake;
 use crate::node::peer_contact::is_peer_alive;
 use crate::node::peers;
 use crate::vms::actions::storage_checks::remote_disk_damage;
@@ -25,6 +26,7 @@ pub(super) async fn check_primary_site(
 ) {
     let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
     prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
+    prepared.plan.warnings.extend(namesake::failover_warning(state, replica.vm.id));
     if !state.peers.contains(site) {
         return;
     }
