@@ -101,7 +101,8 @@ pub(super) fn with_warning(state: &State, vm: &VmRecord<'_>, namesake: Option<Na
 /// Returns the warning for the plan of an unplanned failover of `vm`, if the VM has a namesake.
 pub fn failover_warning(state: &State, vm: VmId) -> Option<String> {
     let record = state.vm(vm);
-    let (namesake, (site, _)) = (find(state, &record)?, site_names(state, &record));
+    let namesake = find(state, &record)?;
+    let (site, _) = site_names(state, &record);
     let hint = match namesake {
         Namesake::Replicated(id) => format!("`landfall failover unplanned {id}` starts only the newer VM"),
         _ => format!("check with `landfall vm list` at {site} that the other VM is not running"),
