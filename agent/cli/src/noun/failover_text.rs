@@ -33,6 +33,7 @@ pub(super) fn summary(request: &FailoverRequest, status: &FailoverStatus, is_pro
             format!("{name} is protected again: the other site has its replica.")
         }
         FailoverAction::Reverse if is_over => format!("Reversed the replication of {name}."),
+        FailoverAction::Discard if name.is_empty() => format!("Deleted the branch of VM {}.", status.uuid),
         FailoverAction::Discard => format!("Deleted the branch of {name}."),
         _ => describe_state(status),
     };

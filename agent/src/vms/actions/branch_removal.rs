@@ -14,6 +14,7 @@ use crate::codes;
 use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
+use crate::vms::status::history::stored_name;
 
 /// How long a node may take to look for a branch.
 const CHECK_DEADLINE: Duration = Duration::from_millis(1_500);
@@ -28,6 +29,10 @@ pub(crate) async fn prepare(
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let id = parse_branch_id(branch)?;
+    // The site has forgotten a VM that is no longer replicated, but the confirmation needs a name.
+    if plan.name.is_empty() {
+        plan.name = Box::pin(stored_name(context, vm)).await;
+    }
     plan.node = hosts_with_branch(context, vm, id).await?.first().map(|host| member_name(&context.node.state(), *host));
     plan.steps.push(format!(
         "permanently delete branch {id} (a saved version of the VM's disks); there is no other copy of this data"

@@ -26,6 +26,7 @@ use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, newest_reachable, resolve};
 use crate::vms::status::failover_status::full_status;
+use crate::vms::status::history::resolve_with_branches;
 use crate::vms::status::reports::remedy_if_down;
 
 pub(crate) mod history;
@@ -62,7 +63,10 @@ pub async fn run_action(
     vm: &VmSelector,
     mut request: FailoverRequest,
 ) -> Result<FailoverAnswer, Refusal> {
-    let id = resolve(&context.node, vm).await?;
+    let id = match request.action {
+        FailoverAction::Discard => Box::pin(resolve_with_branches(context, vm)).await?,
+        _ => resolve(&context.node, vm).await?,
+    };
     let branch = branches::select_for_request(context, id, &mut request).await?;
     if request.point.is_none() && !request.dry_run {
         request.point = pin_newest_point(context, id, request.action, request.force).await;

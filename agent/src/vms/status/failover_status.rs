@@ -15,7 +15,7 @@ use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::census::{self, member_name, resolve};
+use super::census::{self, member_name};
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::view;
 use crate::failover::test_vm_id;
@@ -30,7 +30,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Returns the failover status of a VM.
 pub async fn status(context: &AgentContext, vm: &VmSelector) -> Result<FailoverStatus, Refusal> {
-    let id = resolve(&context.node, vm).await?;
+    let id = Box::pin(super::history::resolve_with_branches(context, vm)).await?;
     Ok(Box::pin(full_status(context, id)).await)
 }
 

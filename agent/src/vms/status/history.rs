@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::branch::BranchStatus;
-use landfall_proto::Refusal;
+use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{KeptBranch, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, Replica};
+use landfall_proto::{Class, Refusal};
 
-use super::census::query_live_member;
+use super::census::{query_live_member, resolve};
 use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::rpc;
@@ -69,6 +70,30 @@ pub(crate) async fn former_replica_with(
             Err(no_replica_error(vm).remedy(format!("run the command at the replica site, or add --point; {remedy}")))
         }
     }
+}
+
+/// Resolves `vm`, which may also be a VM of which this site has nothing but files, if those include branches. Such a VM
+/// is known by name only on the host that stores its former replica.
+pub(crate) async fn resolve_with_branches(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
+    let refusal = match resolve(&context.node, vm).await {
+        Err(refusal) if refusal.class == Class::NotFound => refusal,
+        resolved => return resolved,
+    };
+    let names = stored_names(context).await;
+    let stored = vm.resolve(names.iter().map(|(id, name)| (*id, name.as_str()))).ok();
+    let Some(id) = stored.or_else(|| vm.to_string().parse().ok()) else { return Err(refusal) };
+    if list_branches(context, id).await.is_empty() { Err(refusal) } else { Ok(id) }
+}
+
+/// Returns the name in this host's folder of `vm`, or else the UUID.
+pub(crate) async fn stored_name(context: &AgentContext, vm: VmId) -> String {
+    let names = stored_names(context).await;
+    names.into_iter().find(|(id, _)| *id == vm).map_or_else(|| vm.to_string(), |(_, name)| name)
+}
+
+async fn stored_names(context: &AgentContext) -> Vec<(VmId, String)> {
+    let folders = context.replicas.list_stored().await.unwrap_or_default();
+    folders.into_iter().filter_map(|(folder, _)| Some((folder.vm, folder.name?))).collect()
 }
 
 /// Returns the stored branches of `vm` from all reachable nodes.
