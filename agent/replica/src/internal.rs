@@ -12,6 +12,7 @@ use crate::folder::layout::MANIFEST;
 use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
 pub use crate::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
+pub use crate::folder::removal::VmFolder;
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
 pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};

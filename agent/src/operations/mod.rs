@@ -17,6 +17,7 @@ mod policy;
 mod reverse_connections;
 mod site;
 mod storage;
+mod storage_removal;
 mod time_zone;
 
 use std::sync::Arc;
@@ -347,7 +348,7 @@ impl Operations for Agent {
     }
 
     async fn storage_remove(&self, vm: VmSelector) -> Result<StorageRemoved, Refusal> {
-        storage::remove(&self.context()?, &vm).await
+        storage_removal::remove(&self.context()?, &vm).await
     }
 
     async fn network_show(&self, vm: VmSelector) -> Result<NetworkStatus, Refusal> {

@@ -28,6 +28,7 @@ use landfall_api::shapes::site::{
     SiteProtected, SiteStatus, VmBoot,
 };
 use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
+use landfall_api::shapes::storage::{StoragePurge, StoragePurged};
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::internal::RunChoices;
@@ -36,7 +37,7 @@ use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
-use super::doctor;
+use super::{doctor, storage_removal};
 use crate::decide::site::report::Report;
 use crate::decide::site::run_view::{self, run_state};
 use crate::decide::vms::verb::no_failover_error;
@@ -345,9 +346,13 @@ impl SiteOperations for Agent {
         site::points::removal::remove(&self.context()?, &vm, request).await
     }
 
+    async fn storage_purge(&self, vm: VmSelector, request: StoragePurge) -> Result<StoragePurged, Refusal> {
+        storage_removal::purge(&self.context()?, &vm, request.dry_run).await
+    }
+
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
         let context = self.context()?;
-        Ok(history::list_branches(&context, resolve(&context.node, &vm).await?).await)
+        Ok(history::list_branches(&context, history::resolve_with_branches(&context, &vm).await?).await)
     }
 
     async fn point_files(&self, vm: VmSelector, request: PointFiles) -> Result<GuestFiles, Refusal> {

@@ -1,26 +1,19 @@
-//! Implements `storage list` and `storage remove`, which list replica files and delete those no longer needed.
+//! Implements `storage list`, which lists the replica files on the site's hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::events::Happening;
 use landfall_api::shapes::places::SilentNode;
-use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredReplica, StoredState};
-use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::id::{NodeName, VmId};
+use landfall_api::shapes::storage::{StorageList, StoredReplica, StoredState};
+use landfall_proto::Refusal;
+use landfall_proto::id::NodeName;
 use landfall_proto::message::control::{FilesUse, StoredFiles};
 use landfall_proto::model::Member;
-use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::leftover::remove as remove_folder;
 use landfall_store::State;
 
-use crate::codes;
 use crate::decide::replica_host::leftover::{FileStatus, LeftoverSummary};
-use crate::node::blocking::blocking;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::{confirm, rpc};
-use crate::replica_host::replicas::inventory::stored::ReplicaFolder;
+use crate::node::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::query_live_member;
 
@@ -87,83 +80,6 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
     }
 }
 
-/// Deletes the files of one replica from this host. Fails if the files are, or may be, still needed.
-pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
-    let node = &context.node;
-    // A commit that this host has not applied yet may have put the replica back into use.
-    if !confirm::is_current(node).await {
-        return Err(no_quorum_error());
-    }
-    let stored = context.replicas.list_stored().await?;
-    let id = resolve_stored_vm(vm, &stored)?;
-    let (mut paths, mut freed_bytes) = (Vec::new(), 0);
-    for (stored, status) in stored.into_iter().filter(|(stored, _)| stored.vm == id) {
-        let folder = stored.folder;
-        let in_use = |why: &str| {
-            let message =
-                format!("cannot remove the files of {vm} in {}, which are still needed: {why}", folder.display());
-            Refusal::new(Class::Refused, codes::IN_USE, message).field("vm")
-        };
-        if let FileStatus::Used(why) = status {
-            return Err(in_use(why).remedy(in_use_remedy(&node.state(), id)));
-        }
-        let Some(manifest) = stored.manifest else { continue };
-        let trash_folder = context.replicas.move_for_deletion(id, folder.clone(), manifest).await?;
-        let trash_folder = trash_folder
-            .ok_or_else(|| in_use("another command has just opened them").remedy("try again in a moment"))?;
-        freed_bytes += blocking(move || remove_folder(&trash_folder)).await?;
-        let message = format!(
-            "the replica files of {vm} in {} were removed from this host, as an operator asked",
-            folder.display()
-        );
-        let event = Happening::info("replica_files_removed", message).vm(id).node(&node.name);
-        node.events.record(event.with("bytes", &freed_bytes));
-        paths.push(folder);
-    }
-    Ok(StorageRemoved { node: node.name.clone(), uuid: id, paths, freed_bytes })
-}
-
-fn in_use_remedy(state: &State, vm: VmId) -> String {
-    let Some((replica, here)) = state.replicas.get(&vm).zip(state.cap()) else {
-        return "delete the directory manually once no VM uses the disks in it and you no longer need the recovery \
-             points"
-            .to_owned();
-    };
-    let disable = format!("`landfall vm disable {vm}`");
-    match (state.site.ended.contains(&vm), state.site.kept_of(vm).next()) {
-        (true, _) => {
-            format!(
-                "replication has stopped, but the VM's daily and weekly recovery points are retained; to delete \
-                 them, run {disable} at this site ({here})"
-            )
-        }
-        (false, Some(_)) => {
-            format!(
-                "run {disable} at {}, then again at this site ({here}) to delete the VM's daily and weekly \
-                 recovery points",
-                replica.primary
-            )
-        }
-        (false, None) => format!("first run {disable} at {} to stop replicating the VM", replica.primary),
-    }
-}
-
-/// Resolves the selector `vm` among the VMs that have files on this host.
-fn resolve_stored_vm(vm: &VmSelector, stored: &[(ReplicaFolder, FileStatus)]) -> Result<VmId, Refusal> {
-    let names: BTreeSet<(VmId, &str)> =
-        stored.iter().map(|(stored, _)| (stored.vm, stored.name.as_deref().unwrap_or_default())).collect();
-    vm.resolve(names).map_err(|refusal| match refusal.class {
-        Class::NotFound => {
-            let message = format!("this host has no replica files for {vm}");
-            Refusal::new(Class::NotFound, codes::NOT_FOUND, message).field("vm").remedy(
-                "run `landfall storage list` to find the host that has the files, and repeat the command on \
-                     that host",
-            )
-        }
-        _ => refusal,
-    })
-}
-
 /// Returns the number and size of this host's leftover replicas, whose replication has ended, per storage location.
 pub(super) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<LeftoverSummary>, Refusal> {
     let mut totals: BTreeMap<String, (usize, u64)> = BTreeMap::new();
@@ -178,6 +94,8 @@ pub(super) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Left
 
 #[cfg(test)]
 mod tests {
+    use landfall_proto::id::VmId;
+
     use super::*;
 
     #[test]

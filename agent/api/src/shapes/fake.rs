@@ -176,6 +176,7 @@ answers! { fake, asked;
     FailoverStatus => samples::failover_status();
     StorageList => samples::storage_list();
     StorageRemoved => samples::storage_removed();
+    StoragePurged => samples::storage_removed().into();
     NetworkStatus => samples::network_status();
     Vec<NetworkMapStatus> => vec![samples::network_rule().into()];
     NetworkMapStatus => samples::network_rule().into();

@@ -27,6 +27,7 @@ use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatu
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use super::seed::VmExports;
 use super::storage_move::{VmStorageMove, VmStorageMoved};
+use super::storage::{StoragePurge, StoragePurged};
 use super::table::site_operations;
 use super::vm::{RecoveryPoints, VmDetail, VmSelector};
 use super::{Caller, Utc};

@@ -71,3 +71,35 @@ pub struct StorageRemoved {
     /// The disk space freed.
     pub freed_bytes: u64,
 }
+
+/// The request of `storage remove` once the operator has agreed that branches and failover images are deleted too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct StoragePurge {
+    /// Reports what would be deleted, without changing anything.
+    pub dry_run: bool,
+}
+
+/// The response to [`StoragePurge`]. In JSON, the fields of [`StorageRemoved`] are at the top level.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct StoragePurged {
+    /// The deleted directories.
+    #[serde(flatten)]
+    pub removed: StorageRemoved,
+    /// The IDs of the deleted branches.
+    #[serde(default)]
+    pub branches: Vec<String>,
+    /// The IDs of the failovers whose images were deleted.
+    #[serde(default)]
+    pub failovers: Vec<String>,
+}
+
+impl From<StorageRemoved> for StoragePurged {
+    fn from(removed: StorageRemoved) -> Self {
+        Self { removed, branches: Vec::new(), failovers: Vec::new() }
+    }
+}

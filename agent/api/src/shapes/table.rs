@@ -220,7 +220,8 @@ macro_rules! operations {
         /// Lists the replica files on the site's hosts.
         GET "/v1/storage" => "storage list"
         call storage_list() -> Result<StorageList, Refusal>;
-        /// Deletes this host's files of a replica that is no longer in use.
+        /// Deletes this host's files of a replica that is no longer in use, unless they include branches or failover
+        /// images.
         DELETE "/v1/storage/{vm}" => "storage remove"
         call storage_remove(path vm: VmSelector) -> Result<StorageRemoved, Refusal>;
         /// Lists the rules that map peers' subnets to local subnets, sorted by peer.
@@ -399,6 +400,10 @@ macro_rules! site_operations {
         POST "/v1/vms/{vm}/failover/allow" => "failover allow"
         call failback_allow(path vm: VmSelector, body request: FailbackAllow)
             -> Result<FailbackAllowed, Refusal> { Err(not_supported()) }
+        /// Deletes this host's files of a former replica, including its branches and failover images.
+        POST "/v1/storage/{vm}/purge" => "storage remove --yes"
+        call storage_purge(path vm: VmSelector, body request: StoragePurge)
+            -> Result<StoragePurged, Refusal> { Err(not_supported()) }
         /// Lists the branches of a VM that are retained at this site.
         GET "/v1/vms/{vm}/branches" => "failover status"
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

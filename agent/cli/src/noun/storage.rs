@@ -4,24 +4,28 @@ use clap::Subcommand;
 use hyper::Method;
 
 use crate::amount::bytes;
+use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Table, ToText, joined, json_name, or_dash, printable};
-use landfall_api::client::route;
-use landfall_api::shapes::storage::{StorageList, StorageRemoved, StoredState};
+use landfall_api::client::{Answer, route};
+use landfall_api::shapes::storage::{StorageList, StoragePurge, StoragePurged, StorageRemoved, StoredState};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::Refusal;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List the replicas stored on this site's hosts, largest first, including those that are no longer replicated.
     List,
-    /// Delete a replica and all its recovery points from this host, after its replication was disabled. Refused if the
-    /// replica is in use. Prompts for confirmation on a terminal.
+    /// Delete a replica from this host, with all its recovery points, branches and failover images, after its
+    /// replication was disabled. Refused if the replica is in use, or a VM uses its images. Prompts for confirmation on
+    /// a terminal.
     Remove {
         /// VM name from `storage list`, or UUID.
         vm: VmSelector,
-        /// Do not prompt for confirmation. Default: off.
+        /// Do not prompt for confirmation. Without a terminal, branches and failover images are deleted only with this
+        /// flag. Default: off.
         #[arg(long)]
         yes: bool,
     },
@@ -30,19 +34,58 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::List => session.fetch_and_print::<StorageList>("/v1/storage").await,
-        Verb::Remove { vm, yes } => {
-            if !yes && session.console().can_prompt() {
-                let question =
-                    format!("All recovery points of {vm} on this host will be permanently removed. Remove them?");
-                session.console().confirm(&question)?;
-            }
-            let path = route(&["storage", &vm.to_string()]);
-            let answer = session.request_long(Method::DELETE, &path, None::<&()>, None, "removing").await?;
-            session.report(&answer, |StorageRemoved { node, freed_bytes, .. }| {
-                Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(freed_bytes)))
-            })
-        }
+        Verb::Remove { vm, yes } => remove(&vm, yes, session).await,
     }
+}
+
+async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let mut target = vm.to_string();
+    let asks = !yes && session.console().can_prompt();
+    if asks {
+        let plan = purge(&target, true, session).await?.map(|answer| answer.shape::<StoragePurged>()).transpose()?;
+        let writes = plan.as_ref().and_then(describe_writes);
+        let also = writes.map(|writes| format!(", and so will {writes}, which may be the only copy of that data"));
+        session.console().confirm(&format!(
+            "All recovery points of {vm} on this host will be permanently removed{}. Remove them?",
+            also.unwrap_or_default()
+        ))?;
+        target = plan.map_or(target, |plan| plan.removed.uuid.to_string());
+    }
+    let purged = if yes || asks { purge(&target, false, session).await? } else { None };
+    let answer = match purged {
+        Some(answer) => answer,
+        // This request refuses branches and failover images.
+        None => {
+            let path = route(&["storage", &target]);
+            session.request_long(Method::DELETE, &path, None::<&()>, None, "removing").await?
+        }
+    };
+    session.report(&answer, |purged: StoragePurged| {
+        let StorageRemoved { node, freed_bytes, .. } = &purged.removed;
+        Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(*freed_bytes)))
+            .and(describe_writes(&purged).map(|writes| format!("This included {writes}.")))
+    })
+}
+
+/// Requests the removal of all files of `vm`. Returns `None` if the agent is too old for that.
+async fn purge(vm: &str, dry_run: bool, session: &mut Session<'_>) -> Result<Option<Answer>, EarlyExit> {
+    let mut request = StoragePurge::default();
+    request.dry_run = dry_run;
+    let path = route(&["storage", vm, "purge"]);
+    let label = if dry_run { "checking" } else { "removing" };
+    let is_unknown = |error: &Refusal| [codes::NO_SUCH_ROUTE, codes::NOT_SUPPORTED].contains(&error.code.as_str());
+    match session.request_long(Method::POST, &path, Some(&request), None, label).await {
+        Err(EarlyExit::Failed(errors)) if errors.iter().any(is_unknown) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// Names the branches and failover images in `purged`, if there are any.
+fn describe_writes(purged: &StoragePurged) -> Option<String> {
+    let branches = purged.branches.iter().map(|id| format!("branch {id}"));
+    let failovers = purged.failovers.iter().map(|id| format!("the images of failover {id}"));
+    let all: Vec<String> = branches.chain(failovers).collect();
+    (!all.is_empty()).then(|| printable(&all.join(", ")))
 }
 
 impl ToText for StorageList {
@@ -82,5 +125,12 @@ impl ToText for StorageRemoved {
     fn text(&self, _: &Style) -> String {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
         format!("{} was removed from {}, freeing {}\n", joined(&paths), self.node, bytes(self.freed_bytes))
+    }
+}
+
+impl ToText for StoragePurged {
+    fn text(&self, style: &Style) -> String {
+        let writes = describe_writes(self).map(|writes| format!("This included {writes}.\n"));
+        self.removed.text(style) + &writes.unwrap_or_default()
     }
 }

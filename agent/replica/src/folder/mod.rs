@@ -83,6 +83,7 @@ pub use copying::{alike, copy, import};
 pub use damage::{overwritten, proofs, repair, sweep};
 pub use failovers::old_copy::Upload;
 pub use failovers::prune::{OwnPoints, Surplus};
+pub(crate) use failovers::removal;
 pub use failovers::run::{NetworkPlaces, RunFolder};
 pub use failovers::{branch, closing, old_images, run};
 pub use manifest::{DiskEntry, Manifest, PointEntry};

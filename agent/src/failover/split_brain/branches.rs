@@ -10,6 +10,7 @@ use landfall_proto::model::{PromotionId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, remove_from};
 use landfall_replica::folder::closing::Host;
+use landfall_replica::internal::VmFolder;
 
 use crate::failover::failed_over::image_cleanup::{file_uses, host_facts};
 use crate::node::blocking::blocking;
@@ -80,6 +81,12 @@ impl Replicas {
             self.node.events.record(Happening::warning("branch_removed", message).vm(vm).node(&self.node.name));
         }
         Ok(was_removed)
+    }
+
+    /// Returns the evidence that permits deleting the `folders` of `vm` with their branches at an operator's request.
+    pub(crate) async fn discarded_folders(&self, vm: VmId, folders: Vec<VmFolder>) -> Result<Evidence, Refusal> {
+        let uses = file_uses(&self.node, vm).await;
+        blocking(move || VmFolder::discarded(&folders, &uses)).await
     }
 
     pub(in crate::failover) async fn remove_branch(

@@ -1,5 +1,10 @@
 //! A replica site or a VM is replaced, or a VM is retired.
 
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use landfall_proto::model::PromotionId;
+
 use super::{A_WHILE, DB, ONE_HOST, tell};
 use crate::sites::world::cap;
 use crate::sites::{History, live};
@@ -62,6 +67,60 @@ fn both_sites_warn_before_a_failover_of_a_vm_that_has_a_new_uuid() {
             }
             let state = history.world.state(0).unwrap();
             assert!(state.vm(new).primary.is_some() && state.vm(old).primary.is_none());
+        })
+        .await
+    });
+}
+
+/// Creates the branch `id` in `folder`, and returns the path of its image.
+fn plant_branch(folder: &Path, id: PromotionId) -> PathBuf {
+    let images = folder.join(format!("branch-{id}/images"));
+    fs::create_dir_all(&images).unwrap();
+    fs::write(images.join("vda.raw"), [1; 4096]).unwrap();
+    images.join("vda.raw")
+}
+
+#[test]
+fn a_retired_vm_is_removed_with_its_branches_unless_an_image_may_be_in_use() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            history.expect(0, "vm disable db", 0).await;
+            history.pass(A_WHILE).await;
+            if history.world.state(1).unwrap().replicas.contains(&db) {
+                history.expect(1, "vm disable db", 0).await;
+                history.pass(A_WHILE).await;
+            }
+            let storage = history.hypervisors().hosts[1].storage();
+            let [own, replaced] = [db.to_string(), format!("{db}.branches-1")].map(|name| storage.join(name));
+            let [first, second, third] = [1, 2, 3].map(PromotionId);
+            plant_branch(&own, first);
+            let image = plant_branch(&replaced, second);
+            let single = plant_branch(&replaced, third);
+
+            let answer = history.world.call(1, &format!("failover discard db --branch {third} --name db")).await;
+            assert!(answer.code == Some(0) && !single.exists(), "{answer:?}");
+            let answer = history.world.call(1, "storage remove db -o json").await;
+            assert!(answer.is_refused() && answer.remedy().contains("--yes"), "{answer:?}");
+
+            let remove = "storage remove db --yes -o json";
+            history.hypervisors().hosts[1].fails_file_searches = true;
+            let answer = history.world.call(1, remove).await;
+            assert!(answer.stderr.contains("cannot determine whether"), "{answer:?}");
+            history.hypervisors().hosts[1].fails_file_searches = false;
+
+            let clone = history.hypervisors().create(1, "clone", &["vda"], false);
+            let disk = history.hypervisors().hosts[1].domains[&clone].definition.disks["vda"].clone();
+            fs::remove_file(&image).unwrap();
+            std::os::unix::fs::symlink(&disk, &image).unwrap();
+            let answer = history.world.call(1, remove).await;
+            assert!(answer.stderr.contains("the VM clone uses the image"), "{answer:?}");
+            assert!(own.exists(), "a folder was deleted before all were checked");
+
+            history.hypervisors().undefine(1, clone).unwrap();
+            let removed = history.must(1, "storage remove db --yes").await;
+            assert_eq!(removed["branches"], serde_json::json!([first.to_string(), second.to_string()]));
+            assert!(!own.exists() && !replaced.exists());
         })
         .await
     });

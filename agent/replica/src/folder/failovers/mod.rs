@@ -11,6 +11,7 @@ pub mod old_copy;
 pub mod old_images;
 mod own_disks;
 pub(super) mod prune;
+pub(crate) mod removal;
 pub mod run;
 
 #[cfg(test)]

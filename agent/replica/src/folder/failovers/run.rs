@@ -74,7 +74,7 @@ fn parse_run_name(name: &str) -> Option<(PromotionId, bool)> {
 }
 
 /// Returns the runs in a replica's folder, each with whether it is a test. Skips runs kept in place as branches.
-fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bool)>, Refusal> {
+pub(super) fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bool)>, Refusal> {
     let (names, branches) = (list_names(folder)?, list_branches(folder)?);
     Ok(names.iter().filter_map(|name| parse_run_name(name)).filter(|(id, _)| !branches.contains(id)).collect())
 }

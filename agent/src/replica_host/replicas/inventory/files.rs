@@ -54,6 +54,15 @@ impl Replicas {
         Ok(with_status.collect())
     }
 
+    /// Returns the status of `stored` once an operator has discarded its branches and failover images. The caller must
+    /// check that no other VM uses its images.
+    pub(crate) fn status_if_discarded(&self, state: &State, stored: &ReplicaFolder) -> FileStatus {
+        let vms = self.node.vms.vms();
+        let is_defined = vms.as_deref().unwrap_or_default().iter().any(|report| report.vm.id == stored.vm);
+        let stored = ReplicaFolder { has_branches: false, has_failover_writes: false, ..stored.clone() };
+        self.file_status(state, &stored, vms.is_some(), is_defined)
+    }
+
     fn file_status(&self, state: &State, stored: &ReplicaFolder, vms_known: bool, used_by_vm: bool) -> FileStatus {
         let (node, vm) = (&self.node, stored.vm);
         let files = stored.manifest.as_ref().map(|manifest| ReplicaFiles {

@@ -1,0 +1,251 @@
+//! Implements `storage remove`, which deletes this host's folders of a replica that is no longer needed.
+//!
+//! Every folder is checked before the first is deleted. Branches and failover images may be the only copy of their data,
+//! so they are deleted only if the operator has agreed to that, and the site no longer has the VM in any role.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::storage::{StoragePurged, StorageRemoved};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::VmId;
+use landfall_proto::model::PromotionId;
+use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{self, Evidence};
+use landfall_replica::folder::Manifest;
+use landfall_replica::folder::leftover::remove as remove_folder;
+use landfall_replica::internal::VmFolder;
+use landfall_store::State;
+
+use crate::codes;
+use crate::decide::replica_host::leftover::FileStatus;
+use crate::node::blocking::blocking;
+use crate::node::confirm;
+use crate::node::no_quorum::no_quorum_error;
+use crate::replica_host::replicas::inventory::stored::{self, ReplicaFolder};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::collect_inventory;
+
+/// The remedy for files that a VM uses.
+const DETACH_REMEDY: &str = "undefine that VM, or move its disks with `virsh blockcopy VM DISK FILE \
+     --pivot`, then repeat the command";
+
+/// The folders of one VM that have passed all checks.
+struct Removal {
+    vm: VmId,
+    /// Each folder with the manifest that was checked. A folder that a copy has replaced needs none.
+    folders: Vec<(VmFolder, Option<Manifest>)>,
+    evidence: Arc<Evidence>,
+}
+
+/// Deletes the files of one replica from this host. Fails if they may still be needed, or include guest writes.
+pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
+    let removal = Box::pin(check(context, vm, false)).await?;
+    Ok(execute(context, vm, removal, false).await?.removed)
+}
+
+/// Like [`remove`], but also deletes the branches and failover images of a retired VM.
+pub(super) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool) -> Result<StoragePurged, Refusal> {
+    let removal = Box::pin(check(context, vm, true)).await?;
+    execute(context, vm, removal, dry_run).await
+}
+
+/// Finds and checks the folders to delete. `is_agreed` is true if the operator accepts the loss of guest writes.
+async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -> Result<Removal, Refusal> {
+    let node = &context.node;
+    let replicas = &context.replicas;
+    // A commit that this host has not applied yet may have put the replica back into use.
+    if !confirm::is_current(node).await {
+        return Err(no_quorum_error());
+    }
+    let state = node.state();
+    let listed = replicas.list_stored().await?;
+    let vm = resolve_stored_vm(selector, &listed)?;
+    let is_retired = state.vm(vm).peer().is_none();
+    // The branches of a VM that is still replicated are discarded one by one.
+    let discards_writes = is_agreed && is_retired;
+    let mut found = find_folders(context, vm).await?;
+    let first = found.first().cloned().ok_or_else(|| no_files_error(selector))?;
+    found.retain(|folder| !folder.is_replaced || discards_writes);
+    if found.is_empty() {
+        let remedy = if is_retired { agree_remedy(vm) } else { discard_remedy(vm) };
+        return Err(in_use_error(selector, &first, "the files include a branch").remedy(remedy));
+    }
+    let mut folders = Vec::new();
+    for folder in &found {
+        if folder.is_replaced {
+            folders.push((folder.clone(), None));
+            continue;
+        }
+        let entry = listed.iter().find(|(entry, _)| entry.folder == folder.path);
+        let (entry, status) = entry.ok_or_else(|| busy_error(selector, folder))?;
+        let status = if discards_writes { replicas.status_if_discarded(&state, entry) } else { *status };
+        if let FileStatus::Used(why) = status {
+            let remedy = in_use_remedy(&state, entry, folder.has_guest_writes() && !discards_writes);
+            return Err(in_use_error(selector, folder, why).remedy(remedy));
+        }
+        folders.push((folder.clone(), Some(entry.manifest.clone().ok_or_else(|| busy_error(selector, folder))?)));
+    }
+    if let Some(folder) = found.iter().find(|folder| folder.has_guest_writes()) {
+        refuse_defined_elsewhere(context, selector, vm, folder).await?;
+    }
+    let evidence = replicas.discarded_folders(vm, found).await.map_err(|why| match why.code.as_str() {
+        evidence::IN_USE => {
+            let message = format!("cannot remove the files of {selector}: {}", why.message);
+            Refusal::new(Class::Refused, codes::IN_USE, message).field("vm").remedy(DETACH_REMEDY)
+        }
+        _ => why,
+    })?;
+    // Asking the VM service and the other hosts can take seconds.
+    let epoch = |state: &State| state.replicas.get(&vm).map(|replica| replica.epoch);
+    let is_busy = epoch(&node.state()) != epoch(&state) || replicas.has_readers(vm);
+    if let Some((folder, _)) = folders.first().filter(|_| is_busy) {
+        return Err(busy_error(selector, folder));
+    }
+    Ok(Removal { vm, folders, evidence: Arc::new(evidence) })
+}
+
+/// Returns the folders of `vm` in all storage locations of this host.
+async fn find_folders(context: &AgentContext, vm: VmId) -> Result<Vec<VmFolder>, Refusal> {
+    let candidates = context.replicas.candidate_folders(vm);
+    blocking(move || {
+        let found: Result<Vec<_>, Refusal> = candidates.iter().map(|(_, path)| VmFolder::find(path)).collect();
+        Ok(found?.concat())
+    })
+    .await
+}
+
+/// Fails unless every host confirms that it does not have `vm`. A VM that has migrated over shared storage still runs
+/// from the images in `folder`, which this host's VM service cannot see.
+async fn refuse_defined_elsewhere(
+    context: &AgentContext,
+    selector: &VmSelector,
+    vm: VmId,
+    folder: &VmFolder,
+) -> Result<(), Refusal> {
+    let inventory = collect_inventory(&context.node).await;
+    if let Some((host, _)) = inventory.vms.get(&vm) {
+        let remedy = format!("undefine the VM if it is retired; otherwise {}", discard_remedy(vm));
+        return Err(in_use_error(selector, folder, &format!("the VM is defined on {host}")).remedy(remedy));
+    }
+    let Some(host) = inventory.unlisted_hosts.first() else { return Ok(()) };
+    let why = format!("{host} has not listed its VMs, which may use these images");
+    Err(in_use_error(selector, folder, &why).remedy(format!("check {host} with `landfall node list`, then try again")))
+}
+
+/// Deletes the folders of `removal`, or with `dry_run` only measures them.
+async fn execute(
+    context: &AgentContext,
+    selector: &VmSelector,
+    Removal { vm, folders, evidence }: Removal,
+    dry_run: bool,
+) -> Result<StoragePurged, Refusal> {
+    let removed = StorageRemoved { node: context.node.name.clone(), uuid: vm, paths: Vec::new(), freed_bytes: 0 };
+    let mut result = StoragePurged::from(removed);
+    for (folder, manifest) in folders {
+        let checked = folder.clone();
+        let evidence = Arc::clone(&evidence);
+        let bytes = blocking(move || checked.require(&evidence).map(|()| stored::size_of(&checked.path))).await?;
+        if !dry_run {
+            let trash = match (manifest, folder.clone()) {
+                (Some(manifest), own) => context.replicas.move_for_deletion(vm, own.path, manifest).await?,
+                (None, replaced) => Some(blocking(move || replaced.set_aside_replaced(vm)).await?),
+            };
+            let trash = trash.ok_or_else(|| busy_error(selector, &folder))?;
+            blocking(move || remove_folder(&trash)).await?;
+            record_event(context, selector, vm, &folder, bytes);
+        }
+        result.branches.extend(ids(&folder.branches));
+        result.failovers.extend(ids(&folder.failovers));
+        result.removed.freed_bytes = result.removed.freed_bytes.saturating_add(bytes);
+        result.removed.paths.push(folder.path);
+    }
+    Ok(result)
+}
+
+fn ids(promotions: &[PromotionId]) -> Vec<String> {
+    promotions.iter().map(ToString::to_string).collect()
+}
+
+fn record_event(context: &AgentContext, selector: &VmSelector, vm: VmId, folder: &VmFolder, bytes: u64) {
+    let mut message = format!(
+        "the replica files of {selector} in {} were removed from this host, as an operator asked",
+        folder.path.display()
+    );
+    for (what, deleted) in [("the branches", &folder.branches), ("the images of the failovers", &folder.failovers)] {
+        message.extend((!deleted.is_empty()).then(|| format!("; they included {what} {}", ids(deleted).join(", "))));
+    }
+    let event = Happening::info("replica_files_removed", message).vm(vm).node(&context.node.name);
+    context.node.events.record(event.with("bytes", &bytes));
+}
+
+fn in_use_error(vm: &VmSelector, folder: &VmFolder, why: &str) -> Refusal {
+    let message =
+        format!("cannot remove the files of {vm} in {}, which are still needed: {why}", folder.path.display());
+    Refusal::new(Class::Refused, codes::IN_USE, message).field("vm")
+}
+
+fn busy_error(vm: &VmSelector, folder: &VmFolder) -> Refusal {
+    in_use_error(vm, folder, "another command has just opened them").remedy("try again in a moment")
+}
+
+fn no_files_error(vm: &VmSelector) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("this host has no replica files for {vm}"))
+        .field("vm")
+        .remedy("run `landfall storage list` to find the host that has the files, and repeat the command on that host")
+}
+
+fn agree_remedy(vm: VmId) -> String {
+    format!("run `landfall storage remove {vm} --yes` to delete that data too")
+}
+
+fn discard_remedy(vm: VmId) -> String {
+    format!(
+        "list its branches with `landfall failover status {vm}`, and delete them with `landfall failover discard {vm} \
+         --branch BRANCH`"
+    )
+}
+
+/// Returns the remedy for a folder that is needed. `keeps_writes` is true if it has guest writes that must remain.
+fn in_use_remedy(state: &State, folder: &ReplicaFolder, keeps_writes: bool) -> String {
+    let vm = folder.vm;
+    let Some((replica, here)) = state.replicas.get(&vm).zip(state.cap()) else {
+        return match (&folder.manifest, keeps_writes) {
+            (None, _) => "delete the directory manually once no VM uses the disks in it and you no longer need the \
+                 recovery points"
+                .to_owned(),
+            (_, true) if state.primaries.contains(&vm) => format!("the VM is still replicated; {}", discard_remedy(vm)),
+            (_, true) => agree_remedy(vm),
+            (_, false) => format!("if a VM on this host uses the files, {DETACH_REMEDY}; otherwise try again later"),
+        };
+    };
+    let disable = format!("`landfall vm disable {vm}`");
+    match (state.site.ended.contains(&vm), state.site.kept_of(vm).next()) {
+        (true, _) => {
+            format!(
+                "replication has stopped, but the VM's daily and weekly recovery points are retained; to delete \
+                 them, run {disable} at this site ({here})"
+            )
+        }
+        (false, Some(_)) => {
+            format!(
+                "run {disable} at {}, then again at this site ({here}) to delete the VM's daily and weekly \
+                 recovery points",
+                replica.primary
+            )
+        }
+        (false, None) => format!("first run {disable} at {} to stop replicating the VM", replica.primary),
+    }
+}
+
+/// Resolves the selector `vm` among the VMs that have files on this host. Accepts any UUID, because a VM may have only
+/// folders that a copy has replaced.
+fn resolve_stored_vm(vm: &VmSelector, listed: &[(ReplicaFolder, FileStatus)]) -> Result<VmId, Refusal> {
+    let names: BTreeSet<(VmId, &str)> =
+        listed.iter().map(|(entry, _)| (entry.vm, entry.name.as_deref().unwrap_or_default())).collect();
+    vm.resolve(names).or_else(|refusal| match refusal.class {
+        Class::NotFound => vm.to_string().parse::<VmId>().map_err(|_| no_files_error(vm)),
+        _ => Err(refusal),
+    })
+}
