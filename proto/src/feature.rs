@@ -128,3 +128,5 @@ pub const REPORTED_RESTORES: Level = Level(9);
 pub const TORN_IMPORTS: Level = Level(9);
 /// A replica can move to another storage location of its hosts.
 pub const STORAGE_MOVES: Level = Level(9);
+/// A replica whose storage is lost can restart its initial replication, and keeps its kept points and labels.
+pub const REBUILDS: Level = Level(9);

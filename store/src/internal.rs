@@ -7,6 +7,7 @@ pub use crate::state::downtime::downtime_seconds;
 pub use crate::state::exclusions::exclusions;
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::new_images::images_to_follow;
+pub use crate::state::rebuild::{is_rebuilding, lost_points};
 pub use crate::state::restore::check_restore;
 pub use crate::state::restore_targets::{is_relisting, pinned_points, reported_restore, restore_pins};
 pub use crate::state::run_options::{choices_of, committed_choices, with_force};

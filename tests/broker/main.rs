@@ -30,6 +30,7 @@ mod points;
 mod proofs;
 mod quorum;
 mod readdressed;
+mod rebuilding;
 mod recovering;
 mod rejoining;
 mod removing;

@@ -29,6 +29,7 @@ landfall_proto::declare_codes! {
     POINT_NEEDED = "point_needed", Stays, "The recovery point cannot be removed because it is the newest, is in use, or a branch depends on it.";
     QEMU_NBD_MISSING = "qemu_nbd_missing", Stays, "`qemu-nbd` is not installed.";
     REPLICA_MISSING = "replica_missing", Stays, "The replica's directory contains no recovery point. Check that the storage is mounted.";
+    REPLICA_REPLACED = "replica_replaced", Passes, "The replica's directory was unmounted or replaced while it was open.";
     SEED_DAMAGED = "seed_damaged", Stays, "A disk image in the seed is damaged. Copy or export the seed again.";
     SHRUNK = "shrunk", Stays, "A VM's disk is now smaller than its replica. Restore the disk's previous size.";
     STALE_SENDER = "stale_sender", Stays, "Another host has taken over replicating the VM.";

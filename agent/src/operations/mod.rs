@@ -18,6 +18,7 @@ mod reverse_connections;
 mod site;
 mod storage;
 mod storage_removal;
+mod storage_rebuild;
 mod time_zone;
 
 use std::sync::Arc;

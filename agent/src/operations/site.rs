@@ -15,6 +15,7 @@ use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
+use landfall_api::shapes::rebuild::{StorageRebuild, StorageRebuilt};
 use landfall_api::shapes::recovery::{FailbackStart, RestoreStart, RunDetail};
 use landfall_api::shapes::resolution::{SiteResolve, SiteResolved};
 use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
@@ -110,6 +111,10 @@ impl SiteOperations for Agent {
 
     async fn site_resolve(&self, request: SiteResolve) -> Result<SiteResolved, Refusal> {
         Box::pin(site::resolution::resolve(&self.context()?, request)).await
+    }
+
+    async fn storage_rebuild(&self, request: StorageRebuild) -> Result<StorageRebuilt, Refusal> {
+        Box::pin(super::storage_rebuild::rebuild(&self.context()?, request)).await
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {

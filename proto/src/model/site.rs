@@ -425,4 +425,6 @@ pub enum SiteChange {
     Behind(Form<9>, VmId, Option<crate::internal::BehindReport>),
     /// A step of moving a replica to another storage location.
     Storage(Form<9>, VmId, crate::internal::StorageStep),
+    /// Restarts the initial replication of a replica whose files are lost, if its epoch is still the given one.
+    Rebuild(Form<9>, VmId, Epoch),
 }

@@ -143,6 +143,7 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::FollowExclusions(Form, vm(), vec!["vdb".parse().unwrap()], crate::golden_rounds::exclusions()),
         SiteChange::Behind(Form, vm(), Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
         SiteChange::Storage(Form, vm(), landfall_proto::internal::StorageStep::Request("large".parse().unwrap())),
+        SiteChange::Rebuild(Form, vm(), landfall_proto::id::Epoch::from_number(5)),
     ]
 }
 

@@ -49,6 +49,7 @@ mod peer;
 mod pending_starts;
 mod primary;
 mod promotion;
+pub(crate) mod rebuild;
 mod record;
 mod recovery;
 mod replica;

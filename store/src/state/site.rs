@@ -21,6 +21,7 @@ use super::history::PendingRewind;
 use super::last_images::LastImages;
 use super::origin::Origin;
 use super::pause::TimedPause;
+use super::rebuild::Rebuild;
 use super::saved_options::FormerOptions;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
 use super::storage_moves::StorageMove;
@@ -143,6 +144,8 @@ site_tables! {
     54, level 9: pub(super) ordered_resyncs: Table<VmId, Position>,
     /// Replicas that are moving to another storage location.
     56, level 9: pub(super) storage_moves: Table<VmId, StorageMove>,
+    /// The latest rebuild of each replica whose storage was lost.
+    57, level 9: pub(super) rebuilds: Table<VmId, Rebuild>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -198,6 +201,7 @@ impl SiteState {
         self.behind.take(&vm);
         self.storage_moves.take(&vm);
         self.ordered_resyncs.take(&vm);
+        self.rebuilds.take(&vm);
         self.overcommitted.take(&vm);
         self.guest_networks.take(&vm);
         self.labels.take(&vm);
@@ -275,6 +279,7 @@ impl State {
             SiteChange::FollowExclusions(_, vm, before, now) => self.follow_exclusions(*vm, before, now)?,
             SiteChange::Behind(_, vm, report) => self.record_behind(*vm, *report)?,
             SiteChange::Storage(_, vm, step) => self.apply_storage_step(*vm, step)?,
+            SiteChange::Rebuild(_, vm, epoch) => self.rebuild_replica(entry, *vm, *epoch)?,
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

@@ -194,6 +194,7 @@ answers! { fake, asked;
     SiteEstimate => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
     SiteResolved => Self::new(samples::run_status().from);
+    StorageRebuilt => Self::default();
     SiteProtected => Self {
         protection: samples::site_rule(),
         enabled: Vec::new(),

@@ -39,6 +39,7 @@ pub mod places;
 pub mod point;
 pub mod readiness;
 pub mod reading;
+pub mod rebuild;
 pub mod recovery;
 pub mod recovery_points;
 pub mod resolution;

@@ -20,6 +20,7 @@ use super::operations::not_supported;
 use super::pause::VmPause;
 use super::point::{PointRemove, PointStatus, PointsRemoved};
 use super::readiness::SiteOverview;
+use super::rebuild::{StorageRebuild, StorageRebuilt};
 use super::recovery::{FailbackStart, RestoreStart, RunDetail};
 use super::resolution::{SiteResolve, SiteResolved};
 use super::restart::{LostHost, Restart, RestartedVm};

@@ -31,6 +31,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::pause::*;
     pub(crate) use crate::shapes::peer::*;
     pub(crate) use crate::shapes::point::*;
+    pub(crate) use crate::shapes::rebuild::*;
     pub(crate) use crate::shapes::recovery::*;
     pub(crate) use crate::shapes::resolution::*;
     pub(crate) use crate::shapes::restart::*;
@@ -276,6 +277,9 @@ macro_rules! site_operations {
         /// Ends a split brain by keeping the versions of the VMs at one site.
         POST "/v1/site/resolve" => "site resolve"
         call site_resolve(body request: SiteResolve) -> Result<SiteResolved, Refusal> { Err(not_supported()) }
+        /// Rebuilds the replicas that were lost with their storage, from a second copy or from the primary site.
+        POST "/v1/site/storage/rebuild" => "storage rebuild"
+        call storage_rebuild(body request: StorageRebuild) -> Result<StorageRebuilt, Refusal> { Err(not_supported()) }
         /// Enables replication for all current and future VMs.
         PUT "/v1/site/protection" => "site protect"
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;

@@ -35,6 +35,7 @@ mod site_run;
 mod site_text;
 pub(super) mod status;
 pub(super) mod storage;
+mod storage_rebuild;
 pub(super) mod token;
 mod upgrade;
 pub(super) mod vm;

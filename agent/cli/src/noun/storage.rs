@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use hyper::Method;
 
+use super::storage_rebuild;
 use crate::amount::bytes;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
@@ -29,12 +30,30 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+    /// Rebuild the replicas that were lost with their storage, from a second copy or from the primary site. Run it at
+    /// the replica site. An unmounted disk looks the same as a lost one, so check the mounts first. Replicas that have
+    /// recovery points are not changed. Prompts for confirmation on a terminal. Exits with 3 if a lost replica cannot
+    /// be rebuilt.
+    Rebuild(storage_rebuild::Rebuild),
 }
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::List => session.fetch_and_print::<StorageList>("/v1/storage").await,
         Verb::Remove { vm, yes } => remove(&vm, yes, session).await,
+        Verb::Rebuild(args) => storage_rebuild::run(args, session).await,
+        Verb::Remove { vm, yes } => {
+            if !yes && session.console().can_prompt() {
+                let question =
+                    format!("All recovery points of {vm} on this host will be permanently removed. Remove them?");
+                session.console().confirm(&question)?;
+            }
+            let path = route(&["storage", &vm.to_string()]);
+            let answer = session.request_long(Method::DELETE, &path, None::<&()>, None, "removing").await?;
+            session.report(&answer, |StorageRemoved { node, freed_bytes, .. }| {
+                Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(freed_bytes)))
+            })
+        }
     }
 }
 

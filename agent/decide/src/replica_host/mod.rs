@@ -10,6 +10,7 @@ pub mod leftover;
 pub mod placement;
 pub mod points;
 pub mod quota;
+pub mod rebuild;
 pub mod reported_restores;
 pub mod reserve;
 pub mod take_over;

@@ -254,7 +254,7 @@ pub fn bad(path: &Path, why: &str) -> Refusal {
     let quoted_path = quoted(&path.to_string_lossy());
     Refusal::new(Class::Failed, codes::BAD_MANIFEST, format!("the manifest {quoted_path} {why}")).field("path").remedy(
         "restore the replica's directory from another copy. If you have none, move the directory away, then run \
-         `landfall vm disable` and `landfall vm enable` at the primary site to replicate from scratch",
+         `landfall storage rebuild` at the replica site to replicate from scratch",
     )
 }
 

@@ -48,6 +48,7 @@ mod chains;
 mod copying;
 mod damage;
 mod failovers;
+pub(crate) mod identity;
 pub mod layout;
 pub mod leftover;
 pub mod manifest;

@@ -43,9 +43,8 @@ pub fn check_acknowledged(folder: &Path) -> Result<(), Refusal> {
     }
     let message = format!("the replica's directory {} holds no recovery point", quoted(&folder.to_string_lossy()));
     Err(Refusal::new(Class::Failed, codes::REPLICA_MISSING, message).field("storage").remedy(
-        "mount the storage location's file system. If the files are lost, Landfall replicates to another host \
-         after `rehome_without_copy_after`; to start over now, run `landfall vm disable`, then `landfall vm \
-         enable`, at the primary site",
+        "mount the storage location's file system. If the files are lost, run `landfall storage rebuild` at the \
+         replica site",
     ))
 }
 

@@ -19,6 +19,7 @@ use super::damage::proofs::Proofs;
 use super::damage::sweep::Sweep;
 use super::failovers::branch::{self, Branches};
 use super::failovers::run::{self, Runs};
+use super::identity::FolderIdentity;
 use super::layout::{APPLYING, Layout, MANIFEST};
 use super::manifest::{self, Manifest, POINTS_MAX, PointEntry, RECOVERY_POINTS_MAX, SenderSeen};
 pub(super) use super::open_check::list_folder;
@@ -103,6 +104,7 @@ pub struct ReplicaStore {
     pub(super) overwritten: BTreeSet<String>,
     /// Why the newest point failed verification, if this store detected the mismatch.
     pub(super) doubt: Option<String>,
+    pub(super) identity: FolderIdentity,
     fault: Option<Refusal>,
     _lock: FolderLock,
 }
@@ -120,6 +122,7 @@ impl ReplicaStore {
         // The folder must be durable before any data is acknowledged, even if the caller created it.
         durable::sync_folder(durable::folder_of(folder))?;
         let layout = Layout::new(folder);
+        let identity = FolderIdentity::read(folder)?;
         let lock = FolderLock::acquire(&layout)?;
         let manifest = load_manifest(&layout, vm)?;
         let (proofs, sweep) = (Proofs::load(&layout), Sweep::load(&layout));
@@ -145,6 +148,7 @@ impl ReplicaStore {
             merge_queue: MergeQueue::default(),
             overwritten: super::overwritten::read_marked(folder)?,
             doubt: None,
+            identity,
             fault: None,
             _lock: lock,
         };
@@ -223,6 +227,7 @@ impl ReplicaStore {
     }
 
     pub(super) fn save_manifest(&self) -> Result<(), Refusal> {
+        self.identity.ensure_unchanged()?;
         self.manifest.save(&self.layout().path(MANIFEST))
     }
 
@@ -302,8 +307,9 @@ impl ReplicaStore {
         Ok(self.state())
     }
 
-    /// Fails if the assignment or sender epoch is older than the highest seen.
+    /// Fails if the assignment or sender epoch is older than the highest seen, or if the folder was replaced.
     pub(super) fn check_epochs(&self, epochs: &Epochs) -> Result<(), Refusal> {
+        self.identity.ensure_unchanged()?;
         let stale_error = |code, field, what: &str, received: String, highest: String| {
             let message = format!("the request is out of date because the {what} {received} is older than {highest}");
             Refusal::new(Class::Refused, code, message).field(field)

@@ -395,6 +395,7 @@ impl Replicas {
         folder: PathBuf,
         expected: Manifest,
     ) -> Result<Option<PathBuf>, Refusal> {
+        self.ensure_no_reappeared_points(&folder, &expected, None)?;
         let mut open = self.open_stores.lock().await;
         if self.has_readers(vm) {
             return Ok(None);

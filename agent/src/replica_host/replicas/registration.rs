@@ -33,6 +33,7 @@ impl Replicas {
     pub fn start_workers(&self) {
         self.start_scrubbing();
         self.start_repair_worker();
+        self.start_remount_worker();
         self.node.start_loop("merging", self, |this| async move { this.run_merge_loop().await });
         self.node.start_loop("registrations", self, Self::run_registration_loop);
     }

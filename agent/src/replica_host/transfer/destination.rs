@@ -136,6 +136,7 @@ impl IncomingTransfer<'_> {
         let (vm, folder) = (replica.vm.id, self.replicas.folder(&replica.storage, replica.vm.id)?);
         let listing = client.list_files(false).await?;
         let remote_manifest = Arc::new(client.fetch_manifest(&listing).await?);
+        self.replicas.ensure_replaceable(replica, &remote_manifest).await?;
         let manifest = Arc::clone(&remote_manifest);
         let begin_import = move || {
             let mut import = Import::begin(&folder, vm, listing)?;

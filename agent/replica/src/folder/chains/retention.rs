@@ -32,6 +32,7 @@ const EARLY_PRUNE_THRESHOLD: usize = 48;
 impl ReplicaStore {
     /// Unlists expired points, runs the small merges that are due, and removes unreferenced files.
     pub(in crate::folder) fn apply_retention(&mut self) -> Result<(), Refusal> {
+        self.identity.ensure_unchanged()?;
         if !self.overwritten.is_empty() {
             return Ok(());
         }
@@ -168,6 +169,7 @@ impl ReplicaStore {
 
     /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
     pub(in crate::folder) fn remove_unused_files(&self) -> Result<(), Refusal> {
+        self.identity.ensure_unchanged()?;
         let mut needed_files = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
         needed_files.extend(self.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));
         for disk in self.entries().flat_map(|point| &point.disks) {

@@ -28,6 +28,7 @@ impl ReplicaStore {
     /// Checks whether another program changed the files of a point, and if so blocks while it verifies the newest
     /// point. [`ReplicaStore::doubt`] reports any mismatch.
     pub(in crate::folder) fn detect_external_changes(&mut self) -> Result<(), Refusal> {
+        self.identity.ensure_unchanged()?;
         if self.rewriting {
             return Ok(());
         }

@@ -49,6 +49,7 @@ impl ReplicaStore {
     /// A commit that has started is completed by this call, a later call or [`ReplicaStore::open`]. A failure leaves
     /// the listed points intact, except that an in-place rewrite must complete before its point can be read.
     pub fn commit(&mut self) -> Result<Point, Refusal> {
+        self.identity.ensure_unchanged()?;
         if self.applying.is_none() {
             self.detect_external_changes()?;
             if self.is_top_doubted() && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
