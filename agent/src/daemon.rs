@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
+use landfall_store::internal::lock_store;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -15,6 +17,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::cluster::membership::enrolment::{IdentityFiles, STORE_FOLDER};
 use crate::codes;
 use crate::node::work_dir;
 use crate::operations;
@@ -176,6 +179,34 @@ pub fn check_config(file: &Path) -> Result<(), Vec<Refusal>> {
     problems.extend(node_file.work_dir.and_then(|folder| work_dir::check_exists(&folder).err()));
     let errors: Vec<Refusal> = problems.into_iter().map(|fault| Refusal { class: Class::Usage, ..fault }).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// Implements `cluster reset`: archives the files that `cluster leave` does, without reading them. Returns the node's
+/// name and the archive directory, if there were any files.
+pub fn reset_state(file: &Path) -> Result<(NodeName, Option<PathBuf>), Vec<Refusal>> {
+    let config = load_config(file)?;
+    let archive = build_runtime()?.block_on(async { archive_state(&config) }).map_err(|refusal| vec![refusal])?;
+    Ok((config.node, archive.is_dir().then_some(archive)))
+}
+
+/// Must be called within a runtime.
+fn archive_state(config: &NodeConfig) -> Result<PathBuf, Refusal> {
+    let explain_running = |refusal: Refusal| {
+        if ![codes::SOCKET_IN_USE, codes::STORE_IN_USE].contains(&refusal.code.as_str()) {
+            return refusal;
+        }
+        let message = format!("the agent of {} is running: {}", config.node, refusal.message);
+        Refusal { class: Class::Refused, message, ..refusal }.remedy(
+            "stop it with `systemctl stop landfall`, then repeat the command; to remove a working host from its site, \
+             run `landfall cluster leave` instead",
+        )
+    };
+    // Holding the socket keeps an agent from starting meanwhile. The store's lock finds one that uses another socket.
+    let _socket = LocalSocket::bind(&config.socket).map_err(explain_running)?;
+    let _store_lock = lock_store(&config.data_dir.join(STORE_FOLDER)).map_err(explain_running)?;
+    let seams = Seams::machine();
+    let archive_name = format!("reset-{}", seams.outside.clock.wall().0);
+    IdentityFiles::archive_membership(&*seams.storage, &config.data_dir, &archive_name)
 }
 
 fn load_config(file: &Path) -> Result<NodeConfig, Vec<Refusal>> {

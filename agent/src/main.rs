@@ -1,12 +1,13 @@
 //! The `landfall` binary: the command line, and the processes that it starts.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use landfall_agent::daemon;
 use landfall_cli::{Console, Demo, Hooks, demo};
 use landfall_proto::Refusal;
+use landfall_proto::id::NodeName;
 
 struct DaemonHooks;
 
@@ -29,6 +30,10 @@ impl Hooks for DaemonHooks {
 
     fn config_check(&self, file: &Path) -> Result<(), Vec<Refusal>> {
         daemon::check_config(file)
+    }
+
+    fn cluster_reset(&self, config: &Path) -> Result<(NodeName, Option<PathBuf>), Vec<Refusal>> {
+        daemon::reset_state(config)
     }
 
     fn guest(&self, arguments: &[OsString]) -> Result<(), Vec<Refusal>> {

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cap_address::host::Hosts;
 use crate::cap_address::{self, CapAddressKeeper};
-use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
+use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, log_unreadable_error};
 use crate::cluster::membership::raft_wire::RaftWire;
 use crate::cluster::membership::{
     address_change, duplicate_keys, gossip_worker, group, rejoin, renewal, rollback, rotation, trust_view,
@@ -140,7 +140,7 @@ async fn open_consensus(
     let (me, timing, wire) = (enrolment.member, enrolment.found.timing, Arc::new(wire));
     let (clock, random) = (Arc::clone(&outside.clock), Arc::clone(&outside.random));
     let opened = Consensus::open(consensus::ConsensusSetup { kv, me, timing, wire, clock, random }).await;
-    opened.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()))
+    opened.map_err(|error| log_unreadable_error(&enrolment.node, &error))
 }
 
 /// A running cluster member. Dropping it aborts its tasks.

@@ -55,7 +55,7 @@ impl Storage for DiskStorage {
         };
         let store = DurableSled::open_after(folder, owner, free_disk_space).map_err(|error| {
             match (&error, error.refusal()) {
-                (OpenError::Damaged { .. }, refusal) => enrolment::with_rejoin_remedy(refusal, folder, owner),
+                (OpenError::Damaged { .. }, refusal) => enrolment::with_rejoin_remedy(refusal, owner),
                 (_, refusal) => refusal,
             }
         })?;

@@ -80,7 +80,7 @@ landfall_proto::declare_codes! {
     SITE_RUN = "site_run", Stays, "The VM is part of a site failover, failback, drill or restore.";
     STALE_LIST = "stale_list", Stays, "The member list is not newer than the one that is known.";
     STOPPED = "stopped", Stays, "The host no longer takes part in its site's decisions.";
-    STORE_DAMAGED = "store_damaged", Stays, "The host's state database is damaged.";
+    STORE_DAMAGED = "store_damaged", Stays, "The host's state database is damaged. `landfall cluster reset` sets it aside.";
     STORE_FORMAT = "store_format", Stays, "The state database was written by a newer version.";
     STORE_IN_USE = "store_in_use", Stays, "Another agent has the state database open.";
     STORE_OF_OTHER_NODE = "store_of_other_node", Stays, "The state database belongs to another host.";

@@ -170,7 +170,7 @@ impl FlushWatchdog {
     }
 }
 
-fn lock_folder(folder: &Path) -> Result<File, OpenError> {
+pub(crate) fn lock_folder(folder: &Path) -> Result<File, OpenError> {
     let file = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK_FILE));
     let file = file.map_err(|error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() })?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)

@@ -1,5 +1,11 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
+use std::fs::File;
+use std::path::Path;
+
+use landfall_proto::Refusal;
+
+use crate::durable_sled::{OpenError, lock_folder};
 pub use crate::state::behind::{behind_report, ordered_resync};
 pub use crate::state::consent::has_consent;
 pub use crate::state::disks::append_excluded_disks;
@@ -17,3 +23,12 @@ pub use crate::state::takeover::{
     awaits_choice, choice_remedy, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home,
     takeover_here, takeovers,
 };
+
+/// Locks the store in `folder` without opening it, until the returned file is dropped. Fails only if another process has
+/// the store open: a directory that is missing or unusable has no lock to take.
+pub fn lock_store(folder: &Path) -> Result<Option<File>, Refusal> {
+    match lock_folder(folder) {
+        Err(error @ OpenError::InUse { .. }) => Err(error.refusal()),
+        locked => Ok(locked.ok()),
+    }
+}

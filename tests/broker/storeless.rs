@@ -1,11 +1,12 @@
 //! A member whose consensus store is gone or damaged: its agent ends and says what to do, and that works.
 
 use std::fs;
-use std::process::Command;
+use std::path::PathBuf;
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Failure, Node, eventually};
+use serde_json::Value;
 
-use crate::stage::{LONG, SOON, owner, put, replicas, runs_at, text, workload};
+use crate::stage::{LONG, R_CAP, SOON, owner, put, replicas, runs_at, text, workload};
 
 const GUEST: &str = "guest";
 
@@ -43,6 +44,37 @@ fn a_founder_without_its_store_founds_nothing_and_joins_anew_as_it_is_told() {
     runs_at(founder, GUEST);
 }
 
+#[test]
+fn a_reset_is_refused_while_the_agent_runs_and_moves_only_the_state() {
+    let r = replicas().node("r1").start();
+    let r1 = r.first();
+    let refused = reset(r1).unwrap_err();
+    assert_eq!((refused.exit, refused.code.as_str()), (3, "socket_in_use"), "{refused}");
+    assert!(r1.data_dir().join("enrolment").exists());
+
+    r1.end_agent();
+    let others = [r1.data_dir().join("other-file"), r1.storage_path().join("other-file")];
+    others.iter().for_each(|file| fs::write(file, "stays").unwrap());
+    for file in ["enrolment", "enrolment.copy"] {
+        fs::write(r1.data_dir().join(file), "damaged").unwrap();
+    }
+    assert!(ends(r1, "data_folder").contains("landfall cluster reset"));
+    let done = reset(r1).unwrap();
+    let archive = PathBuf::from(text(&done["set_aside"]));
+    assert_eq!(fs::read_to_string(archive.join("enrolment")).unwrap(), "damaged");
+    assert!(archive.join("store").join("db").exists() && others.iter().all(|file| file.exists()));
+    assert!(done["next"].to_string().contains("landfall storage import"), "{done}");
+    assert!(reset(r1).unwrap()["set_aside"].is_null(), "nothing is left to move");
+
+    r1.start();
+    r1.wait_ready();
+    r1.cli(["cluster", "init", "--name", "Again", "--cap", R_CAP]);
+}
+
+fn reset(node: &Node) -> Result<Value, Failure> {
+    node.try_cli(["cluster", "reset", "--config", &*node.config_file().to_string_lossy()])
+}
+
 /// Starts the agent, which must end with 1, and returns its last words, which have `code`.
 fn ends(node: &Node, code: &str) -> String {
     let before = node.log().len();
@@ -57,8 +89,9 @@ fn ends(node: &Node, code: &str) -> String {
 /// Does what `told` says, at `node` and at `other`.
 fn as_told(r: &Cluster, node: &Node, other: &Node, told: &str) {
     let commands: Vec<&str> = told.split('`').skip(1).step_by(2).collect();
-    let [aside, token, join, ..] = commands[..] else { panic!("three commands: {told}") };
-    assert!(Command::new("sh").args(["-c", aside]).status().unwrap().success(), "{aside}");
+    let [first, token, join, ..] = commands[..] else { panic!("three commands: {told}") };
+    assert_eq!(first, "landfall cluster reset");
+    reset(node).unwrap();
     node.start();
     node.wait_ready();
     let words = |command: &str| command.split(' ').skip(1).map(str::to_owned).collect::<Vec<_>>();

@@ -99,7 +99,7 @@ pub(super) enum Command {
         #[command(subcommand)]
         verb: noun::config::Verb,
     },
-    /// Create, join, inspect, recover or leave a site.
+    /// Create, join, inspect, recover or leave a site, or reset a host with damaged state.
     Cluster {
         #[command(subcommand)]
         verb: noun::cluster::Verb,

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
@@ -24,6 +25,11 @@ pub trait Hooks {
     fn demo(&self, demo: &Demo) -> Result<(), Vec<Refusal>>;
     /// `landfall config check`: validates a configuration file and returns all of its errors.
     fn config_check(&self, file: &Path) -> Result<(), Vec<Refusal>>;
+    /// `landfall cluster reset`: sets the host's state aside, and prints nothing. Returns the host's name and the
+    /// directory that now has the state, if there was any.
+    fn cluster_reset(&self, _config: &Path) -> Result<(NodeName, Option<PathBuf>), Vec<Refusal>> {
+        Err(vec![Refusal::new(Class::Usage, codes::NOT_SUPPORTED, "this program does not support `cluster reset`")])
+    }
     /// `landfall guest`, a hidden command: runs the simulated guest of the tests and the demo.
     fn guest(&self, arguments: &[OsString]) -> Result<(), Vec<Refusal>>;
     /// Returns the list of settings for `landfall settings set --help`, one per line with its values and default.

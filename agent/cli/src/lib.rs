@@ -104,6 +104,9 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ea
         Command::Demo(demo) => Ok(hooks.demo(&demo)?),
         Command::Guest { arguments } => Ok(hooks.guest(&arguments)?),
         Command::Config { verb } => noun::config::run(&verb, output, console, hooks),
+        Command::Cluster { verb: noun::cluster::Verb::Reset(args) } => {
+            noun::cluster_reset::run(&args, output, console, hooks)
+        }
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut self::command(hooks), "landfall", &mut script);

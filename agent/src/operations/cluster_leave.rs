@@ -85,8 +85,8 @@ fn ensure_not_last_host(node: &Node) -> Result<(), Refusal> {
     };
     Err(Refusal::new(Class::Refused, codes::LAST_NODE, format!("{} cannot leave because it is {what}", node.name))
         .remedy(
-            "to replace this host, join another host first. To dissolve the site, stop its agents and move only \
-         `enrolment` and `node.key` out of each data_dir, which may also contain VM disks",
+            "to replace this host, join another host first. To dissolve the site, stop its agents and run \
+         `landfall cluster reset` on each host",
         ))
 }
 

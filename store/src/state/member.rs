@@ -148,8 +148,8 @@ impl State {
         if member.witness != witness || member.node != *newcomer.node || member.fqdn != *newcomer.fqdn {
             let message = format!("the key of {} already belongs to {}", newcomer.node, member.node);
             return Err(Refusal::new(Class::Refused, codes::KEY_IN_USE, message).field("key").remedy(
-                "each host needs its own key; move node.key out of this host's data_dir, restart the agent, then \
-                 join again",
+                "each host needs its own key; stop this host's agent, run `landfall cluster reset`, start the agent, \
+                 then join again",
             ));
         }
         self.update_member_address(entry, member.id, (newcomer.control, newcomer.data), &member.outside.0)?;

@@ -103,6 +103,10 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
         timeout: Option<WaitSeconds>,
     },
+    /// Set this host's state aside if it is damaged and the agent cannot start. The host can then join its site again,
+    /// or create a new site and import its replicas. Deletes nothing, and does not change VMs or replica storage.
+    /// Refused while the agent runs. Prompts for confirmation on a terminal.
+    Reset(super::cluster_reset::Reset),
 }
 
 /// The default timeout for `cluster leave`, which moves the host's replicas before removing the host.
@@ -136,6 +140,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             let answer = connect(address, session).await?;
             session.report(&answer, |status| membership_summary("is connected to", status))
         }
+        // Needs no agent, so `dispatch` runs it.
+        Verb::Reset(_) => Ok(()),
         Verb::Upgrade { .. } => super::upgrade::check(session).await,
         Verb::Status => session.fetch_and_print::<ClusterStatus>("/v1/cluster").await,
         Verb::Recover { yes, dry_run } => {

@@ -4,6 +4,7 @@ pub(super) mod authorization;
 pub(super) mod broker;
 pub(super) mod check;
 pub(super) mod cluster;
+pub(super) mod cluster_reset;
 pub(super) mod completion;
 pub(super) mod config;
 pub(super) mod config_new;

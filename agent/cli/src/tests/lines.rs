@@ -10,6 +10,7 @@ const LINES: &str = "
     config check r1.toml
     cluster init --name Cluster-R --cap r-broker-cap.contoso.com
     cluster join TOKEN | cluster status | cluster recover | cluster leave
+    cluster reset | cluster reset --config r1.toml --yes
     token create | token create --witness --ttl 1h --replaces r2 | token list | token revoke 000000000000001f
     node list | node show r1 | node drain r1 | node restore r1 | node remove r1 | node remove r1 --wait --timeout 1m
     broker status | broker move r2
@@ -39,6 +40,7 @@ const LINES: &str = "
     network map add 10.1.0.0/16 10.9.0.0/16 --peer p-broker-cap.contoso.com | network map list
     network map remove 10.1.0.0/16
     storage list | storage remove web | storage remove web --yes
+    storage rebuild | storage rebuild web db --yes | storage rebuild --dry-run
     authorization remove p-broker-cap.contoso.com --dry-run | authorization remove p-broker-cap.contoso.com --yes
     event tail | event tail --recent 100 --no-follow | doctor | doctor --timeout 30s
     completions bash | completions zsh | completions fish
@@ -56,7 +58,7 @@ fn every_line_parses() {
         }
         count += 1;
     }
-    assert_eq!(count, 94, "a line was lost");
+    assert_eq!(count, 99, "a line was lost");
 }
 
 #[test]

@@ -200,23 +200,29 @@ impl Enrolment {
     }
 }
 
-/// Returns instructions for resetting and rejoining `node`. They move only two files, because the data directory may
-/// also contain VMs and replicas.
-fn rejoin_remedy(data_dir: &str, node: &str) -> String {
-    let [aside, enrolment, key] = ["aside", ENROLMENT_FILE, KEY_FILE].map(|name| format!("{data_dir}/{name}"));
+/// Returns instructions for resetting and rejoining `node`.
+fn rejoin_remedy(node: &str) -> String {
     format!(
-        "run `mkdir -p {aside} && mv {enrolment} {key} {aside}` and start the agent; then run `landfall token create \
-         --replaces {node}` on another host (--witness for a witness) and `landfall cluster join TOKEN` here; if the \
-         others have no majority without this host, run `landfall cluster recover` there first; if the site had no \
-         other host, create it again"
+        "run `landfall cluster reset` to set this host's state aside, and start the agent; then run `landfall token \
+         create --replaces {node}` on another host (--witness for a witness) and `landfall cluster join TOKEN` here; \
+         if the others have no majority without this host, run `landfall cluster recover` there first; if the site had \
+         no other host, run `landfall cluster init` and `landfall storage import` instead"
     )
 }
 
-/// Appends the rejoin instructions, as a fallback, to the remedy of an error from the store in `folder`.
-pub fn with_rejoin_remedy(refusal: Refusal, folder: &Path, node: &NodeName) -> Refusal {
-    let data_dir = folder.parent().unwrap_or(folder).to_string_lossy();
+/// Appends the rejoin instructions, as a fallback, to the remedy of an error from the store of `node`.
+pub fn with_rejoin_remedy(refusal: Refusal, node: &NodeName) -> Refusal {
     let remedy = refusal.remedy.clone().unwrap_or_default();
-    refusal.remedy(format!("{remedy}; otherwise {}", rejoin_remedy(&data_dir, node.as_str())))
+    refusal.remedy(format!("{remedy}; otherwise {}", rejoin_remedy(node.as_str())))
+}
+
+/// Returns the error for a consensus log that `node` cannot read at startup.
+pub fn log_unreadable_error(node: &NodeName, error: &dyn std::fmt::Display) -> Refusal {
+    let remedy = format!(
+        "check `dmesg` for disk errors, and that Landfall was not downgraded; if the state is damaged, {}",
+        rejoin_remedy(node.as_str())
+    );
+    Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir").remedy(remedy)
 }
 
 /// Returns the error for a member whose consensus store is missing. Starting anyway is unsafe: the node has forgotten
@@ -225,7 +231,7 @@ pub fn store_missing_error(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let Enrolment { node, found, .. } = enrolment;
     let message = format!("{node} is a member of {}, but its database {} is missing", found.cluster, folder.display());
     let refusal = Refusal::new(Class::Failed, codes::STORE_MISSING, message).field("data_dir");
-    with_rejoin_remedy(refusal.remedy("mount the file system that holds the database"), folder, node)
+    with_rejoin_remedy(refusal.remedy("mount the file system that holds the database"), node)
 }
 
 /// Returns the error for a failure to read or remove an identity file.
@@ -244,7 +250,7 @@ fn corrupt_file_error(name: &str, error: &dyn std::fmt::Display) -> Refusal {
                  CA's key"
             )
         }
-        _ => rejoin_remedy("DATA_DIR", "HOST"),
+        _ => rejoin_remedy("HOST"),
     };
     Refusal::new(Class::Failed, codes::DATA_FOLDER, format!("{name} in the data directory is damaged: {error}"))
         .field("data_dir")
@@ -271,7 +277,6 @@ pub fn store_empty_error(folder: &Path, enrolment: &Enrolment) -> Refusal {
     let refusal = Refusal::new(Class::Failed, codes::STORE_DAMAGED, message).field("data_dir");
     with_rejoin_remedy(
         refusal.remedy("if the site has no other host, restore the whole data directory from a backup"),
-        folder,
         node,
     )
 }

@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
+use landfall_proto::Refusal;
 use landfall_proto::model::{CaLine, Found, MemberList, Peer};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
-use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::consensus;
 use landfall_store::kv::Kv;
 
 use crate::cluster::membership::address_change;
-use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
+use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles, log_unreadable_error};
 use crate::cluster::membership::raft_wire::RaftWire;
-use crate::codes;
 use crate::latest::LatestAndUpdate;
 use crate::node::Node;
 
@@ -35,8 +34,7 @@ pub async fn restore_trust(
     let list = identity_files.members()?.unwrap_or_else(|| enrolment.members.clone());
     let own = own_trust(&enrolment.found, &enrolment.line, list.clone());
     let replayed = consensus::foresee(Arc::clone(kv), enrolment.member).await;
-    let state =
-        replayed.map_err(|error| Refusal::new(Class::Failed, codes::CONSENSUS, error.to_string()).field("data_dir"))?;
+    let state = replayed.map_err(|error| log_unreadable_error(&enrolment.node, &error))?;
     trust.set(TrustView { own: Some(own), peers: peer_trust(&state) });
     Ok(list)
 }
