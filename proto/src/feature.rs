@@ -130,3 +130,5 @@ pub const TORN_IMPORTS: Level = Level(9);
 pub const STORAGE_MOVES: Level = Level(9);
 /// A replica whose storage is lost can restart its initial replication, and keeps its kept points and labels.
 pub const REBUILDS: Level = Level(9);
+/// A site imports the replica folders of another installation.
+pub const STORAGE_IMPORTS: Level = Level(9);

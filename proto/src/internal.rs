@@ -10,6 +10,7 @@ use crate::id::{DiskTarget, Epoch, MemberId, Root, StorageName, UnixMillis, VmId
 use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
 use crate::model::{Command, DiskSpec, ImageName, PointName, PromotionId, SiteChange};
+pub use crate::replica_record::*;
 
 /// A failback action that requires the consent of an operator at the VM's home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

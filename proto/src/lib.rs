@@ -33,6 +33,7 @@ pub mod model;
 pub mod planted;
 pub mod redirects;
 pub mod refusal;
+mod replica_record;
 mod resolver;
 pub mod routes;
 pub mod seam;

@@ -206,6 +206,10 @@ pub enum MemberRequest {
     EstimateImages(Form<8>, VmId),
     /// Asks what a VM has done on the node since a failover.
     Activity(Form<9>, VmId, crate::internal::FailoverTime),
+    /// Lists the node's replica folders for the VMs from the first ID up to the second, inclusive.
+    Folders(Form<9>, VmId, VmId),
+    /// Imports one of the node's replica folders.
+    Import(Form<9>, Box<crate::internal::ImportRequest>),
 }
 
 /// The progress of a running export or seed operation.
@@ -408,4 +412,8 @@ pub enum MemberAnswer {
     Images(Form<8>, Vec<super::control::LocalImage>),
     /// The response to `Activity`.
     Activity(Form<9>, crate::internal::VersionActivity),
+    /// The response to `Folders`.
+    Folders(Form<9>, crate::internal::FoundFolders),
+    /// The response to `Import`.
+    Imported(Form<9>, crate::internal::ImportReport),
 }

@@ -427,4 +427,6 @@ pub enum SiteChange {
     Storage(Form<9>, VmId, crate::internal::StorageStep),
     /// Restarts the initial replication of a replica whose files are lost, if its epoch is still the given one.
     Rebuild(Form<9>, VmId, Epoch),
+    /// Imports a replica's folder, or amends an import.
+    Import(Form<9>, VmId, crate::internal::ImportStep),
 }
