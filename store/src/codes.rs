@@ -3,6 +3,7 @@
 pub use landfall_proto::codes::*;
 
 landfall_proto::declare_codes! {
+    ALREADY_HERE = "already_here", Stays, "The site already has the VM or a replica of it, which an import never replaces.";
     ALREADY_ENABLED = "already_enabled", Stays, "The VM is already replicated.";
     ALREADY_FOUNDED = "already_founded", Stays, "The agent already belongs to a site.";
     ALREADY_HOLDER = "already_holder", Stays, "The replica is already on that host.";

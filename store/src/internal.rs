@@ -11,9 +11,14 @@ pub use crate::state::consent::has_consent;
 pub use crate::state::disks::append_excluded_disks;
 pub use crate::state::downtime::downtime_seconds;
 pub use crate::state::exclusions::exclusions;
+pub use crate::state::imports::{
+    Imported, UNKNOWN_HOME, awaits_start, imported, imported_until, is_definition_trusted, is_live, known_sites,
+    mapping_rules, may_have_journal, rewind_of, site_name,
+};
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::new_images::images_to_follow;
 pub use crate::state::rebuild::{is_rebuilding, lost_points};
+pub use crate::state::replica_record::replica_record;
 pub use crate::state::restore::check_restore;
 pub use crate::state::restore_targets::{is_relisting, pinned_points, reported_restore, restore_pins};
 pub use crate::state::run_options::{choices_of, committed_choices, with_force};

@@ -190,6 +190,7 @@ impl State {
     /// Stops or resumes every replication to match the peers, entries and settings. Returns the newly stopped VMs, up
     /// to `STOPPED_LISTED`.
     pub(super) fn reconcile_stops(&mut self) -> Vec<VmId> {
+        self.assign_imported_trust_groups();
         let allows_any = self.resolved_settings().allowed_from_any_server;
         let mut stopped = Vec::new();
         let replicas: Vec<(VmId, Option<Stop>)> = self

@@ -119,6 +119,7 @@ impl State {
                 self.edit_sending(vm)?.vm.clone_from(spec);
             }
             StayChange::StayOff(stays_off) => {
+                self.release_imported_start(vm);
                 self.edit_failed_over(vm).ok_or_else(|| failover_changed_error(vm))?.stays_off = *stays_off;
                 if let Some(running) = self.site.restarts.edit(&vm) {
                     running.stays_off &= *stays_off;

@@ -37,10 +37,10 @@ pub struct Fork {
 /// The range of recovery points created during a failover that was later cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CancelledPoints {
-    first: u64,
+    pub(super) first: u64,
     /// The exclusive end of the range.
-    end: u64,
-    at: UnixMillis,
+    pub(super) end: u64,
+    pub(super) at: UnixMillis,
 }
 
 pub(super) fn failover_changed_error(vm: VmId) -> Refusal {

@@ -263,7 +263,8 @@ impl State {
         // A primary may not delete kept points, labels or the rewind journal. A later `Place` reuses the replica.
         let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
         let has_label = self.site.labels_of(vm, entry.at).next().is_some();
-        if primary.is_some() && (has_journal || has_label || self.site.kept_of(vm).next().is_some()) {
+        let has_kept = self.site.kept_of(vm).next().is_some() || self.has_imported_history(vm, entry.at);
+        if primary.is_some() && (has_journal || has_label || has_kept) {
             self.site.ended.put(vm, entry.at);
             return Ok(Outcome::Done);
         }

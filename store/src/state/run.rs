@@ -15,6 +15,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal, feature};
 
+use super::imports::known_sites;
 use super::{Entry, SiteState, State};
 use crate::codes;
 
@@ -152,6 +153,16 @@ impl State {
         ))
     }
 
+    /// Fails unless the other site of `run` is paired. A run in which that site takes no part needs only its replicas.
+    fn require_site_of(&self, run: &SiteRun) -> Result<(), Refusal> {
+        let is_local = matches!(run.goal, Goal::Failover | Goal::Drill | Goal::Rewind);
+        let may_be_unpaired = is_local && self.level >= feature::STORAGE_IMPORTS;
+        match self.peers.contains(&run.peer) || (may_be_unpaired && known_sites(self).contains(&&run.peer)) {
+            true => Ok(()),
+            false => Err(Refusal::not_found("peer", run.peer.as_str())),
+        }
+    }
+
     pub(super) fn begin_run(
         &mut self,
         entry: Entry,
@@ -161,7 +172,7 @@ impl State {
         if self.site.half(&run.peer, run.token).is_some() {
             return Ok(());
         }
-        self.peers.get(&run.peer).ok_or_else(|| Refusal::not_found("peer", run.peer.as_str()))?;
+        self.require_site_of(run)?;
         Self::check_limit(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
         let is_failback = run.goal == Goal::Failback && self.level >= feature::MOVING_IN;
         let mut seen_vms = BTreeSet::new();
@@ -224,7 +235,7 @@ impl State {
         if self.site.half(&batch.peer, batch.token).is_some() {
             return Ok(());
         }
-        self.peers.get(&batch.peer).ok_or_else(|| Refusal::not_found("peer", batch.peer.as_str()))?;
+        self.require_site_of(batch)?;
         Self::check_limit(total.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
         let begun = self.site.beginning.0.get(&batch.peer).filter(|begun| begun.token == batch.token);
         let mut vms = begun.map(|begun| begun.vms.clone()).unwrap_or_default();
@@ -274,6 +285,9 @@ impl State {
             _ => {}
         }
         self.record_shutdown(entry, (number, vm), progress.step);
+        if goal == Goal::Failover && progress.step == RunStep::Starting {
+            self.release_imported_start(vm);
+        }
         if let (Goal::Drill, Some((at, _)), Some(started)) = (goal, &progress.proof, progress.started_at)
             && self.replicas.contains(&vm)
         {

@@ -18,6 +18,7 @@ use super::failback_outbound::Outbound;
 use super::failed_over::FailedOver;
 use super::forks::CancelledPoints;
 use super::history::PendingRewind;
+use super::imports::Imported;
 use super::last_images::LastImages;
 use super::origin::Origin;
 use super::pause::TimedPause;
@@ -146,6 +147,8 @@ site_tables! {
     56, level 9: pub(super) storage_moves: Table<VmId, StorageMove>,
     /// The latest rebuild of each replica whose storage was lost.
     57, level 9: pub(super) rebuilds: Table<VmId, Rebuild>,
+    /// The replicas that were imported from the storage of another installation.
+    55, level 9: pub(super) imports: Table<VmId, Imported>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -210,6 +213,7 @@ impl SiteState {
         self.consents.take(&vm);
         self.served_disks.take(&vm);
         self.last_images.take(&vm);
+        self.imports.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -280,6 +284,7 @@ impl State {
             SiteChange::Behind(_, vm, report) => self.record_behind(*vm, *report)?,
             SiteChange::Storage(_, vm, step) => self.apply_storage_step(*vm, step)?,
             SiteChange::Rebuild(_, vm, epoch) => self.rebuild_replica(entry, *vm, *epoch)?,
+            SiteChange::Import(_, vm, step) => self.apply_import_step(entry, *vm, step)?,
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
