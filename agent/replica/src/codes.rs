@@ -7,6 +7,7 @@ landfall_proto::declare_codes! {
     BAD_COPY = "bad_copy", Stays, "Another host sent an invalid copy of a replica.";
     BAD_HASHES = "bad_hashes", Stays, "The other site sent invalid hashes during a resync.";
     BAD_MANIFEST = "bad_manifest", Stays, "A replica's manifest, which lists its recovery points, cannot be read.";
+    BAD_RECORD = "bad_record", Stays, "The record beside a replica, which `storage import` reads, is damaged.";
     BRANCH_UNUSABLE = "branch_unusable", Stays, "The branch (a saved version of the VM's disks) cannot be started or exported.";
     DISK_SIZE = "disk_size", Stays, "The disk's size is outside the limits.";
     DISK_VIEW = "disk_view", Stays, "A disk cannot be read from its NBD server.";
@@ -19,6 +20,7 @@ landfall_proto::declare_codes! {
     IMAGE_UNUSABLE = "image_unusable", Stays, "A disk image cannot be opened in the configured format. Check it with `qemu-img info`.";
     IMAGE_USE_UNKNOWN = "image_use_unknown", Stays, "Landfall cannot determine whether the disk image is in use, so the image is left unchanged.";
     INDEX_LOST = "index_lost", Passes, "The sending host's hash index no longer matches the disk. A resync rebuilds the index.";
+    LEAVES_FOLDER = "leaves_folder", Stays, "A replica's directory cannot be imported, because it refers to a file outside itself.";
     NO_ROOM = "no_room", Stays, "The storage location does not have enough free space.";
     NOT_FILLING = "not_filling", Stays, "Data for initial replication arrived after initial replication had finished.";
     NOTHING_STAGED = "nothing_staged", Stays, "The host has no complete change set to apply.";

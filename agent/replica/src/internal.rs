@@ -8,10 +8,12 @@ use landfall_proto::model::{PointName, PromotionId};
 
 use crate::folder::export::Progress;
 pub use crate::folder::fold_counter::{FoldCounter, count_folds};
+pub use crate::folder::foreign::{StoredRun, check_foreign_folder, claim_folder, stored_runs};
 pub use crate::folder::identity::{FolderIdentity, folder_identity};
 use crate::folder::layout::MANIFEST;
 use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};
 pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
+pub use crate::folder::record::{decode_record, encode_record, read_former_name, read_record, write_record};
 pub use crate::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 pub use crate::folder::removal::VmFolder;
 use crate::folder::run::{partial_name, tests_in};

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   manifest                        the listed recovery points; replaced atomically
+//!   record                          what the site knows about the replica, for `storage import`
 //!   lock                            held by the process that has the replica open
 //!   vda-00000000000000000007.qcow2  disk vda at point 7: a base image with preallocated tables for the oldest point,
 //!                                   and a write-once overlay for each later point
@@ -48,6 +49,7 @@ mod chains;
 mod copying;
 mod damage;
 mod failovers;
+pub(crate) mod foreign;
 pub(crate) mod identity;
 pub mod layout;
 pub mod leftover;
@@ -56,6 +58,7 @@ mod open_check;
 pub mod pins;
 mod reading;
 mod receiving;
+pub(crate) mod record;
 mod remote_points;
 pub mod store;
 pub mod trail;

@@ -28,7 +28,7 @@ use crate::folder::layout::MANIFEST;
 use crate::folder::leftover::{self, REMOVED, hidden_sibling, manifest_of};
 use crate::folder::store::ReplicaStore;
 use crate::image::Ranges;
-use crate::image::durable::{self, fault, none_if_missing};
+use crate::image::durable::{self, none_if_missing};
 
 /// Marks a folder as the product of a move, which alone may be deleted if the move does not finish.
 const MARKER: &str = "moving";

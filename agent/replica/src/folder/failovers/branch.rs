@@ -22,7 +22,7 @@ use super::run::{
     check_for_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name,
 };
 use crate::evidence::{self, Data, Evidence, Uses};
-use crate::folder::layout::Layout;
+use crate::folder::layout::{Layout, is_plain};
 use crate::folder::pins::{BranchPin, FolderLock, Shared};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault, none_if_missing};
@@ -88,7 +88,13 @@ pub fn set_expiry(folder: &Path, at: Option<UnixMillis>) -> Result<(), Refusal> 
 
 /// Returns the folder of the branch `id` in `replica`, following a symlink.
 pub(in crate::folder) fn branch_folder(replica: &Path, id: PromotionId) -> PathBuf {
-    replica.join(fs::read_link(replica.join(folder_name(id))).unwrap_or_else(|_| folder_name(id).into()))
+    // Only a run in the same folder is a valid target. The link may have come with a folder from elsewhere.
+    let target = fs::read_link(replica.join(folder_name(id))).ok();
+    match target {
+        Some(run) if run.to_str().is_some_and(is_plain) => replica.join(run),
+        Some(_) => replica.join(run_name(id, false)),
+        None => replica.join(folder_name(id)),
+    }
 }
 
 /// Fails if a VM's definition may refer to images in the replica `folder`, which then must not be replaced.

@@ -9,7 +9,7 @@ mod last_images;
 pub(super) mod move_in;
 pub mod old_copy;
 pub mod old_images;
-mod own_disks;
+pub(super) mod own_disks;
 pub(super) mod prune;
 pub(crate) mod removal;
 pub mod run;

@@ -28,7 +28,7 @@ pub struct OwnDisks {
 }
 
 /// Reads the `own` file of the run in `folder`. An unreadable file is an error, since a wrong guess loses writes.
-pub(super) fn read_own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
+pub(in crate::folder) fn read_own_disks(folder: &Path) -> Result<Option<OwnDisks>, Refusal> {
     let path = folder.join(OWN_DISKS_FILE);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
     serde_json::from_reader(file).map_err(|error| fault("read", &path, &error.into()))

@@ -43,11 +43,12 @@ use crate::image::links;
 /// Name prefixes of test and failover folders. Only a test's folder is ever treated as a leftover.
 const TEST_PREFIX: &str = "test-";
 const RUN_PREFIX: &str = "run-";
+pub(in crate::folder) const STARTED_FILE: &str = "started";
 const BASE_POINT_FILE: &str = "needs";
 pub(in crate::folder) const IMAGES_FOLDER: &str = "images";
 /// Landfall's metadata files in a run's folder.
 const METADATA_FILES: [&str; 7] =
-    [BASE_POINT_FILE, OWN_DISKS_FILE, EXPIRY_FILE, "network", "seed.img", "started", "switch"];
+    [BASE_POINT_FILE, OWN_DISKS_FILE, EXPIRY_FILE, "network", "seed.img", STARTED_FILE, "switch"];
 /// Name suffix of a run's folder while it is being created or deleted.
 const PARTIAL_SUFFIX: &str = ".begun";
 
@@ -74,7 +75,7 @@ fn parse_run_name(name: &str) -> Option<(PromotionId, bool)> {
 }
 
 /// Returns the runs in a replica's folder, each with whether it is a test. Skips runs kept in place as branches.
-pub(super) fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bool)>, Refusal> {
+pub(in crate::folder) fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bool)>, Refusal> {
     let (names, branches) = (list_names(folder)?, list_branches(folder)?);
     Ok(names.iter().filter_map(|name| parse_run_name(name)).filter(|(id, _)| !branches.contains(id)).collect())
 }
@@ -106,7 +107,7 @@ pub fn images_of(folder: &Path, id: PromotionId) -> PathBuf {
 
 /// Returns true if a start of the VM is recorded for failover `id`. Does not need an open store.
 pub fn was_started(folder: &Path, id: PromotionId) -> bool {
-    folder.join(run_name(id, false)).join("started").exists()
+    folder.join(run_name(id, false)).join(STARTED_FILE).exists()
 }
 
 /// Returns the point files that `blockcommit` could overwrite for the runs in the replica `folder`: each image's direct
@@ -423,17 +424,17 @@ impl RunFolder {
 
     /// Records the id of the host boot during which the VM was last started.
     pub fn record_start(&self, boot: &str) -> Result<(), Refusal> {
-        durable::replace(&self.folder.join("started"), boot.as_bytes())
+        durable::replace(&self.folder.join(STARTED_FILE), boot.as_bytes())
     }
 
     /// Clears the start record, so that the VM is started again as after a host reboot.
     pub fn forget_start(&self) -> Result<(), Refusal> {
-        durable::remove(&self.folder.join("started"))
+        durable::remove(&self.folder.join(STARTED_FILE))
     }
 
     /// Returns the id of the host boot during which the VM was last started.
     pub fn started_in(&self) -> Option<String> {
-        fs::read_to_string(self.folder.join("started")).ok()
+        fs::read_to_string(self.folder.join(STARTED_FILE)).ok()
     }
 }
 

@@ -1,0 +1,146 @@
+//! Inspects a folder that another installation wrote, before it is imported, and then claims it.
+//!
+//! Such a folder is untrusted (R14): nothing in it may lead to a file outside it. Only [`claim_folder`] writes. All
+//! functions perform blocking I/O.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use landfall_proto::id::{Epoch, UnixMillis};
+use landfall_proto::model::PromotionId;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+
+use super::failovers::old_images::RECORD_FILE;
+use super::failovers::own_disks::read_own_disks;
+use super::failovers::run::{IMAGES_FOLDER, STARTED_FILE, list_files, list_runs, read_base_point, run_name};
+use super::layout::{LOCK, Layout, MANIFEST, is_plain};
+use super::manifest::Manifest;
+use super::overwritten::read_marked;
+use super::pins::FolderLock;
+use crate::codes;
+use crate::image::durable::{self, fault};
+use crate::image::{links, qcow2};
+
+/// The deepest file is `run-<id>/images/<disk>`. The rest is a margin for what an operator has put there.
+const DEPTH_MAX: usize = 8;
+
+/// The images of a failover in a replica's folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredRun {
+    /// The run's ID.
+    pub id: PromotionId,
+    /// The point that backs the images, or `None` if they are raw copies.
+    pub base: Option<u64>,
+    /// When the VM was last started from them.
+    pub started_at: Option<UnixMillis>,
+    /// The names of the files in the run's `images` directory.
+    pub images: Vec<String>,
+    /// Whether the VM ran from its own images, which are outside the folder.
+    pub uses_own_disks: bool,
+}
+
+/// Returns the failovers that have images in `folder`, the last one started last.
+pub fn stored_runs(folder: &Path) -> Result<Vec<StoredRun>, Refusal> {
+    let mut runs = Vec::new();
+    for (id, _) in list_runs(folder)?.into_iter().filter(|(_, is_test)| !is_test) {
+        let run = folder.join(run_name(id, false));
+        let started = fs::metadata(run.join(STARTED_FILE)).and_then(|started| started.modified()).ok();
+        let started = started.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let images = list_files(&run.join(IMAGES_FOLDER))?;
+        runs.push(StoredRun {
+            id,
+            base: read_base_point(&run)?,
+            started_at: started.map(|at| UnixMillis(at.as_millis() as u64)),
+            images: images.iter().filter_map(|image| Some(image.file_name()?.to_str()?.to_owned())).collect(),
+            uses_own_disks: read_own_disks(&run)?.is_some_and(|own| !own.disks.is_empty() || !own.new.is_empty()),
+        });
+    }
+    runs.retain(|run| !run.images.is_empty());
+    runs.sort_by_key(|run| run.started_at);
+    Ok(runs)
+}
+
+fn escape_error(file: &Path, why: &str) -> Refusal {
+    Refusal::new(Class::Refused, codes::LEAVES_FOLDER, format!("{} {why}", quoted(&file.to_string_lossy()))).remedy(
+        "an imported replica may refer only to its own files; move that file out of the replica's directory, and \
+         repeat the command",
+    )
+}
+
+/// Fails if a running agent has `folder` open, or if anything in it refers to a file outside it.
+pub fn check_foreign_folder(folder: &Path) -> Result<(), Refusal> {
+    let root = fs::canonicalize(folder).map_err(|error| fault("find", folder, &error))?;
+    let mut files = Vec::new();
+    list_contained(&root, 0, &mut files)?;
+    if root.join(LOCK).exists() {
+        let remedy = "stop the agent that uses this storage, and repeat the command";
+        FolderLock::acquire(&Layout::new(&root)).map_err(|why| {
+            match why.code == landfall_proto::Code::ReplicaInUse.word() {
+                true => why.remedy(remedy),
+                false => why,
+            }
+        })?;
+    }
+    if let Some(name) = read_marked(&root)?.into_iter().find(|name| !is_plain(name)) {
+        return Err(escape_error(folder, &format!("marks {} as written by a VM", quoted(&name))));
+    }
+    // The chains of recovery points are checked whenever they are opened. A guest controls the header of a raw image.
+    let is_overlay = |file: &&PathBuf| durable::folder_of(file) != root && file.extension() == Some("qcow2".as_ref());
+    files.iter().filter(is_overlay).try_for_each(|image| check_references(&root, image))
+}
+
+/// Appends the files below `folder`. Fails on any that is not a regular file, apart from the link of a branch.
+fn list_contained(folder: &Path, depth: usize, files: &mut Vec<PathBuf>) -> Result<(), Refusal> {
+    let list_error = |error| fault("list", folder, &error);
+    for entry in durable::read_folder(folder).map_err(list_error)? {
+        let entry = entry.map_err(list_error)?;
+        let (path, kind) = (entry.path(), entry.file_type().map_err(list_error)?);
+        let is_branch_link = || {
+            let is_branch = depth == 0 && entry.file_name().to_string_lossy().starts_with("branch-");
+            is_branch && fs::read_link(&path).is_ok_and(|target| target.to_str().is_some_and(is_plain))
+        };
+        if kind.is_dir() && depth < DEPTH_MAX {
+            list_contained(&path, depth + 1, files)?;
+        } else if kind.is_file() {
+            files.push(path);
+        } else if !is_branch_link() {
+            return Err(escape_error(&path, "is a symbolic link or a special file"));
+        }
+    }
+    Ok(())
+}
+
+fn check_references(root: &Path, image: &Path) -> Result<(), Refusal> {
+    // A missing file is damage, which is reported when the image is used. It must still be missing within the folder.
+    let is_inside = |file: &PathBuf| {
+        let parent = fs::canonicalize(durable::folder_of(file));
+        parent.is_ok_and(|parent| parent.starts_with(root))
+            && file.file_name().and_then(|name| name.to_str()).is_some_and(is_plain)
+    };
+    let mut referenced = links::written(image)?.split_off(1);
+    referenced.extend(links::bases(image)?);
+    referenced.extend(qcow2::chain(image).ok().and_then(|(_, raw_base)| raw_base));
+    match referenced.iter().find(|file| !is_inside(file)) {
+        Some(file) => Err(escape_error(image, &format!("refers to {}", quoted(&file.to_string_lossy())))),
+        None => Ok(()),
+    }
+}
+
+/// Makes an imported `folder` usable by this installation, whose replica is at `epoch`. Idempotent. The folder's store
+/// must be closed.
+pub fn claim_folder(folder: &Path, epoch: Epoch) -> Result<(), Refusal> {
+    let path = folder.join(MANIFEST);
+    if !path.exists() {
+        return Ok(());
+    }
+    let _lock = FolderLock::acquire(&Layout::new(folder))?;
+    // That file names images on the other installation's host, which a failback would overwrite.
+    durable::remove(&folder.join(RECORD_FILE))?;
+    match Manifest::load(&path)? {
+        // The epoch is a position in another log, and would make every sender look outdated.
+        Some(manifest) if manifest.epoch > epoch => Manifest { epoch, ..manifest }.save(&path),
+        _ => durable::sync_folder(folder),
+    }
+}
