@@ -42,6 +42,8 @@ landfall_proto::declare_codes! {
     EXCLUDED_NAME_REUSED = "excluded_name_reused", Stays, "Another disk has the name of an excluded disk, and is replicated.";
     FAILED_OVER_STOPPED = "failed_over_stopped", Stays, "The VM is failed over to this site, but is not running.";
     FAILOVER_ROOM_LOW = "failover_room_low", Stays, "The VMs that are failed over will soon run out of disk space.";
+    NOT_IMPORTED = "not_imported", Stays, "A host has replicas from an earlier installation. Run `landfall storage import`.";
+    NOT_TRUSTED = "not_trusted", Stays, "The imported VM is started by a command, which runs only with `--trusted`.";
     FILES_LEFT = "files_left", Stays, "A host still has files of a replica whose replication has ended.";
     GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and was moved back.";
     HOLDER_SILENT = "holder_silent", Stays, "The replica host is unreachable.";

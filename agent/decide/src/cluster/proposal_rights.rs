@@ -183,8 +183,7 @@ mod tests {
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
         Site.Diverged any    Site.ImageReplaced itself  Site.ImageFollowed itself
-        Site.FollowExclusions sender  Site.Behind any  Site.Storage any
-        Site.FollowExclusions sender  Site.Behind any  Site.Rebuild any
+        Site.FollowExclusions sender  Site.Behind any  Site.Storage any  Site.Rebuild any  Site.Import any
     ";
 
     /// The messages of a file of golden bytes.

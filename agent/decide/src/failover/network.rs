@@ -13,6 +13,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::refusal::quoted;
 use landfall_store::State;
+use landfall_store::internal::mapping_rules;
 
 /// A subnet mapping rule: (subnet at the primary site, subnet at this site), with equal prefix lengths.
 pub type SubnetRule = (Subnet, Subnet);
@@ -194,9 +195,13 @@ pub fn plan_for_replica(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
     plan_for_vm(state, &replica.vm, &replica.primary)
 }
 
+fn subnet_rules(state: &State, vm: VmId, peer: &Fqdn) -> Vec<SubnetRule> {
+    mapping_rules(state, vm, peer).into_iter().map(|rule| (rule.from, rule.to)).collect()
+}
+
 fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
     let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
-    let rules = state.rules_for(peer);
+    let (rules, with_servers) = (subnet_rules(state, vm.id, peer), mapping_rules(state, vm.id, peer));
     let mut plans = plan_adapters(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
     // Only a report from Landfall's script in the guest is exact. The guest agent's own list lacks gateways and shows
     // leases as static.
@@ -221,9 +226,9 @@ fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
                 *planned = by_rule;
             }
             if let Origin::Rule((from, _)) = planned.origin
-                && let Some(servers) = state.site.rule_servers.get(&(peer.clone(), from))
+                && let Some(rule) = with_servers.iter().find(|rule| rule.from == from)
             {
-                override_servers(&mut planned.addresses, servers);
+                override_servers(&mut planned.addresses, &rule.servers);
             }
         }
     }
@@ -243,7 +248,7 @@ fn override_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &R
 /// Returns the addresses of `vm` that this site controls: from a setting, from its record as the VM's home, or within a
 /// rule's target subnet. Neither another site nor a guest can add any other address.
 pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
-    let rules = state.rules_for(peer);
+    let rules = subnet_rules(state, vm, peer);
     let is_in_mapped_subnet = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
     let at_home = state.site.guest_networks.get(&vm).filter(|_| state.homes.contains(&vm));
     let mut chosen = Vec::new();
@@ -264,7 +269,7 @@ pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<I
 
 /// Returns a warning for each emulated adapter of `replica` that matches a rule but cannot be readdressed.
 pub fn emulated_adapter_warnings(state: &State, replica: &Replica) -> Vec<String> {
-    let rules = state.rules_for(&replica.primary);
+    let rules = subnet_rules(state, replica.vm.id, &replica.primary);
     let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
     let is_covered = |adapter: &&Adapter| {
         let addresses =

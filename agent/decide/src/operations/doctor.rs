@@ -12,8 +12,8 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use crate::cluster::peer_list::LIST_LIFETIME;
 use crate::cluster::{disable_notice, duplicate_keys, flapping, levels, rollback};
 use crate::codes;
+use crate::operations::leftover_findings;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
-use crate::replica_host::leftover;
 use crate::replica_host::placement::RESERVE_BYTES;
 use crate::replica_host::quota::format_size;
 use crate::vms::health_rules::excessive_skew;
@@ -59,7 +59,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     findings.0.extend(flapping::findings(&facts.quarantined));
     findings.0.extend(disable_notice::findings(&facts.pending_notices));
     findings.0.extend(storage_name::findings(&facts.unknown_storage));
-    findings.0.extend(leftover::findings(&facts.leftovers));
+    findings.0.extend(leftover_findings::findings(&facts.leftovers));
     findings.0.extend(facts.vm_service_findings.iter().cloned());
     check_links(&facts.links, &mut findings);
     for (host, until) in &facts.certificates {
@@ -400,14 +400,6 @@ mod tests {
                 Warning,
                 "static_adapter",
                 Box::new(|f| f.unmapped_adapters = vec![("web".into(), "eth0".into(), Family::Ipv6)]),
-            ),
-            (
-                Warning,
-                "files_left",
-                Box::new(|f| {
-                    f.leftovers =
-                        vec![leftover::LeftoverSummary { location: "r1:default".into(), replicas: 2, bytes: 5 << 30 }]
-                }),
             ),
             (Warning, "unknown_storage", Box::new(add_unknown_storage)),
             (Warning, "no_answer", Box::new(|f| f.timed_out = vec!["r9".into()])),

@@ -3,6 +3,7 @@
 pub mod cap_address_findings;
 pub mod causes;
 pub mod doctor;
+pub mod leftover_findings;
 pub mod notice;
 pub mod notice_text;
 pub mod rotation_findings;

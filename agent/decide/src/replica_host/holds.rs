@@ -4,7 +4,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionState, RunStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
-use landfall_store::internal::restore_pins;
+use landfall_store::internal::{imported_until, restore_pins};
 
 use super::take_over;
 
@@ -38,10 +38,9 @@ pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, 
         uses(state, vm).into_iter().filter(|(_, point)| point.is_some_and(|point| point.sequence == sequence));
     let mut holds: Vec<Hold> = matching_uses.map(|(reason, _)| reason.undated()).collect();
     holds.extend(failover_holds(state, vm, sequence, now, day_ms));
-    if let Some(kept) = state.site.kept(vm, sequence) {
-        let days = state.resolved_settings().keep_days + 1;
-        holds.push(HoldReason::Kept.until(UnixMillis(kept.at.0.saturating_add(days * day_ms))));
-    }
+    let days = state.resolved_settings().keep_days + 1;
+    let kept_until = state.site.kept(vm, sequence).map(|kept| UnixMillis(kept.at.0.saturating_add(days * day_ms)));
+    holds.extend(kept_until.max(imported_until(state, vm, sequence, now)).map(|until| HoldReason::Kept.until(until)));
     for label in state.site.labels_of(vm, now).filter(|label| label.point.sequence == sequence) {
         holds.push(if label.undoes { HoldReason::Undo } else { HoldReason::Label }.until(label.until));
     }

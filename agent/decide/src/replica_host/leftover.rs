@@ -6,13 +6,10 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::{Epoch, MemberId};
 use landfall_proto::model::Replica;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
-
-use crate::codes;
 
 /// How long files must be continuously superseded before they are deleted. Meanwhile an operator can export from them,
 /// and a replica that returns needs only a resync. The period restarts with the agent, because the wall clock is not
@@ -94,30 +91,6 @@ pub enum FileStatus {
     Superseded,
     /// The cluster has no such replica. Only an operator can delete the files.
     Ended,
-}
-
-/// A summary of the files of ended replicas in one storage location.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeftoverSummary {
-    /// The node and the storage location.
-    pub location: String,
-    /// Number of ended replicas.
-    pub replicas: usize,
-    /// The disk space that the files use.
-    pub bytes: u64,
-}
-
-/// Returns a `doctor` warning for each storage location with leftover files.
-pub fn findings(leftovers: &[LeftoverSummary]) -> Vec<Finding> {
-    let finding_for = |LeftoverSummary { location, replicas, bytes }: &LeftoverSummary| Finding {
-        level: Level::Warning,
-        code: codes::FILES_LEFT.to_owned(),
-        about: location.clone(),
-        message: format!("leftover files of {replicas} former replicas use {} MiB", bytes >> 20),
-        remedy: "on this host, run `landfall storage list` to see them and `landfall storage remove VM` to delete them"
-            .to_owned(),
-    };
-    leftovers.iter().map(finding_for).collect()
 }
 
 /// Classifies a replica's files. `files` is `None` if the manifest is unreadable, in which case they are kept.

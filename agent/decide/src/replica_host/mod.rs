@@ -3,6 +3,8 @@
 pub mod arrival_times;
 pub mod copies;
 pub mod disk_identity;
+pub mod folder_import;
+pub mod folder_origin;
 pub mod former_replica;
 pub mod holds;
 pub mod kept_points;

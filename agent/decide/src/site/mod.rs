@@ -10,6 +10,7 @@ pub mod restore_source;
 pub mod run;
 pub mod run_view;
 pub mod space_check;
+mod unpaired;
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, Finding};
@@ -122,6 +123,9 @@ fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<Site
 /// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
 pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
     let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
+    if !state.peers.contains(cap) && state.site.active().all(|(_, run)| run.peer != *cap) {
+        return unpaired::next_step(state, cap);
+    }
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
     let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));

@@ -11,9 +11,9 @@ use crate::cluster::flapping::QuarantineReport;
 use crate::cluster::levels::MemberVersion;
 use crate::cluster::rollback::LogLoss;
 use crate::operations::cap_address_findings::CapAddressFact;
+use crate::operations::leftover_findings::Leftover;
 use crate::operations::rotation_findings::RotationFact;
 use crate::operations::storage_name::UnknownStorage;
-use crate::replica_host::leftover::LeftoverSummary;
 
 /// All facts gathered for one `doctor` run.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ pub struct Facts {
     /// References to storage locations that no node has.
     pub unknown_storage: Vec<UnknownStorage>,
     /// Files that remain on this node from ended replicas.
-    pub leftovers: Vec<LeftoverSummary>,
+    pub leftovers: Vec<Leftover>,
     /// The checks that timed out.
     pub timed_out: Vec<String>,
 }

@@ -21,6 +21,7 @@ use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::awaits_start;
 use landfall_store::state::departure_in;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
@@ -282,6 +283,9 @@ impl RunContext<'_> {
                     row,
                     planned.map_or_else(|| failover_ended_error(row), |at| newer_data_error(self.state, row.vm, at)),
                 );
+            }
+            if awaits_start(self.state, row.vm).is_some() && !self.is_boot_turn(row) {
+                return None;
             }
             let node = self.state.members.get(&promotion.holder).map(|member| member.node.clone());
             let (failover, point) = (Some(promotion.id), Some(promotion.point));

@@ -1,0 +1,93 @@
+//! The `doctor` findings about replica folders that are not replicas of this site.
+
+use std::collections::BTreeMap;
+
+use landfall_api::shapes::doctor::{Finding, Level};
+
+use crate::codes;
+use crate::replica_host::quota::format_size;
+
+/// The number of VMs that a finding names.
+const NAMES_MAX: usize = 5;
+
+/// Why a folder is not a replica of this site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LeftoverKind {
+    /// Another installation wrote the folder, and `storage import` would import it.
+    Importable,
+    /// Another installation wrote the folder, which was stale by then.
+    Stale,
+    /// Another installation wrote the folder, and this site has another replica of the VM.
+    Duplicate,
+    /// This site has ended the VM's replication.
+    Ended,
+}
+
+/// A folder that is not a replica of this site.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leftover {
+    /// The node and the storage location.
+    pub location: String,
+    /// Why the folder is not a replica.
+    pub kind: LeftoverKind,
+    /// The VM's name, or else its UUID.
+    pub name: String,
+    /// The disk space that the files use.
+    pub bytes: u64,
+    /// Whether the folder has branches, or the images of a failover.
+    pub has_writes: bool,
+}
+
+/// Returns one warning for each kind of leftover in each storage location.
+pub fn findings(leftovers: &[Leftover]) -> Vec<Finding> {
+    let mut groups: BTreeMap<(LeftoverKind, &str), Vec<&Leftover>> = BTreeMap::new();
+    leftovers.iter().for_each(|folder| groups.entry((folder.kind, &folder.location)).or_default().push(folder));
+    groups.into_iter().map(|((kind, location), folders)| finding(kind, location, &folders)).collect()
+}
+
+fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding {
+    let mut names: Vec<&str> = folders.iter().map(|folder| folder.name.as_str()).collect();
+    names.sort_unstable();
+    let more = if names.len() > NAMES_MAX { ", ..." } else { "" };
+    let names = format!("{}{more}", names[..names.len().min(NAMES_MAX)].join(", "));
+    let (subject, it) = match folders.len() {
+        1 => (format!("1 replica ({names}) is"), "it"),
+        count => (format!("{count} replicas ({names}) are"), "each"),
+    };
+    let size = format_size(folders.iter().fold(0, |sum, folder| folder.bytes.saturating_add(sum)));
+    let has_writes = folders.iter().any(|folder| folder.has_writes);
+    let writes = if has_writes { ", including branches or the images of a failover" } else { "" };
+    let (code, message, remedy) = match kind {
+        LeftoverKind::Importable => (
+            codes::NOT_IMPORTED,
+            format!("{subject} from an earlier installation; {it} may be the VM's only copy"),
+            "run `landfall storage import` to make them usable; it copies no data and starts no VM",
+        ),
+        LeftoverKind::Stale => (
+            codes::NOT_IMPORTED,
+            format!("{subject} from an earlier installation, and was stale by then ({size}{writes})"),
+            "run `landfall storage import --dry-run` to see why, and `landfall storage import VM` if the VM has no \
+             better copy",
+        ),
+        LeftoverKind::Duplicate => (
+            codes::FILES_LEFT,
+            format!("{subject} from an earlier installation, beside this site's own replica ({size}{writes})"),
+            "the files may have data that this site's replica lacks; to use them instead, run `landfall vm disable VM` \
+             here, then `landfall storage import VM`; otherwise move the directory that `landfall storage list` shows \
+             elsewhere",
+        ),
+        LeftoverKind::Ended => (
+            codes::FILES_LEFT,
+            format!("{subject} left over after replication ended ({size}{writes})"),
+            "if a VM no longer exists, these files may be its only copy, which `landfall storage import VM` makes \
+             usable; if you have retired it for good, run `landfall storage remove VM` on this host",
+        ),
+    };
+    Finding {
+        level: Level::Warning,
+        code: code.to_owned(),
+        about: location.to_owned(),
+        message,
+        remedy: remedy.to_owned(),
+    }
+}

@@ -1,0 +1,24 @@
+//! The next step for the home site of imported replicas, while it is not paired.
+
+use landfall_api::shapes::next::Need;
+use landfall_api::shapes::site::{SiteAction, SiteStep};
+use landfall_proto::id::Fqdn;
+use landfall_store::State;
+use landfall_store::internal::awaits_start;
+
+use super::suggest_step;
+
+/// Returns the step for the unpaired site `cap`, unless all its VMs have been started here.
+pub(super) fn next_step(state: &State, cap: &Fqdn) -> Option<SiteStep> {
+    let vms = || state.replicas.values().filter(|replica| replica.primary == *cap).map(|replica| replica.vm.id);
+    let is_waiting = vms().any(|vm| awaits_start(state, vm).is_some());
+    if !is_waiting && vms().any(|vm| state.vm(vm).is_failed_over()) {
+        return None;
+    }
+    let goal = if is_waiting { "continue its failover" } else { "start its VMs here" };
+    let sentence = format!(
+        "{cap} is not paired; if it is down, run `landfall site failover {cap}` to {goal}; if it is up, run `landfall \
+         peer remove` there for this site, and pair the sites again"
+    );
+    suggest_step(Need::Due, SiteAction::Failover, sentence)
+}
