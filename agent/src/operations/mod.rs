@@ -17,8 +17,9 @@ mod policy;
 mod reverse_connections;
 mod site;
 mod storage;
-mod storage_removal;
+mod storage_import;
 mod storage_rebuild;
+mod storage_removal;
 mod time_zone;
 
 use std::sync::Arc;
@@ -67,7 +68,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::Agent;
 use crate::node::disk_formats;
-use crate::replica_host::replicas::inventory::{files, stored};
+use crate::replica_host::replicas::inventory::{files, records};
 use crate::vms::actions::{
     failover, network, options, points, port_check, power, relationships, replication_control, seeds, verification,
 };
@@ -79,11 +80,11 @@ impl Agent {
         Ok(self.member()?.control.clone())
     }
 
-    /// Starts the workers that label replica folders with VM names and measure their size, if this host is a member.
+    /// Starts the workers that write the records of replicas and measure their size, if this host is a member.
     fn start_storage_workers(&self) {
         if let Some(membership) = self.membership() {
             files::start(&membership.control.replicas);
-            stored::start(&membership.control.replicas);
+            records::start(&membership.control.replicas);
         }
     }
 }

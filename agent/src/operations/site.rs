@@ -28,8 +28,9 @@ use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
 };
-use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
 use landfall_api::shapes::storage::{StoragePurge, StoragePurged};
+use landfall_api::shapes::storage_import::{StorageImport, StorageImported};
+use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::internal::RunChoices;
@@ -337,6 +338,10 @@ impl SiteOperations for Agent {
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {
         rewind_points::list_holds(&self.context()?, &vm).await
+    }
+
+    async fn storage_import(&self, request: StorageImport) -> Result<StorageImported, Refusal> {
+        Box::pin(super::storage_import::import(&self.context()?.node, request)).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {

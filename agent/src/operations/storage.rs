@@ -1,6 +1,5 @@
 //! Implements `storage list`, which lists the replica files on the site's hosts.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -8,12 +7,18 @@ use landfall_api::shapes::places::SilentNode;
 use landfall_api::shapes::storage::{StorageList, StoredReplica, StoredState};
 use landfall_proto::Refusal;
 use landfall_proto::id::NodeName;
+use landfall_proto::internal::Standing;
 use landfall_proto::message::control::{FilesUse, StoredFiles};
 use landfall_proto::model::Member;
 use landfall_store::State;
+use landfall_store::internal::is_live;
+use landfall_vm::service::VmRole;
 
-use crate::decide::replica_host::leftover::{FileStatus, LeftoverSummary};
+use crate::decide::operations::leftover_findings::{Leftover, LeftoverKind};
+use crate::decide::replica_host::folder_origin::{has_trace, standing};
+use crate::decide::replica_host::leftover::FileStatus;
 use crate::node::rpc;
+use crate::replica_host::replicas::inventory::stored::ReplicaFolder;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::query_live_member;
 
@@ -80,16 +85,40 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
     }
 }
 
-/// Returns the number and size of this host's leftover replicas, whose replication has ended, per storage location.
-pub(super) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<LeftoverSummary>, Refusal> {
-    let mut totals: BTreeMap<String, (usize, u64)> = BTreeMap::new();
-    for (stored, _) in
-        context.replicas.list_stored().await?.into_iter().filter(|(_, status)| *status == FileStatus::Ended)
-    {
-        let at = totals.entry(format!("{}:{}", context.node.name, stored.storage)).or_default();
-        *at = (at.0 + 1, at.1.saturating_add(stored.bytes));
-    }
-    Ok(totals.into_iter().map(|(at, (replicas, bytes))| LeftoverSummary { location: at, replicas, bytes }).collect())
+/// Returns this host's folders that are not replicas of the site, and are not deleted automatically.
+pub(super) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Leftover>, Refusal> {
+    let (node, stored) = (&context.node, context.replicas.list_stored().await?);
+    let state = node.state();
+    let leftover = |(folder, _): (ReplicaFolder, FileStatus)| {
+        let (vm, has_writes) = (folder.vm, folder.has_branches || folder.has_failover_writes);
+        let has_points = folder.manifest.as_ref().is_some_and(|manifest| manifest.newest().is_some());
+        let is_unknown = folder.record.is_none() && has_points && !has_trace(&state, vm);
+        let is_current = standing(&state, node.me, vm, folder.record.as_ref()) == Standing::Current;
+        let is_ordinary_vm = node.vms.vm(vm).is_some_and(|report| report.role == VmRole::Primary);
+        let kind = match folder.is_foreign(&state) || is_unknown {
+            true if is_live(&state, vm) => LeftoverKind::Duplicate,
+            // The VM may run from the images in the folder.
+            _ if is_ordinary_vm || state.primaries.contains(&vm) => return None,
+            true if is_current => LeftoverKind::Importable,
+            true => LeftoverKind::Stale,
+            // A host of this site that was reinstalled has the only copy of its former replicas.
+            false if state.replicas.contains(&vm) => {
+                let is_orphaned = has_points && !is_live(&state, vm) && folder.record.is_some();
+                let was_acknowledged = state.replicas.get(&vm).is_some_and(|replica| replica.acknowledged);
+                (is_orphaned && was_acknowledged).then_some(LeftoverKind::Importable)?
+            }
+            false => folder.manifest.as_ref().map(|_| LeftoverKind::Ended)?,
+        };
+        let name = folder.name.unwrap_or_else(|| vm.to_string());
+        Some(Leftover {
+            location: format!("{}:{}", node.name, folder.storage),
+            kind,
+            name,
+            bytes: folder.bytes,
+            has_writes,
+        })
+    };
+    Ok(stored.into_iter().filter_map(leftover).collect())
 }
 
 #[cfg(test)]

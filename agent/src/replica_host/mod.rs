@@ -6,6 +6,7 @@
 //! lags by five seconds is removed from the in-sync set before anything is acknowledged without it.
 
 pub mod copies;
+pub(crate) mod imports;
 pub mod receive;
 pub mod replicas;
 pub mod transfer;

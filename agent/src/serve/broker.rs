@@ -28,6 +28,7 @@ use crate::node::no_quorum::no_quorum_error;
 use crate::node::targets::control_target;
 use crate::node::vm_service_wait::await_registered;
 use crate::node::{Node, member_view, peer_contact, peers, rpc, vm_locations};
+use crate::replica_host::imports;
 use crate::replica_host::replicas::Replicas;
 
 /// The maximum age of the hosts' VM reports when placing a replica. All VMs of a site are placed within seconds.
@@ -103,6 +104,11 @@ fn probe(node: &Node, primary: &Fqdn) -> Result<BrokerAnswer, Refusal> {
 
 async fn locate(node: &Node, primary: &Fqdn, vm: VmId, at_least: Position) -> Result<BrokerAnswer, Refusal> {
     let state = node.proposer.wait_applied(at_least, Instant::now() + CATCH_UP_TIMEOUT).await?;
+    if imports::awaits_confirmation(&state, primary, vm) {
+        // The sender answers this error with a placement, which has the VM's lineage.
+        let message = format!("the imported replica of {vm} is waiting for the VM's primary site to place it");
+        return Err(Refusal::new(Class::NotFound, Code::NoReplica.word(), message).field("vm"));
+    }
     let replica = replica_visible_to(&state, primary, vm)?;
     receiver_location(&state, replica).map(BrokerAnswer::Located)
 }
@@ -252,6 +258,7 @@ async fn ensure_not_running_here(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Re
 
 /// Places a replica as the leader: chooses a node, commits the choice, and waits for the node to register the replica.
 pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
+    Box::pin(imports::import_for(node, primary, place.vm.id, Some(&place))).await?;
     ensure_not_running_here(node, primary, &place.vm).await?;
     let mut except: Option<MemberId> = None;
     let mut instead_of = place.instead_of;

@@ -65,7 +65,7 @@ impl AgentContext {
                 }
                 ControlRequest::HandOff { vm, id, order, point, wish } => {
                     let details = release::RightRequest { vm, id, order, point, action: wish };
-                    release::handle_hand_off(self, cap, details).await
+                    self.after_import(cap, vm, release::handle_hand_off(self, cap, details)).await
                 }
                 ControlRequest::Runs(vm) => release::answer_is_running(self, cap, vm).await,
                 ControlRequest::Rehearsal(_, vm) => cached_checks::handle_legacy_request(&self.node, cap, vm).await,
@@ -77,7 +77,9 @@ impl AgentContext {
                     split_brain::handle_branch_notice(self, cap, vm, id, parent, point).await
                 }
                 ControlRequest::Branches(vm) => split_brain::handle_branch_query(self, cap, vm),
-                ControlRequest::Abandon { vm, id, look } => split_brain::handle_abandon(self, cap, vm, id, look).await,
+                ControlRequest::Abandon { vm, id, look } => {
+                    self.after_import(cap, vm, split_brain::handle_abandon(self, cap, vm, id, look)).await
+                }
                 ControlRequest::GiveUp { vm, id } => split_brain::handle_give_up(self, cap, vm, id).await,
                 ControlRequest::Rights { vm, before, contested } => {
                     rights::handle_query(&self.node, cap, vm, before, contested).await
@@ -176,6 +178,14 @@ impl AgentContext {
         }
         match node.proposer.commit_as_leader(request, term, command).await {
             Ok((answer, position)) => ControlAnswer::Applied { answer, position },
+            Err(refusal) => ControlAnswer::Refused(refusal),
+        }
+    }
+
+    /// Runs `answer`, a request of the site `home` about a failover of `vm`, once the VM's folder is imported.
+    async fn after_import(&self, home: &Fqdn, vm: VmId, answer: impl Future<Output = ControlAnswer>) -> ControlAnswer {
+        match Box::pin(crate::replica_host::imports::import_for(&self.node, home, vm, None)).await {
+            Ok(()) => answer.await,
             Err(refusal) => ControlAnswer::Refused(refusal),
         }
     }

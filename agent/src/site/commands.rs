@@ -5,17 +5,18 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus, RunVmStatus};
-use landfall_proto::id::{ClusterName, Fqdn, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
-use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::known_sites;
 use landfall_store::state::check_start;
 use tokio::time::timeout;
 
+use super::names::{confirm_site, find_site, names_site, pick_peer, unknown_site_error};
 use super::plan::failback::FailbackScope;
 use super::plan::failover::Selection;
 use super::plan::options::{DISCARD_WARNING, ensure_no_new_options, ensure_supported};
@@ -37,61 +38,6 @@ use crate::vms::versions;
 /// Timeout for the other site's reply, or for a commit to appear in this host's state.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
-    let text = text.trim().trim_end_matches('.');
-    text.eq_ignore_ascii_case(cap.as_str()) || name.is_some_and(|name| text.eq_ignore_ascii_case(name.as_str()))
-}
-
-fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
-    let own_name = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
-    own_name.or_else(|| state.peers.get(cap).map(|peer| &peer.cluster))
-}
-
-/// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites
-/// connect to.
-pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
-    matches_name(text, cap, site_name(state, cap))
-}
-
-/// Returns the site that `text` names unambiguously: this one or a paired one.
-pub(super) fn find_site<'a>(state: &'a State, text: &str) -> Option<&'a Fqdn> {
-    let sites = || state.peers.keys().chain(state.cap());
-    // A match by CAP takes precedence, because a peer can choose any name for itself.
-    let by_cap = sites().find(|cap| matches_name(text, cap, None));
-    let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, text, cap)).collect();
-    by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1))
-}
-
-pub(super) fn join_caps<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
-    caps.map(Fqdn::as_str).collect::<Vec<_>>().join(", ")
-}
-
-/// Returns the `named` peer, or else the only peer that `fits`, or else the only peer. Fails if that is ambiguous.
-/// `option` is the command-line option that names a peer, for the error message.
-pub(super) fn pick_peer(
-    state: &State,
-    named: Option<&Fqdn>,
-    option: &str,
-    fits: impl Fn(&Fqdn) -> bool,
-) -> Result<Fqdn, Refusal> {
-    let all = || state.peers.keys().filter(|cap| named.is_none_or(|named| named == *cap));
-    let fitting: Vec<&Fqdn> = all().filter(|cap| fits(cap) || all().count() == 1).collect();
-    match (&fitting[..], all().next()) {
-        ([only], _) => Ok((*only).clone()),
-        (_, None) => {
-            let message = format!("this site is not paired with {}", named.map_or("any other site", Fqdn::as_str));
-            let remedy = "pair the sites first by running `landfall peer invite --authorize` at one of them";
-            Err(Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, message).field(option).remedy(remedy))
-        }
-        _ => {
-            let remedy = format!("specify the other site with --{option}: {}", join_caps(all()));
-            Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, "this site is paired with more than one site")
-                .field(option)
-                .remedy(remedy))
-        }
-    }
-}
-
 /// Determines the run's goal and the other site. A failover that names this site is a planned move.
 fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> Result<(Goal, Fqdn), Refusal> {
     let named = request.peer.as_ref();
@@ -103,16 +49,18 @@ fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> R
         _ if scope.to.is_some() || !scope.with.is_empty() => {
             Err(Refusal::invalid("goal", "", "use --to and --with only for a failback"))
         }
-        (Some(Goal::Drill), None) => Ok((Goal::Drill, pick_peer(state, named, "peer", receives)?)),
-        (Some(Goal::Failover), Some(site)) => {
-            let sites = || state.peers.keys().chain(state.cap());
-            match find_site(state, site) {
-                Some(cap) if state.cap() == Some(cap) => planned_move(),
-                Some(cap) => Ok((Goal::Failover, cap.clone())),
-                None => Err(Refusal::not_found("site", site)
-                    .remedy(format!("specify the site to fail over from: {}", join_caps(sites())))),
-            }
+        (Some(Goal::Drill), None) => {
+            // A drill needs nothing from the other site, so it also works for imported replicas.
+            let mut senders = known_sites(state);
+            senders.retain(|cap| receives(cap) && named.is_none_or(|named| named == *cap));
+            let only = senders.first().filter(|_| senders.len() == 1).map(|cap| (*cap).clone());
+            Ok((Goal::Drill, only.map_or_else(|| pick_peer(state, named, "peer", receives), Ok)?))
         }
+        (Some(Goal::Failover), Some(site)) => match find_site(state, site) {
+            Some(cap) if state.cap() == Some(cap) => planned_move(),
+            Some(cap) => Ok((Goal::Failover, cap.clone())),
+            None => Err(unknown_site_error(state, site)),
+        },
         _ => Err(Refusal::invalid("goal", "", "specify either failover with a site, or failback or drill without one")),
     }
 }
@@ -142,18 +90,6 @@ fn run_options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) 
         skip_verify,
         keep,
     })
-}
-
-/// Fails unless the operator confirmed by typing the name of `site` or passing `--yes`.
-pub(super) fn confirm_site(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
-    let message = match typed {
-        Some(typed) if matches_name(typed, site, site_name(state, site)) => return Ok(()),
-        None if yes => return Ok(()),
-        Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
-        None => "this command needs confirmation".to_owned(),
-    };
-    let remedy = format!("confirm with --name {site} or --yes, or preview the changes with --dry-run");
-    Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
 }
 
 pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>, Refusal> {

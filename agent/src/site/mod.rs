@@ -4,6 +4,7 @@
 //!
 //! - `commands`: starts, shows and cancels runs.
 //! - `drill_schedule`: starts the scheduled drills.
+//! - `names`: resolves the names of sites.
 //! - `plan`: selects the VMs, recovery points and hosts of a run, and checks for blockers.
 //! - `run`: executes runs.
 //! - `protection`: keeps VMs replicated and ready for a failover during normal operation.
@@ -16,6 +17,7 @@
 pub mod commands;
 pub mod consent;
 mod drill_schedule;
+mod names;
 pub mod plan;
 pub mod points;
 pub mod protection;

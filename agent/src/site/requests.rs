@@ -105,6 +105,12 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Activity(_, vm, failover) => {
             MemberAnswer::Activity(Form, versions::recording::local_activity(context, vm, failover).await)
         }
+        MemberRequest::Folders(_, first, last) => {
+            MemberAnswer::Folders(Form, context.replicas.find_folders(first..=last).await?)
+        }
+        MemberRequest::Import(_, request) => {
+            MemberAnswer::Imported(Form, Box::pin(context.replicas.import_folder(*request)).await?)
+        }
         _ => return Err(unsupported_error()),
     }))
 }

@@ -10,7 +10,8 @@ use landfall_store::State;
 use landfall_store::internal::awaits_choice;
 use landfall_store::state::VmRecord;
 
-use super::commands::{confirm_site, find_site, join_caps, resolve_all};
+use super::commands::resolve_all;
+use super::names::{confirm_site, find_site, join_caps};
 use super::run::batching::join_bounded;
 use crate::codes;
 use crate::decide::site::summarize_names;

@@ -192,6 +192,7 @@ answers! { fake, asked;
     RestartedVm => Self { uuid: samples::vm_status().uuid, name: "web".to_owned(), node: samples::node_status().node };
     Vec<RestartedVm> => Vec::new();
     SiteEstimate => Self::default();
+    StorageImported => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
     SiteResolved => Self::new(samples::run_status().from);
     StorageRebuilt => Self::default();

@@ -52,6 +52,7 @@ pub mod settings;
 pub mod site;
 pub mod statistics;
 pub mod storage;
+pub mod storage_import;
 pub mod storage_move;
 pub(crate) mod table;
 pub mod token;

@@ -41,6 +41,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::settings::*;
     pub(crate) use crate::shapes::site::*;
     pub(crate) use crate::shapes::storage::*;
+    pub(crate) use crate::shapes::storage_import::*;
     pub(crate) use crate::shapes::storage_move::*;
     pub(crate) use crate::shapes::token::*;
     pub(crate) use crate::shapes::vm::*;
@@ -280,6 +281,9 @@ macro_rules! site_operations {
         /// Rebuilds the replicas that were lost with their storage, from a second copy or from the primary site.
         POST "/v1/site/storage/rebuild" => "storage rebuild"
         call storage_rebuild(body request: StorageRebuild) -> Result<StorageRebuilt, Refusal> { Err(not_supported()) }
+        /// Makes the replicas that another installation left in the site's storage replicas of this site.
+        POST "/v1/site/storage/import" => "storage import"
+        call storage_import(body request: StorageImport) -> Result<StorageImported, Refusal> { Err(not_supported()) }
         /// Enables replication for all current and future VMs.
         PUT "/v1/site/protection" => "site protect"
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;

@@ -26,6 +26,7 @@ use crate::failover::failed_over::FailedOverVms;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::replica_host::replicas::inventory::records::is_foreign_folder;
 
 /// Returns the expiry time for a temporary branch that is created now.
 pub(in crate::failover) fn branch_expiry(node: &Node) -> UnixMillis {
@@ -112,7 +113,9 @@ impl FailedOverVms {
 
     async fn sweep_folders(&self) -> Result<(), Refusal> {
         let locations: Vec<PathBuf> = self.node.config.storage.iter().map(|location| location.path.clone()).collect();
-        let StorageScan { branches, with_runs, overwritten } = blocking(move || Ok(scan_storage(&locations))).await?;
+        let state = self.node.state();
+        let StorageScan { branches, with_runs, overwritten } =
+            blocking(move || Ok(scan_storage(&state, &locations))).await?;
         self.sweep_guards(&with_runs, &overwritten).await;
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         // A failback in progress relies on the branch that holds the old copy.
@@ -186,11 +189,14 @@ struct StorageScan {
 }
 
 /// Scans `locations` for branches, failover images and overwritten recovery points. Performs blocking I/O.
-fn scan_storage(locations: &[PathBuf]) -> StorageScan {
+fn scan_storage(state: &State, locations: &[PathBuf]) -> StorageScan {
     let mut scan = StorageScan::default();
     for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {
         let name = folder.file_name().to_string_lossy().into_owned();
         let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
+        if is_foreign_folder(state, &folder.path(), vm) {
+            continue;
+        }
         scan.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
         if name == vm.to_string() {
             scan.with_runs.extend(has_failovers(&folder.path()).then_some(vm));

@@ -1,7 +1,8 @@
 //! `FailedOverVms` runs VMs from their replicas, for real and test failovers. In this module a *run* is one such VM
 //! instance on one host, with its images.
 //!
-//! - `runs` registers and starts the VM, from the files that `images` creates or `last_images` has kept;
+//! - `runs` registers the VM and `starting` starts it, from the files that `images` creates or `last_images` has kept;
+//! - `imported_runs` continues the failovers of another installation;
 //! - `network`, `seed_image` and `drill_network` set up its network;
 //! - `forks` lets it add recovery points, and `blockcommit_guard` keeps it from overwriting existing ones;
 //! - `host_change` hands it to another host or to its home site;
@@ -22,6 +23,7 @@ pub(super) mod forks;
 mod host_change;
 pub(super) mod image_cleanup;
 pub(super) mod images;
+mod imported_runs;
 pub(super) mod intended_stop;
 pub(super) mod last_images;
 mod lost_storage;
@@ -30,6 +32,7 @@ pub(super) mod network;
 pub(super) mod obstacles;
 pub(super) mod runs;
 pub(super) mod seed_image;
+mod starting;
 pub(super) mod terms;
 pub(super) mod test_cleanup;
 
@@ -64,6 +67,8 @@ pub struct FailedOverVms {
     pub(super) failbacks: Arc<Failbacks>,
     /// The runs that have reached their desired state, each with its `DesiredRun::completed` flag at that time.
     settled_runs: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
+    /// The imported runs that were left off, because no operator had started them yet.
+    held_runs: Arc<Mutex<BTreeSet<PromotionId>>>,
     /// Failovers completed on another host for which the local replica copy has been pruned.
     pruned_copies: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
     pub(super) archived_at: ArchiveTimes,
@@ -92,6 +97,7 @@ impl FailedOverVms {
             restores: restores.clone(),
             failbacks: failbacks.clone(),
             settled_runs: Default::default(),
+            held_runs: Default::default(),
             pruned_copies: Default::default(),
             archived_at: Default::default(),
             guards: Default::default(),

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
 use landfall_proto::model::{FailoverKind, FailoverStep, PointName, PromotionId, Replica, TestRun, VmSpec};
@@ -98,6 +97,7 @@ impl FailedOverVms {
     pub(in crate::failover) fn prune_runs(&self, state: &State) {
         let active_runs: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
         self.start_attempts.lock().retain(|id, _| active_runs.contains(id));
+        self.held_runs.lock().retain(|id| active_runs.contains(id));
         let mut local_runs = BTreeSet::new();
         for vm in state.failovers() {
             local_runs.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
@@ -116,7 +116,9 @@ impl FailedOverVms {
 
     pub(in crate::failover) fn run_progress(&self, run: &DesiredRun) -> RunProgress {
         let settled = self.settled_runs.lock();
-        if settled.contains(&(run.id, run.completed)) {
+        if self.is_released(run) {
+            RunProgress::Down
+        } else if settled.contains(&(run.id, run.completed)) {
             RunProgress::Settled
         } else if settled.contains(&(run.id, !run.completed)) {
             RunProgress::Up
@@ -227,6 +229,13 @@ impl FailedOverVms {
         if !run.is_current(&self.node.state()) {
             return Ok(());
         }
+        // An import must know of the failover before the VM writes (R24). If it has run, an earlier record says so.
+        if !test
+            && let Err(why) = self.replicas.save_record(vm).await
+            && folder.started_in().is_none()
+        {
+            return Err(why);
+        }
         self.register_and_start(&run, &folder, own_disks.clone()).await?;
         self.failbacks.forget_old_images(vm, &own_disks).await?;
         self.settled_runs.lock().insert((id, completed));
@@ -311,7 +320,6 @@ impl FailedOverVms {
         folder: &RunFolder,
         own_disks: OwnDisks,
     ) -> Result<(), Refusal> {
-        let service = self.node.vms.service()?;
         let vm = spec_at_point(run, folder);
         let launch = &vm.launch;
         let images: BTreeMap<DiskTarget, std::path::PathBuf> = vm
@@ -323,7 +331,8 @@ impl FailedOverVms {
             .collect();
         let command = launch_command(launch, &images);
         let startable = !command.is_empty();
-        let images = images.into_iter().map(|(target, path)| StartupImage { target, path }).collect();
+        let mut images: Vec<_> = images.into_iter().map(|(target, path)| StartupImage { target, path }).collect();
+        self.use_newest_definition(run, folder, &mut images).await?;
         let name = match run.test {
             true => test_name(&run.replica.vm.name)?,
             false => run.replica.vm.name.clone(),
@@ -338,39 +347,7 @@ impl FailedOverVms {
             terms.in_drill = self.test_networks.connect_vm(&self.node, vm.id, run.id).await?;
         }
         self.register_vm(run, spec, startup, &terms).await?;
-        let boot = service.boot_id();
-        if !run.test && folder.started_in().is_none() {
-            self.start_change_tracking(vm.id, folder).await;
-        }
-        if self.local.should_stay_off(run, folder, &boot).await? {
-            // Stopping tells the VM service not to start the VM when it becomes a regular VM of this host.
-            self.stop_vm(service.as_ref(), run.vm()).await?;
-            folder.record_start(&boot)?;
-        }
-        let is_barred = !run.test && self.local.cached_lock_state(vm.id) == Some(true);
-        if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
-            // The failover may be cancelled while this call is queued.
-            let mut is_still_required = false;
-            let start = async {
-                is_still_required = run.is_current(&self.node.state());
-                if is_still_required { service.start(run.vm()).await } else { Ok(()) }
-            };
-            self.tasks.call_service("start a VM", start).await?;
-            if !is_still_required {
-                return Ok(());
-            }
-            folder.record_start(&boot)?;
-            let subject = if run.test { "a test copy of" } else { "the failed-over VM" };
-            let message = format!(
-                "{subject} {} started on this host from recovery point {}",
-                run.replica.vm.name, run.point.sequence
-            );
-            let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
-            self.node.events.record(event);
-            // Wait for a fresh report. An older one would raise an alert that the VM has stopped.
-            self.node.vms.wait_for_power_state(run.vm(), true).await;
-        }
-        Ok(())
+        self.start_if_due(run, folder, startable).await
     }
 
     pub(in crate::failover) async fn register_vm(

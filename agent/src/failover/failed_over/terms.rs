@@ -5,6 +5,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
 use landfall_proto::{Refusal, feature};
+use landfall_store::internal::is_definition_trusted;
 use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;
 
@@ -16,7 +17,7 @@ impl LocalVms {
         let (state, archived) = (self.node.state(), self.archived_definition(replica.vm.id).await?);
         let mut terms = Terms::default();
         terms.primary = Some(replica.primary.clone());
-        terms.trusted = state.is_trusted(&replica.primary);
+        terms.trusted = is_definition_trusted(&state, replica);
         terms.left_by = state.left_by(replica.vm.id).map(|id| id.to_string());
         terms.networks = state.allowance(&replica.primary).networks;
         if let Some(definition) = archived.as_ref().or(state.home_definition(replica.vm.id)) {

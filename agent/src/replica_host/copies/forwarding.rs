@@ -17,6 +17,7 @@ use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::{Epochs, ReplicaStore, StagedLog};
 use landfall_replica::image::change_set::ChangeSetReader;
+use landfall_store::internal::may_have_journal;
 use landfall_vm::aside::wait;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -208,7 +209,9 @@ impl Forwarder {
 
     /// Tells a second copy when the change set `tip` started to arrive here, if the rewind journal is enabled.
     async fn send_arrival_time(&self, stream: &mut CopyStream, store: &ReplicaStore, tip: Tip) -> Result<(), Refusal> {
-        let Some(at) = self.node.state().rewind_span().and(store.date_of(tip)) else { return Ok(()) };
+        let Some(at) = store.date_of(tip).filter(|_| may_have_journal(&self.node.state(), store.manifest().vm)) else {
+            return Ok(());
+        };
         stream.send(&PassRequest::Dated(Form, tip, at)).await
     }
 

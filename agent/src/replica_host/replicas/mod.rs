@@ -79,6 +79,7 @@ pub struct Replicas {
     pub(crate) uncommitted_locations: Arc<Mutex<BTreeMap<VmId, StorageName>>>,
     pub(crate) arrival_times: retention::arrival_times::ArrivalTimes,
     point_timers: PointTimers,
+    records: inventory::records::Records,
     merge_queue: retention::merge::MergeQueue,
     fold_counter: FoldCounter,
     replays: points::replay::Replays,
@@ -112,6 +113,7 @@ impl Replicas {
             uncommitted_locations: Arc::default(),
             arrival_times: retention::arrival_times::ArrivalTimes::default(),
             point_timers: PointTimers::default(),
+            records: inventory::records::Records::default(),
             merge_queue: retention::merge::MergeQueue::default(),
             fold_counter: FoldCounter::default(),
             replays: Arc::default(),
@@ -150,8 +152,9 @@ impl Replicas {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
         let policy = Arc::new(StorePolicy::new(self, vm));
-        let fold_counter = self.fold_counter.clone();
+        let (fold_counter, state) = (self.fold_counter.clone(), self.node.state());
         blocking(move || {
+            inventory::records::claim(&state, &folder, vm)?;
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
             let mut store = open(&folder, vm, policy.clone())?;
             count_folds(&mut store, fold_counter);

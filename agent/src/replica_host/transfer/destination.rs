@@ -33,6 +33,7 @@ use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
 use crate::node::{Node, rpc};
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::inventory::records::refuse_foreign;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
 
 /// The number of pipelined read requests (8 MiB in flight).
@@ -138,7 +139,9 @@ impl IncomingTransfer<'_> {
         let remote_manifest = Arc::new(client.fetch_manifest(&listing).await?);
         self.replicas.ensure_replaceable(replica, &remote_manifest).await?;
         let manifest = Arc::clone(&remote_manifest);
+        let state = self.node.state();
         let begin_import = move || {
+            refuse_foreign(&state, &folder, vm)?;
             let mut import = Import::begin(&folder, vm, listing)?;
             if !from_scratch {
                 let reused = import.reuse(&manifest)?;

@@ -11,7 +11,7 @@ use super::second_versions::OldCopies;
 use super::{arrival, planned_move};
 use crate::codes;
 use crate::decide::site::{summarize_names, vms_failed_over_home};
-use crate::site::commands::pick_peer;
+use crate::site::names::pick_peer;
 use crate::site::protection::rule;
 use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;

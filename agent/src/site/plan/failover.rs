@@ -14,9 +14,11 @@ use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, Vm
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::{awaits_start, may_have_journal};
 
 use super::storage_faults::{lacks_readable_points, row_without_points};
 use crate::codes;
+use crate::decide::replica_host::folder_import::describe_resumption;
 use crate::decide::replica_host::{arrival_times, reported_restores};
 use crate::decide::site;
 use crate::decide::site::capacity;
@@ -121,7 +123,7 @@ pub(in crate::site) async fn find_point(
         }
     };
     let point = arrival_times::newest_before(state, vm, &points, before, seen_sequence.await).cloned();
-    let rewind_point = match before.filter(|_| state.rewind_span().is_some()) {
+    let rewind_point = match before.filter(|_| may_have_journal(state, vm)) {
         Some(time) => find_rewind_point(context, replica, time).await?,
         None => None,
     };
@@ -196,6 +198,8 @@ pub(in crate::site) async fn plan_failover(
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
         plan.notes.extend(plan.run.taking_part().filter(must_stop).map(|row| (row.vm, note.to_owned())));
     }
+    let import_note = |row: &RunVm| Some((row.vm, describe_resumption(awaits_start(&state, row.vm)?)));
+    plan.notes.extend(plan.run.taking_part().filter(|_| plan.run.goal == Goal::Failover).filter_map(import_note));
     let restore_note =
         |row: &RunVm| Some((row.vm, reported_restores::start_note(&state, row.vm, row.progress.point?)?));
     plan.notes.extend(plan.run.taking_part().filter_map(restore_note));

@@ -6,7 +6,7 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::RunStep;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
+use landfall_store::internal::{awaits_start, choices_of};
 use tokio::time::Instant;
 
 use super::failover::leave_out;
@@ -27,6 +27,12 @@ pub(super) async fn probe_site(node: &Node, state: &State, site: &Fqdn) -> Resul
 /// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
 pub(super) async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
     let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
+    if !state.peers.contains(&site) {
+        return plan.warnings.push(format!(
+            "{site} is not paired, so Landfall cannot ask it whether these VMs are running. Make sure that they are \
+             off there, or they will run at both sites (split brain)."
+        ));
+    }
     let move_remedy = format!(
         "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
          would run at both sites (split brain)"
@@ -50,8 +56,8 @@ pub(super) async fn check_primary_site(context: &AgentContext, state: &State, pl
         return;
     }
     let (site, force) = (&site, choices_of(state, &plan.run).may_run_twice);
-    let waiting =
-        plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && !state.has_vm_itself(row.vm));
+    let would_start = |vm| !state.has_vm_itself(vm) || awaits_start(state, vm).is_some();
+    let waiting = plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting && would_start(row.vm));
     let queries = waiting.map(|row| async {
         (tokio::join!(peers::query_vm_state(node, site, row.vm), remote_disk_damage(node, site, row.vm)), row)
     });

@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_proto::{Refusal, feature};
+use landfall_store::internal::imported_until;
 
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::kept_points::RetentionPolicy;
@@ -72,9 +73,15 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
     // Hold the lock until the retention change is committed, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };
-    let Some(change) = policy.next_change(&node.state().site, vm, &newest, node.outside.clock.wall()) else {
-        return Ok(());
-    };
+    let (state, now) = (node.state(), node.outside.clock.wall());
+    let Some(mut change) = policy.next_change(&state.site, vm, &newest, now) else { return Ok(()) };
+    if policy.days == 0 {
+        // The mark of an imported point has the VM's specification of that time, so it lasts as long as the point.
+        change.drop.retain(|sequence| imported_until(&state, vm, *sequence, now).is_none());
+        if change.drop.is_empty() {
+            return Ok(());
+        }
+    }
     let point = PointName { sequence: newest.sequence, root: newest.root };
     commit(node, SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: change.keep, drop: change.drop }).await
 }

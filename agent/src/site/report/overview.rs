@@ -7,11 +7,12 @@ use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_proto::feature;
-use landfall_proto::id::Fqdn;
+use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
 use landfall_store::State;
+use landfall_store::internal::{known_sites, site_name};
 use tokio::time::timeout;
 
 use super::free_space;
@@ -31,7 +32,9 @@ const PEER_DEADLINE: Duration = Duration::from_secs(6);
 pub async fn status(context: &AgentContext) -> SiteStatus {
     let unprotected = rule::list_unprotected(&context.node).await;
     let state = context.node.state();
-    let peers: Vec<SitePeer> = state.peers.values().map(|peer| peer_status(context, &state, peer)).collect();
+    // The unpaired home of imported replicas has a name too. It is listed, because it can be failed over.
+    let sites = known_sites(&state).into_iter().filter_map(|cap| Some((cap, site_name(&state, cap)?)));
+    let peers: Vec<SitePeer> = sites.map(|(cap, name)| peer_status(context, &state, cap, name)).collect();
     let (next, protection) =
         (site::next_site_step(&state, &peers, &unprotected), state.site.protection.as_ref().map(rule::rule_status));
     SiteStatus { protection, unprotected, peers, next }
@@ -114,8 +117,8 @@ pub(in crate::site) fn memory_needs<'a>(
     )
 }
 
-fn peer_status(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {
-    let (cap, now) = (&peer.list.cap, context.node.outside.clock.wall());
+fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &ClusterName) -> SitePeer {
+    let now = context.node.outside.clock.wall();
     let (silent_since, mut replicas) =
         (context.monitor.unreachable_since(cap), capacity::replicas_in_boot_order(state, cap));
     let failed_over = replicas.iter().filter(|replica| state.vm(replica.vm.id).is_failed_over()).count() as u32;
@@ -127,7 +130,7 @@ fn peer_status(context: &AgentContext, state: &State, peer: &Peer) -> SitePeer {
     let (memory, without_memory) = memory_needs(context, state, replicas);
     let run_status = |(number, run)| run_view::run_status(state, Some(number), run, silent_since);
     let mut status = SitePeer {
-        cluster: peer.cluster.clone(),
+        cluster: name.clone(),
         cap: cap.clone(),
         silent_since: silent_since.map(Into::into),
         sent: state.primaries.values().filter(|primary| primary.to == *cap).count() as u32,

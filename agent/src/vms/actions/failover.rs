@@ -10,6 +10,7 @@ use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Rep
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::awaits_start;
 use landfall_store::state::FILLED_BY;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
@@ -389,6 +390,10 @@ fn state_blocker(state: &State, replica: &Replica, action: FailoverAction) -> Op
     let (vm, name) = (replica.vm.id, &replica.vm.name);
     let refuse =
         |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
+    if awaits_start(state, vm).is_some() {
+        let remedy = format!("run `landfall vm start {vm}` to continue that failover with the VM's newest data");
+        return refuse(codes::FAILED_OVER, format!("{name} was already failed over when it was imported"), &remedy);
+    }
     if state.vm(vm).is_failed_over() {
         return refuse(
             codes::FAILED_OVER,

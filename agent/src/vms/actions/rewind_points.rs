@@ -15,7 +15,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Command, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::behind_report;
+use landfall_store::internal::{behind_report, may_have_journal};
 use landfall_store::state::check_room_for_label;
 use landfall_vm::launching::is_disk_of_guest;
 
@@ -326,7 +326,7 @@ pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<P
 
 /// Builds a recovery point if `requested` names a tick (rewind journal entry). The caller reports an unknown number.
 pub(crate) async fn materialize_tick(context: &AgentContext, vm: VmId, requested: Option<u64>) -> Result<(), Refusal> {
-    let Some(number) = requested.filter(|_| context.node.state().rewind_span().is_some()) else { return Ok(()) };
+    let Some(number) = requested.filter(|_| may_have_journal(&context.node.state(), vm)) else { return Ok(()) };
     let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
     let Some((member, _)) = find_points_host(context, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
     match rewind::build_point(Which::Number(number), |requested| send_to_member(context, member, vm, requested)).await {

@@ -15,6 +15,7 @@ use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;
 use crate::codes;
+use crate::decide::replica_host::folder_origin::has_trace;
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::PlacementRequest;
 use crate::decide::vms::verb::history_command;
@@ -262,6 +263,10 @@ pub async fn handle_abandon(
 /// being abandoned or its VM is no longer replicated from the site `from`.
 fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_only: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
+        if query_only && state.level >= feature::STORAGE_IMPORTS && !has_trace(state, vm) {
+            // This site was reinstalled, and the branch may be on storage that is not mounted yet (R23).
+            return HandOff::Open;
+        }
         // This site has detached the VM (ended its replication), so the site with the other version continues alone.
         let is_known_branch = state.lineage(vm) == Some(id) || state.knows_old_copy(vm, from, id);
         let still_exists = state.has_vm_itself(vm) || (query_only && is_known_branch);

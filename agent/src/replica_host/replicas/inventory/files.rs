@@ -72,7 +72,8 @@ impl Replicas {
             has_branches: stored.has_branches,
         });
         leftover::file_status(
-            state.replicas.get(&vm),
+            // The epoch of another installation's files says nothing about this site's replica.
+            state.replicas.get(&vm).filter(|_| !stored.is_foreign(state)),
             node.me,
             files,
             FileUses { vms_reported: vms_known, by_vm: used_by_vm, written: stored.has_failover_writes },

@@ -18,6 +18,7 @@ use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
 use landfall_replica::folder::run::has_failovers;
 use landfall_vm::service::VmRole;
 
+use super::records::is_foreign_folder;
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::ReplicaFiles;
 use crate::latest::Latest;
@@ -79,8 +80,10 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
 /// Returns the local manifest of `replica`, and whether its folder contains a branch or a failover's images.
 async fn inspect_folder(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
     let (folder, vm) = (replicas.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
+    let state = replicas.node().state();
     blocking(move || {
         Ok(manifest_of(&folder, vm)
+            .filter(|_| !is_foreign_folder(&state, &folder, vm))
             .map(|manifest| (manifest, has_failovers(&folder) || !branches_in(&folder).is_empty())))
     })
     .await

@@ -1,7 +1,9 @@
 //! Tracks the replica folders and VM images stored on this node, and deletes superseded replica files.
 
 pub mod files;
+mod folder_import;
 pub(crate) mod image_sizes;
 pub mod leftovers;
+pub mod records;
 pub mod stored;
 pub(crate) mod unreplicated_images;

@@ -14,7 +14,7 @@ use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::internal::relist;
 use landfall_store::State;
-use landfall_store::internal::is_relisting;
+use landfall_store::internal::{is_relisting, may_have_journal};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::codes;
@@ -94,7 +94,7 @@ impl Replicas {
     /// If `point` is a rewind point (tick), builds a recovery point from it here. Errors are ignored, and surface when
     /// the point is used.
     pub(crate) async fn materialize_if_tick(&self, vm: VmId, point: PointName) {
-        if self.node.state().rewind_span().is_some() {
+        if may_have_journal(&self.node.state(), vm) {
             let which = Which::Number(point.sequence);
             drop(rewind::build_point(which, |_| self.materialize_point(vm, which)).await);
         }

@@ -17,6 +17,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::trail::{Leg, Tick, Trail};
 use landfall_store::State;
+use landfall_store::internal::rewind_of;
 use tokio::time::sleep;
 
 use crate::codes;
@@ -26,6 +27,7 @@ use crate::decide::replica_host::quota::Limit;
 use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::inventory::records::is_foreign_folder;
 
 /// The number of replication intervals without a rewind point that counts as a gap.
 const GAP_INTERVALS: u64 = 3;
@@ -63,7 +65,7 @@ impl Replicas {
         let (state, intact) = (self.node.state(), intact_tips(&points));
         Ok(TrailListing {
             node: self.node.name.clone(),
-            rewind_seconds: state.rewind_span().map(|span| span.as_secs()),
+            rewind_seconds: rewind_of(&state, vm, self.node.outside.clock.wall()).map(|span| span.as_secs()),
             trail: blocking(move || Ok(Trail::of(&folder).figures(window, &intact, gap_ms))).await?,
             points,
             labels: state.site.labels_of(vm, self.node.outside.clock.wall()).cloned().collect(),
@@ -115,8 +117,11 @@ impl Replicas {
     fn scan_trails(&self, filter: impl Fn(&landfall_proto::id::StorageName) -> bool) -> Vec<(VmId, Trail)> {
         let locations = self.node.config.storage.iter().filter(|location| filter(&location.name));
         let folders = locations.flat_map(|location| std::fs::read_dir(&location.path)).flatten().flatten();
+        let state = self.node.state();
         folders
-            .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, Trail::of(&entry.path()))))
+            .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+            .filter(|(vm, folder)| state.replicas.contains(vm) || !is_foreign_folder(&state, folder, *vm))
+            .map(|(vm, folder)| (vm, Trail::of(&folder)))
             .collect()
     }
 

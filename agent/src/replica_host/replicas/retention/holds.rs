@@ -11,6 +11,7 @@ use landfall_proto::seam::Clock;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
 use landfall_store::consensus::Consensus;
+use landfall_store::internal::rewind_of;
 use tokio::time::Instant;
 
 use super::failover_pins::TemporaryPins;
@@ -72,7 +73,8 @@ impl Wants for StorePolicy {
     }
 
     fn rewind(&self) -> Option<Duration> {
-        self.consensus.has_caught_up().then(|| self.consensus.state().rewind_span().unwrap_or_default())
+        let rewind = || rewind_of(&self.consensus.state(), self.vm, self.clock.wall()).unwrap_or_default();
+        self.consensus.has_caught_up().then(rewind)
     }
 
     fn level(&self) -> Level {

@@ -16,6 +16,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
+use landfall_store::internal::may_have_journal;
 use landfall_vm::config::StorageConfig;
 use parking_lot::Mutex;
 
@@ -159,7 +160,7 @@ impl Replicas {
         bytes_needed: impl Fn(&Limit) -> u64,
     ) {
         let state = self.node.state();
-        if state.rewind_span().is_none() {
+        if !may_have_journal(&state, replica.vm.id) {
             return;
         }
         let _guard = self.quotas.prune_lock.lock();

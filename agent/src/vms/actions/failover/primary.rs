@@ -28,7 +28,10 @@ pub(super) async fn check_primary_site(
     prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
     prepared.plan.warnings.extend(namesake::failover_warning(state, replica.vm.id));
     if !state.peers.contains(site) {
-        return;
+        return prepared.plan.warnings.push(format!(
+            "{site} is not paired, so Landfall cannot ask it whether the VM is running; make sure that the VM is off \
+             at that site, or it will run at both sites"
+        ));
     }
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
     let runs = peers::query_vm_state(&context.node, site, replica.vm.id).await;

@@ -1,0 +1,61 @@
+//! Starts the registered VM of a failover or test, unless it is to stay off.
+
+use landfall_api::events::Happening;
+use landfall_proto::Refusal;
+use landfall_replica::folder::RunFolder;
+
+use super::imported_runs::Hold;
+use super::runs::DesiredRun;
+use crate::failover::failed_over::FailedOverVms;
+
+impl FailedOverVms {
+    /// Starts the VM of `run` once in each boot of the host. A VM that is not `startable` has no start command.
+    pub(super) async fn start_if_due(
+        &self,
+        run: &DesiredRun,
+        folder: &RunFolder,
+        startable: bool,
+    ) -> Result<(), Refusal> {
+        let (service, vm) = (self.node.vms.service()?, run.replica.vm.id);
+        let (boot, hold) = (service.boot_id(), self.update_hold(run));
+        if !run.test && folder.started_in().is_none() {
+            self.start_change_tracking(vm, folder).await;
+        }
+        if self.local.should_stay_off(run, folder, &boot).await? {
+            // Stopping tells the VM service not to start the VM when it becomes a regular VM of this host.
+            self.stop_vm(service.as_ref(), run.vm()).await?;
+            folder.record_start(&boot)?;
+        }
+        let is_barred = !run.test && self.local.cached_lock_state(vm) == Some(true);
+        if startable
+            && !is_barred
+            && hold != Hold::Waiting
+            && (hold == Hold::Start || folder.started_in().as_ref() != Some(&boot))
+        {
+            // The failover may be cancelled while this call is queued.
+            let mut is_still_required = false;
+            let start = async {
+                is_still_required = run.is_current(&self.node.state());
+                if is_still_required { service.start(run.vm()).await } else { Ok(()) }
+            };
+            self.tasks.call_service("start a VM", start).await?;
+            if !is_still_required {
+                return Ok(());
+            }
+            folder.record_start(&boot)?;
+            let subject = if run.test { "a test copy of" } else { "the failed-over VM" };
+            let message = format!(
+                "{subject} {} started on this host from recovery point {}",
+                run.replica.vm.name, run.point.sequence
+            );
+            let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
+            self.node.events.record(event);
+            // Wait for a fresh report. An older one would raise an alert that the VM has stopped.
+            self.node.vms.wait_for_power_state(run.vm(), true).await;
+        }
+        if hold != Hold::Waiting {
+            self.held_runs.lock().remove(&run.id);
+        }
+        Ok(())
+    }
+}

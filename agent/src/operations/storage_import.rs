@@ -1,0 +1,161 @@
+//! Implements `storage import`: chooses the newest copy of each VM in the site's storage, and has its host import it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use landfall_api::shapes::storage_import::{ImportOutcome, ImportedVm, StorageImport, StorageImported};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::internal::{FoundFolder, ImportRequest, ImportStep};
+use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
+use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::codes;
+use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
+use crate::node::levels::require_level;
+use crate::node::{Node, confirm};
+use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
+use crate::vms::status::census::member_name;
+
+/// How long a host may take to list one page of folders, which reads two small files of each.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a site that was just created to raise its level.
+const LEVEL_WAIT: Duration = Duration::from_secs(5);
+
+/// Imports the requested VMs, or all that are not stale. A folder that fails does not stop the others.
+pub(super) async fn import(node: &Node, request: StorageImport) -> Result<StorageImported, Refusal> {
+    confirm::catch_up(node).await?;
+    let mut states = node.consensus.watch_state();
+    drop(timeout(LEVEL_WAIT, states.wait_for(|state| state.level >= feature::STORAGE_IMPORTS)).await);
+    require_level(node, "`storage import`", feature::STORAGE_IMPORTS)?;
+    let state = node.state();
+    let hosts = state.members.values().filter(|member| !member.witness);
+    let found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;
+    let named = request.vms.iter().map(|vm| resolve(&vm.parse()?, &found)).collect::<Result<BTreeSet<_>, _>>()?;
+    let (mut result, mut settings) = (StorageImported::default(), BTreeSet::new());
+    for (vm, copies) in found.copies.iter().filter(|(vm, _)| named.is_empty() || named.contains(vm)) {
+        let Some((host, folder)) = newest_copy(copies) else { continue };
+        let mut row = describe(node, &state, *host, folder);
+        row.notes.extend(copies.iter().filter_map(|(host, copy)| {
+            let why = copy.newest.as_ref().err().filter(|_| folder.newest.is_ok())?;
+            Some(format!("its copy on {} may be newer, but cannot be read: {why}", member_name(&state, *host)))
+        }));
+        match import_copy(node, &request, (*host, folder), named.contains(vm), &mut row).await {
+            Ok(lost_settings) => settings.extend(lost_settings),
+            Err(why) => (row.outcome, row.error) = (ImportOutcome::Failed, Some(why.into())),
+        }
+        result.vms.push(row);
+    }
+    confirm::catch_up(node).await?;
+    result.dry_run = request.dry_run;
+    result.vms.sort_by(|left, right| (&left.name, left.uuid).cmp(&(&right.name, right.uuid)));
+    result.warnings = found.gaps.iter().map(|gap| format!("{gap}; it may have other VMs, or newer copies")).collect();
+    add_site_advice(&node.state(), &request, settings, &mut result);
+    Ok(result)
+}
+
+fn resolve(vm: &VmSelector, found: &FolderSurvey) -> Result<VmId, Refusal> {
+    let folders = found.copies.values().flatten().map(|(_, folder)| folder);
+    let names: BTreeSet<(VmId, &str)> =
+        folders.map(|folder| (folder.vm, folder.name.as_ref().map_or("", |name| name.as_str()))).collect();
+    vm.resolve(names).map_err(|why| match why.class {
+        Class::NotFound => {
+            let gaps: String = found.gaps.iter().map(|gap| format!("; {gap}")).collect();
+            Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("the site's storage has no replica of {vm}{gaps}"))
+                .field("vm")
+                .remedy("mount the storage, and run `landfall storage import --dry-run` to see what it contains")
+        }
+        _ => why,
+    })
+}
+
+fn describe(node: &Node, state: &State, host: MemberId, folder: &FoundFolder) -> ImportedVm {
+    let mut row = ImportedVm::new(folder.vm, member_name(state, host), (&folder.path).into(), ImportOutcome::Imported);
+    row.name = folder.name.as_ref().map(ToString::to_string);
+    row.home = folder.home.clone().filter(|home| home.as_str() != UNKNOWN_HOME);
+    if let Ok((point, taken_at)) = folder.newest {
+        row.point = Some(point);
+        row.taken_at = Some(taken_at.into());
+        row.age_seconds = Some(node.outside.clock.wall().0.saturating_sub(taken_at.0) / 1000);
+    }
+    row
+}
+
+/// Imports the `folder` on `host` if that is due, and completes its `row`. Returns the settings of the lost site.
+async fn import_copy(
+    node: &Node,
+    request: &StorageImport,
+    (host, folder): (MemberId, &FoundFolder),
+    is_named: bool,
+    row: &mut ImportedVm,
+) -> Result<Vec<String>, Refusal> {
+    let (state, vm) = (node.state(), folder.vm);
+    let is_being_filled = state.replicas.contains(&vm) && folder.newest.is_err();
+    if is_live(&state, vm) || is_being_filled || state.primaries.contains(&vm) || state.is_detached(vm) {
+        row.outcome = ImportOutcome::Present;
+        return amend_earlier_import(node, &state, request, row).await.map(|()| Vec::new());
+    }
+    if let Some(why) = stale_reason(folder.standing) {
+        row.notes.push(why.to_owned());
+        if !is_named {
+            row.outcome = ImportOutcome::Stale;
+            return Ok(Vec::new());
+        }
+    }
+    let StorageImport { trusted: is_trusted, dry_run, .. } = *request;
+    let (storage, home) = (folder.storage.clone(), request.home.clone());
+    let report = import_on(node, host, ImportRequest { vm, storage, home, placed: None, is_trusted, dry_run }).await?;
+    row.home = row.home.take().or_else(|| request.home.clone());
+    row.failed_over = report.is_failed_over;
+    row.notes.extend(report.notes);
+    Ok(report.settings)
+}
+
+/// Applies `--trusted` and `--home` to a VM that was imported without them.
+async fn amend_earlier_import(
+    node: &Node,
+    state: &State,
+    request: &StorageImport,
+    row: &mut ImportedVm,
+) -> Result<(), Refusal> {
+    let Some((import, replica)) = imported(state, row.uuid).zip(state.replicas.get(&row.uuid)) else { return Ok(()) };
+    let trust = (request.trusted && !import.is_trusted)
+        .then(|| (ImportStep::Trust, "its imported definition becomes trusted".to_owned()));
+    let home = request.home.clone().filter(|_| replica.primary.as_str() == UNKNOWN_HOME);
+    let home = home.map(|home| (ImportStep::Home(home.clone()), format!("{home} becomes its home site")));
+    for (step, note) in trust.into_iter().chain(home) {
+        if !request.dry_run {
+            amend(node, row.uuid, step).await?;
+        }
+        row.notes.push(note);
+    }
+    Ok(())
+}
+
+/// Adds the `settings` of the lost site that this one lacks, and the home sites that are not paired.
+fn add_site_advice(
+    state: &State,
+    request: &StorageImport,
+    mut settings: BTreeSet<String>,
+    result: &mut StorageImported,
+) {
+    if settings.remove("trusted=true") && !request.trusted {
+        result.warnings.push(
+            "the lost site trusted the VMs' definitions; if a failover refuses one, repeat this command with --trusted"
+                .to_owned(),
+        );
+    }
+    let is_set = |setting: &String| {
+        setting
+            .split_once('=')
+            .is_some_and(|(key, value)| state.settings_values().get(key).is_some_and(|own| own == value))
+    };
+    result.settings = settings.into_iter().filter(|setting| !is_set(setting)).collect();
+    let homes = result.vms.iter().filter(|vm| vm.outcome == ImportOutcome::Imported).map(|vm| vm.home.as_ref());
+    let unpaired = homes.filter(|home| home.is_none_or(|home| !state.peers.contains(home)));
+    let unpaired: BTreeSet<&str> = unpaired.map(|home| home.map_or(UNKNOWN_HOME, |home| home.as_str())).collect();
+    result.unpaired = unpaired.into_iter().map(str::to_owned).collect();
+}

@@ -1,0 +1,85 @@
+//! Resolves and confirms the names of sites in commands.
+
+use landfall_proto::id::{ClusterName, Fqdn};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::known_sites;
+
+use crate::codes;
+
+fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
+    let text = text.trim().trim_end_matches('.');
+    text.eq_ignore_ascii_case(cap.as_str()) || name.is_some_and(|name| text.eq_ignore_ascii_case(name.as_str()))
+}
+
+fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
+    let own_name = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
+    own_name.or_else(|| landfall_store::internal::site_name(state, cap))
+}
+
+/// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites
+/// connect to.
+pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
+    matches_name(text, cap, site_name(state, cap))
+}
+
+/// Returns the site that `text` names unambiguously: this one, a paired one, or one whose replicas are here.
+pub(super) fn find_site<'a>(state: &'a State, text: &str) -> Option<&'a Fqdn> {
+    let sites = || known_sites(state).into_iter().chain(state.cap());
+    // A match by CAP takes precedence, because a peer can choose any name for itself.
+    let by_cap = sites().find(|cap| matches_name(text, cap, None));
+    let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, text, cap)).collect();
+    by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1))
+}
+
+pub(super) fn join_caps<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
+    caps.map(Fqdn::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the `named` peer, or else the only peer that `fits`, or else the only peer. Fails if that is ambiguous.
+/// `option` is the command-line option that names a peer, for the error message.
+pub(super) fn pick_peer(
+    state: &State,
+    named: Option<&Fqdn>,
+    option: &str,
+    fits: impl Fn(&Fqdn) -> bool,
+) -> Result<Fqdn, Refusal> {
+    let all = || state.peers.keys().filter(|cap| named.is_none_or(|named| named == *cap));
+    let fitting: Vec<&Fqdn> = all().filter(|cap| fits(cap) || all().count() == 1).collect();
+    match (&fitting[..], all().next()) {
+        ([only], _) => Ok((*only).clone()),
+        (_, None) => {
+            let message = format!("this site is not paired with {}", named.map_or("any other site", Fqdn::as_str));
+            let remedy = "pair the sites first by running `landfall peer invite --authorize` at one of them";
+            Err(Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, message).field(option).remedy(remedy))
+        }
+        _ => {
+            let remedy = format!("specify the other site with --{option}: {}", join_caps(all()));
+            Err(Refusal::new(Class::Usage, codes::AMBIGUOUS_PEER, "this site is paired with more than one site")
+                .field(option)
+                .remedy(remedy))
+        }
+    }
+}
+
+/// Fails unless the operator confirmed by typing the name of `site` or passing `--yes`.
+pub(super) fn confirm_site(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
+    let message = match typed {
+        Some(typed) if matches_name(typed, site, site_name(state, site)) => return Ok(()),
+        None if yes => return Ok(()),
+        Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
+        None => "this command needs confirmation".to_owned(),
+    };
+    let remedy = format!("confirm with --name {site} or --yes, or preview the changes with --dry-run");
+    Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).field("name").remedy(remedy))
+}
+
+/// Returns the error for a failover from `site`, which [`find_site`] does not know.
+pub(super) fn unknown_site_error(state: &State, site: &str) -> Refusal {
+    let others = known_sites(state);
+    Refusal::not_found("site", site).remedy(match others.is_empty() {
+        true => "no site is paired; if this site was reinstalled, run `landfall storage import` first".to_owned(),
+        false => format!("specify the site to fail over from: {}", join_caps(others.into_iter().chain(state.cap()))),
+    })
+}
