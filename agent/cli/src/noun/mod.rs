@@ -36,6 +36,7 @@ mod site_run;
 mod site_text;
 pub(super) mod status;
 pub(super) mod storage;
+mod storage_import;
 mod storage_rebuild;
 pub(super) mod token;
 mod upgrade;

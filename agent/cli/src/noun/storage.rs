@@ -1,9 +1,9 @@
-//! `landfall storage`: lists and deletes the replica files stored on the site's hosts.
+//! `landfall storage`: lists, imports, rebuilds and deletes the replica files stored on the site's hosts.
 
 use clap::Subcommand;
 use hyper::Method;
 
-use super::storage_rebuild;
+use super::{storage_import, storage_rebuild};
 use crate::amount::bytes;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
@@ -19,6 +19,9 @@ use landfall_proto::Refusal;
 pub(crate) enum Verb {
     /// List the replicas stored on this site's hosts, largest first, including those that are no longer replicated.
     List,
+    /// Make the replicas that an earlier installation left in the storage replicas of this site, with their recovery
+    /// points and failovers. Copies no data, and starts no VM.
+    Import(storage_import::Import),
     /// Delete a replica from this host, with all its recovery points, branches and failover images, after its
     /// replication was disabled. Refused if the replica is in use, or a VM uses its images. Prompts for confirmation on
     /// a terminal.
@@ -42,18 +45,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::List => session.fetch_and_print::<StorageList>("/v1/storage").await,
         Verb::Remove { vm, yes } => remove(&vm, yes, session).await,
         Verb::Rebuild(args) => storage_rebuild::run(args, session).await,
-        Verb::Remove { vm, yes } => {
-            if !yes && session.console().can_prompt() {
-                let question =
-                    format!("All recovery points of {vm} on this host will be permanently removed. Remove them?");
-                session.console().confirm(&question)?;
-            }
-            let path = route(&["storage", &vm.to_string()]);
-            let answer = session.request_long(Method::DELETE, &path, None::<&()>, None, "removing").await?;
-            session.report(&answer, |StorageRemoved { node, freed_bytes, .. }| {
-                Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(freed_bytes)))
-            })
-        }
+        Verb::Import(import) => storage_import::run(import, session).await,
     }
 }
 

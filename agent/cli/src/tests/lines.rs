@@ -40,6 +40,7 @@ const LINES: &str = "
     network map add 10.1.0.0/16 10.9.0.0/16 --peer p-broker-cap.contoso.com | network map list
     network map remove 10.1.0.0/16
     storage list | storage remove web | storage remove web --yes
+    storage import | storage import web db --trusted --home home.example.com | storage import --dry-run
     storage rebuild | storage rebuild web db --yes | storage rebuild --dry-run
     authorization remove p-broker-cap.contoso.com --dry-run | authorization remove p-broker-cap.contoso.com --yes
     event tail | event tail --recent 100 --no-follow | doctor | doctor --timeout 30s
@@ -58,7 +59,7 @@ fn every_line_parses() {
         }
         count += 1;
     }
-    assert_eq!(count, 99, "a line was lost");
+    assert_eq!(count, 102, "a line was lost");
 }
 
 #[test]
