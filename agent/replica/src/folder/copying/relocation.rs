@@ -26,6 +26,7 @@ use crate::folder::failovers::branch::ensure_no_vm_images;
 use crate::folder::failovers::old_images::RECORD_FILE;
 use crate::folder::layout::MANIFEST;
 use crate::folder::leftover::{self, REMOVED, hidden_sibling, manifest_of};
+use crate::folder::record::{read_record, write_record};
 use crate::folder::store::ReplicaStore;
 use crate::image::Ranges;
 use crate::image::durable::{self, none_if_missing};
@@ -162,9 +163,13 @@ impl Relocation {
         let to = self.import.folder.clone();
         ensure_no_vm_images(&from)?;
         store.ensure_not_overwritten()?;
-        let record = from.join(RECORD_FILE);
-        if let Some(bytes) = none_if_missing("read", &record, fs::read(&record))? {
+        let old_images = from.join(RECORD_FILE);
+        if let Some(bytes) = none_if_missing("read", &old_images, fs::read(&old_images))? {
             durable::replace(&self.import.layout.path(RECORD_FILE), &bytes)?;
+        }
+        // The copy must be importable from the moment it is the replica (R24). The agent rewrites a damaged record.
+        if let Ok(Some(record)) = read_record(&from, vm) {
+            write_record(self.import.layout.folder(), &record)?;
         }
         durable::replace(&self.import.layout.path(MARKER), b"")?;
         self.import.finish()?;
