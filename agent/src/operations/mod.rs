@@ -17,9 +17,6 @@ mod policy;
 mod reverse_connections;
 mod site;
 mod storage;
-mod storage_import;
-mod storage_rebuild;
-mod storage_removal;
 mod time_zone;
 
 use std::sync::Arc;
@@ -350,7 +347,7 @@ impl Operations for Agent {
     }
 
     async fn storage_remove(&self, vm: VmSelector) -> Result<StorageRemoved, Refusal> {
-        storage_removal::remove(&self.context()?, &vm).await
+        storage::remove(&self.context()?, &vm).await
     }
 
     async fn network_show(&self, vm: VmSelector) -> Result<NetworkStatus, Refusal> {

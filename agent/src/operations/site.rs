@@ -39,7 +39,7 @@ use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
-use super::{doctor, storage_removal};
+use super::{doctor, storage};
 use crate::decide::site::report::Report;
 use crate::decide::site::run_view::{self, run_state};
 use crate::decide::vms::verb::no_failover_error;
@@ -115,7 +115,7 @@ impl SiteOperations for Agent {
     }
 
     async fn storage_rebuild(&self, request: StorageRebuild) -> Result<StorageRebuilt, Refusal> {
-        Box::pin(super::storage_rebuild::rebuild(&self.context()?, request)).await
+        Box::pin(storage::rebuild(&self.context()?, request)).await
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
@@ -341,7 +341,7 @@ impl SiteOperations for Agent {
     }
 
     async fn storage_import(&self, request: StorageImport) -> Result<StorageImported, Refusal> {
-        Box::pin(super::storage_import::import(&self.context()?.node, request)).await
+        Box::pin(storage::import(&self.context()?.node, request)).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
@@ -357,7 +357,7 @@ impl SiteOperations for Agent {
     }
 
     async fn storage_purge(&self, vm: VmSelector, request: StoragePurge) -> Result<StoragePurged, Refusal> {
-        storage_removal::purge(&self.context()?, &vm, request.dry_run).await
+        storage::purge(&self.context()?, &vm, request.dry_run).await
     }
 
     async fn vm_branches(&self, vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {

@@ -26,7 +26,7 @@ use crate::vms::status::census::query_live_member;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the replicas stored on all hosts of the site, largest first.
-pub(super) async fn list(context: &AgentContext) -> Result<StorageList, Refusal> {
+pub(crate) async fn list(context: &AgentContext) -> Result<StorageList, Refusal> {
     let state = context.node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
     let requests = hosts.map(|member| async { (member.node.clone(), fetch_stored_files(context, member).await) });
@@ -86,7 +86,7 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
 }
 
 /// Returns this host's folders that are not replicas of the site, and are not deleted automatically.
-pub(super) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Leftover>, Refusal> {
+pub(crate) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Leftover>, Refusal> {
     let (node, stored) = (&context.node, context.replicas.list_stored().await?);
     let state = node.state();
     let leftover = |(folder, _): (ReplicaFolder, FileStatus)| {

@@ -26,7 +26,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const LEVEL_WAIT: Duration = Duration::from_secs(5);
 
 /// Imports the requested VMs, or all that are not stale. A folder that fails does not stop the others.
-pub(super) async fn import(node: &Node, request: StorageImport) -> Result<StorageImported, Refusal> {
+pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<StorageImported, Refusal> {
     confirm::catch_up(node).await?;
     let mut states = node.consensus.watch_state();
     drop(timeout(LEVEL_WAIT, states.wait_for(|state| state.level >= feature::STORAGE_IMPORTS)).await);

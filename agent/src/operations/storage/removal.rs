@@ -40,13 +40,13 @@ struct Removal {
 }
 
 /// Deletes the files of one replica from this host. Fails if they may still be needed, or include guest writes.
-pub(super) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
+pub(crate) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
     let removal = Box::pin(check(context, vm, false)).await?;
     Ok(execute(context, vm, removal, false).await?.removed)
 }
 
 /// Like [`remove`], but also deletes the branches and failover images of a retired VM.
-pub(super) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool) -> Result<StoragePurged, Refusal> {
+pub(crate) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool) -> Result<StoragePurged, Refusal> {
     let removal = Box::pin(check(context, vm, true)).await?;
     execute(context, vm, removal, dry_run).await
 }

@@ -37,7 +37,7 @@ const UNMOUNTED_WARNING: &str = "a disk that is not mounted looks the same as a 
      points that reappear later are kept.";
 
 /// Rebuilds the lost replicas among those that `request` selects.
-pub(super) async fn rebuild(context: &AgentContext, request: StorageRebuild) -> Result<StorageRebuilt, Refusal> {
+pub(crate) async fn rebuild(context: &AgentContext, request: StorageRebuild) -> Result<StorageRebuilt, Refusal> {
     let node = &context.node;
     require_level(node, "rebuilding lost replicas", feature::REBUILDS)?;
     if !confirm::is_current(node).await {

@@ -1,0 +1,11 @@
+//! Implements the `storage` commands, which act on the replica files of the site's hosts.
+
+mod import;
+mod listing;
+mod rebuild;
+mod removal;
+
+pub(super) use import::import;
+pub(super) use listing::{leftover_replicas, list};
+pub(super) use rebuild::rebuild;
+pub(super) use removal::{purge, remove};
