@@ -76,7 +76,7 @@ landfall_proto::declare_codes! {
     RULE_EXISTS = "rule_exists", Stays, "The subnet already has a rule.";
     RULES_OVERLAP = "rules_overlap", Stays, "Two rules could give two VMs the same address.";
     RUN_MOVED_ON = "run_moved_on", Stays, "The run's state changed in the meantime.";
-    SAME_CLUSTER = "same_cluster", Stays, "The code names this site's own CA.";
+    SAME_CLUSTER = "same_cluster", Stays, "The code names this site's own CA, or the replica came from this site.";
     SEEDING = "seeding", Stays, "The replica is being copied again.";
     SITE_RUN = "site_run", Stays, "The VM is part of a site failover, failback, drill or restore.";
     STALE_LIST = "stale_list", Stays, "The member list is not newer than the one that is known.";

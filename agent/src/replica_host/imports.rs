@@ -124,12 +124,19 @@ async fn import_unknown(
 ) -> Result<(), Refusal> {
     // A host that is down must not stop the replication of new VMs. Its folders are protected when it returns.
     let live = member_view::liveness(node);
-    let hosts = state.members.values().filter(|host| !host.witness && live.get(&host.id) != Some(&false));
-    let mut copies = survey(node, hosts, vm..=vm, LOOKUP_TIMEOUT).await.copies.remove(&vm).unwrap_or_default();
+    let is_asked = |host: &&Member| !host.witness && (place.is_none() || live.get(&host.id) != Some(&false));
+    let mut found = survey(node, state.members.values().filter(is_asked), vm..=vm, LOOKUP_TIMEOUT).await;
+    let here = state.cap().unwrap_or(home);
+    if place.is_none() && !found.gaps.is_empty() {
+        // The storage that cannot be listed may have a failover of the VM (R23).
+        let message = format!("{here} cannot list all its storage, so it does not know whether it has the VM");
+        let remedy = format!("at {here}, run `landfall storage import --dry-run` to see which storage is missing");
+        return Err(Refusal::new(Class::Unreachable, codes::NODE_UNREACHABLE, message).remedy(remedy));
+    }
+    let mut copies = found.copies.remove(&vm).unwrap_or_default();
     let own = state.found.as_ref().map(|found| found.cluster_id);
     copies.retain(|(_, folder)| folder.newest.is_ok() && folder.installation != own);
     let Some((host, folder)) = newest_copy(&copies) else { return Ok(()) };
-    let here = state.cap().unwrap_or(home);
     let refuse = |why: &str| {
         let message = format!("{here} has recovery points of the VM from an earlier installation, but {why}");
         let remedy = format!("at {here}, run `landfall storage import --dry-run {vm}` to see what to do");

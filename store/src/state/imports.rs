@@ -138,6 +138,7 @@ impl State {
         let is_unknown = self.replicas.get(&vm).is_some_and(|replica| replica.primary.as_str() == UNKNOWN_HOME);
         if is_unknown && self.cap() != Some(home) {
             self.replicas.edit(&vm).into_iter().for_each(|replica| replica.primary = home.clone());
+            self.site.imports.edit(&vm).into_iter().for_each(|import| import.home_name = None);
         }
     }
 

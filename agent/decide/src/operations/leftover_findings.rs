@@ -50,9 +50,9 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding
     names.sort_unstable();
     let more = if names.len() > NAMES_MAX { ", ..." } else { "" };
     let names = format!("{}{more}", names[..names.len().min(NAMES_MAX)].join(", "));
-    let (subject, it) = match folders.len() {
-        1 => (format!("1 replica ({names}) is"), "it"),
-        count => (format!("{count} replicas ({names}) are"), "each"),
+    let (subject, it, was) = match folders.len() {
+        1 => (format!("1 replica ({names}) is"), "it", "was"),
+        count => (format!("{count} replicas ({names}) are"), "each", "were"),
     };
     let size = format_size(folders.iter().fold(0, |sum, folder| folder.bytes.saturating_add(sum)));
     let has_writes = folders.iter().any(|folder| folder.has_writes);
@@ -61,20 +61,20 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding
         LeftoverKind::Importable => (
             codes::NOT_IMPORTED,
             format!("{subject} from an earlier installation; {it} may be the VM's only copy"),
-            "run `landfall storage import` to make them usable; it copies no data and starts no VM",
+            "run `landfall storage import`, which copies no data and starts no VM",
         ),
         LeftoverKind::Stale => (
             codes::NOT_IMPORTED,
-            format!("{subject} from an earlier installation, and was stale by then ({size}{writes})"),
+            format!("{subject} from an earlier installation, and {was} stale by then ({size}{writes})"),
             "run `landfall storage import --dry-run` to see why, and `landfall storage import VM` if the VM has no \
              better copy",
         ),
         LeftoverKind::Duplicate => (
             codes::FILES_LEFT,
             format!("{subject} from an earlier installation, beside this site's own replica ({size}{writes})"),
-            "the files may have data that this site's replica lacks; to use them instead, run `landfall vm disable VM` \
-             here, then `landfall storage import VM`; otherwise move the directory that `landfall storage list` shows \
-             elsewhere",
+            "the files may have data that this site's replica lacks; to use them instead, stop the VM's replication \
+             with `landfall vm disable VM` here, then run `landfall storage import VM`; otherwise move the directory \
+             that `landfall storage list` shows elsewhere",
         ),
         LeftoverKind::Ended => (
             codes::FILES_LEFT,

@@ -36,6 +36,8 @@ pub struct FolderFacts {
     pub standing: Standing,
     /// The VM's name, as earlier versions stored it.
     pub former_name: Option<String>,
+    /// The time that the rewind journal covers, if there is one.
+    pub journal_seconds: Option<u64>,
     /// The failovers that have images in the folder, the last one started last.
     pub runs: Vec<StoredRun>,
     /// Set if the VM is still defined here on the images of a run: that run, and whether the VM is running.
@@ -108,6 +110,9 @@ fn default_record(
     let name = name.map_or_else(|| request.vm.to_string().parse(), Ok)?;
     let lacks = if launch.command.is_empty() { "start command, boot order" } else { "boot order" };
     notes.push(format!("its directory has no record, so its {lacks} and failover addresses are unknown"));
+    if request.home.is_none() {
+        notes.push(format!("its home site is called {UNKNOWN_HOME} until you pair it, or name it with --home CAP"));
+    }
     Ok(ReplicaRecord {
         installation: None,
         settings: Vec::new(),
@@ -115,11 +120,11 @@ fn default_record(
         epoch: facts.manifest.epoch,
         vm: VmSpec { id: request.vm, name, disks, adapters: Vec::new(), launch },
         home: request.home.clone().map_or_else(|| UNKNOWN_HOME.parse(), Ok)?,
-        home_name: Some("Home".parse()?),
+        home_name: request.home.is_none().then(|| "Home".parse()).transpose()?,
         frequency: Frequency::FiveMinutes,
         recovery_points: facts.manifest.recovery_points,
         start: StartRecord::default(),
-        points: PointsRecord::default(),
+        points: PointsRecord { rewind_seconds: facts.journal_seconds, ..PointsRecord::default() },
         lineage: LineageRecord::default(),
         failover: None,
     })

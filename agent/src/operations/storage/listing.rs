@@ -1,15 +1,17 @@
 //! Implements `storage list`, which lists the replica files on the site's hosts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::places::SilentNode;
 use landfall_api::shapes::storage::{StorageList, StoredReplica, StoredState};
 use landfall_proto::Refusal;
-use landfall_proto::id::NodeName;
+use landfall_proto::id::{NodeName, StorageName, VmId};
 use landfall_proto::internal::Standing;
 use landfall_proto::message::control::{FilesUse, StoredFiles};
 use landfall_proto::model::Member;
+use landfall_replica::internal::VmFolder;
 use landfall_store::State;
 use landfall_store::internal::is_live;
 use landfall_vm::service::VmRole;
@@ -17,8 +19,9 @@ use landfall_vm::service::VmRole;
 use crate::decide::operations::leftover_findings::{Leftover, LeftoverKind};
 use crate::decide::replica_host::folder_origin::{has_trace, standing};
 use crate::decide::replica_host::leftover::FileStatus;
-use crate::node::rpc;
-use crate::replica_host::replicas::inventory::stored::ReplicaFolder;
+use crate::node::blocking::blocking;
+use crate::node::{Node, rpc};
+use crate::replica_host::replicas::inventory::stored::{ReplicaFolder, size_of};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::query_live_member;
 
@@ -118,13 +121,44 @@ pub(crate) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Left
             has_writes,
         })
     };
-    Ok(stored.into_iter().filter_map(leftover).collect())
+    let mut leftovers: BTreeMap<(VmId, StorageName), Leftover> = stored
+        .into_iter()
+        .filter_map(|entry| Some(((entry.0.vm, entry.0.storage.clone()), leftover(entry)?)))
+        .collect();
+    for (key, replaced) in replaced_folders(node).await? {
+        let leftover = leftovers.entry(key).or_insert_with(|| Leftover { bytes: 0, ..replaced.clone() });
+        leftover.bytes = leftover.bytes.saturating_add(replaced.bytes);
+        leftover.has_writes = true;
+    }
+    Ok(leftovers.into_values().collect())
+}
+
+/// Returns this host's folders that remain only for the branches of a VM that is no longer replicated.
+async fn replaced_folders(node: &Node) -> Result<Vec<((VmId, StorageName), Leftover)>, Refusal> {
+    let node = node.clone();
+    blocking(move || {
+        let (state, mut found) = (node.state(), Vec::new());
+        for storage in &node.config.storage {
+            let replaced = VmFolder::replaced_in(&storage.path).into_iter();
+            for (vm, folder) in replaced.filter(|(vm, _)| state.vm(*vm).peer().is_none()) {
+                // `storage remove` finds such a folder only by its UUID.
+                let leftover = Leftover {
+                    location: format!("{}:{}", node.name, storage.name),
+                    kind: LeftoverKind::Ended,
+                    name: vm.to_string(),
+                    bytes: size_of(&folder),
+                    has_writes: true,
+                };
+                found.push(((vm, storage.name.clone()), leftover));
+            }
+        }
+        Ok(found)
+    })
+    .await
 }
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::id::VmId;
-
     use super::*;
 
     #[test]

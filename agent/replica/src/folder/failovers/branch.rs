@@ -30,7 +30,7 @@ use crate::image::durable::{self, fault, none_if_missing};
 /// The name prefix of a branch folder.
 const BRANCH_PREFIX: &str = "branch-";
 /// Appended, with a number, to the name of a replaced replica folder that is kept for its branches.
-const FORMER_FOLDER_SUFFIX: &str = ".branches-";
+pub(super) const FORMER_FOLDER_SUFFIX: &str = ".branches-";
 
 /// The file that stores a branch's expiry time.
 pub(super) const EXPIRY_FILE: &str = "expires";

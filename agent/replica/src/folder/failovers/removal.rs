@@ -8,7 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 
-use super::branch::{branch_folder, ensure_listable, former_folders, list_branches};
+use super::branch::{FORMER_FOLDER_SUFFIX, branch_folder, ensure_listable, former_folders, list_branches};
 use super::run::{list_files, list_runs, run_name};
 use crate::evidence::{self, Data, Evidence, Uses};
 use crate::folder::leftover::{REMOVED, hidden_sibling, remove};
@@ -41,6 +41,13 @@ impl VmFolder {
             Ok(Self { is_replaced: path != replica, branches: list_branches(&path)?, failovers, path })
         };
         own.into_iter().chain(former_folders(replica)).map(load).collect()
+    }
+
+    /// Returns the folders in the storage `location` that a copy has replaced, each with its VM.
+    pub fn replaced_in(location: &Path) -> Vec<(VmId, PathBuf)> {
+        let entries = std::fs::read_dir(location).into_iter().flatten().flatten();
+        let vm_of = |name: &str| name.split_once(FORMER_FOLDER_SUFFIX)?.0.parse().ok();
+        entries.filter_map(|entry| Some((vm_of(entry.file_name().to_str()?)?, entry.path()))).collect()
     }
 
     /// Returns true if the folder has guest data that its recovery points may lack.
@@ -96,6 +103,7 @@ mod tests {
         let found = VmFolder::find(&root.path().join(vm.to_string())).unwrap();
         let [folder] = found.as_slice() else { panic!("{found:?}") };
         assert!(folder.is_replaced && folder.branches == [branch], "{folder:?}");
+        assert_eq!(VmFolder::replaced_in(root.path()), [(vm, folder.path.clone())]);
 
         let clone = User::Vm(VmId(uuid::Uuid::from_u128(8)), "clone".to_owned());
         let as_base = FileUse { is_base: true, ..FileUse::named(images.join("vda.raw"), &clone) };

@@ -13,6 +13,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::run::{has_failovers, images_of};
+use landfall_replica::folder::trail::Trail;
 use landfall_replica::internal::{StoredRun, check_foreign_folder, read_former_name, read_record, stored_runs};
 use landfall_store::State;
 use landfall_store::internal::is_live;
@@ -36,6 +37,13 @@ fn read_manifest(folder: &Path, vm: VmId) -> Result<Manifest, Refusal> {
     manifest.filter(|manifest| manifest.vm == vm && manifest.newest().is_some()).ok_or_else(|| {
         Refusal::new(Class::Failed, codes::NO_POINT, format!("{} lists no recovery point of the VM", folder.display()))
     })
+}
+
+/// Returns the time that the rewind journal in `folder` covers, rounded up to whole hours.
+fn journal_seconds(folder: &Path) -> Option<u64> {
+    let legs = Trail::of(folder).legs;
+    let span_ms = legs.last()?.last.at.0.saturating_sub(legs.first()?.first.at.0);
+    Some((span_ms / 3_600_000 + 1) * 3_600)
 }
 
 fn summarize(state: &State, me: MemberId, storage: &StorageName, vm: VmId, folder: &Path) -> FoundFolder {
@@ -150,7 +158,8 @@ impl Replicas {
                 (read_manifest(&folder, vm)?, read_record(&folder, vm), stored_runs(&folder)?);
             let defined = reports.first().map(|report| defined_run(report, &folder, &runs)).transpose()?.flatten();
             let standing = standing(&state, me, vm, record.as_ref().ok().and_then(Option::as_ref));
-            Ok(FolderFacts { manifest, record, standing, former_name: read_former_name(&folder), runs, defined })
+            let (former_name, journal_seconds) = (read_former_name(&folder), journal_seconds(&folder));
+            Ok(FolderFacts { manifest, record, standing, former_name, journal_seconds, runs, defined })
         })
         .await
     }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::stored::list_folders;
 use crate::codes;
-use crate::decide::replica_host::folder_origin::{is_foreign, is_own, standing};
+use crate::decide::replica_host::folder_origin::{has_trace, is_foreign, is_own, standing};
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
@@ -54,6 +54,11 @@ pub(crate) fn is_foreign_folder(state: &State, folder: &Path, vm: VmId) -> bool 
         let newest = manifest_of(folder, vm).map_or(Some(0), |manifest| manifest.newest().map(|point| point.sequence));
         is_foreign(state, &record, newest)
     })
+}
+
+/// Returns true if this installation is known to have written `folder`. Performs blocking I/O.
+pub(crate) fn is_own_folder(state: &State, folder: &Path, vm: VmId) -> bool {
+    read_record(folder, vm).ok().flatten().map_or_else(|| has_trace(state, vm), |record| is_own(state, &record))
 }
 
 /// Fails if `folder` must not be written or replaced, because it is [foreign](is_foreign_folder).

@@ -27,7 +27,7 @@ use crate::decide::replica_host::quota::Limit;
 use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::inventory::records::is_foreign_folder;
+use crate::replica_host::replicas::inventory::records::is_own_folder;
 
 /// The number of replication intervals without a rewind point that counts as a gap.
 const GAP_INTERVALS: u64 = 3;
@@ -120,7 +120,7 @@ impl Replicas {
         let state = self.node.state();
         folders
             .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
-            .filter(|(vm, folder)| state.replicas.contains(vm) || !is_foreign_folder(&state, folder, *vm))
+            .filter(|(vm, folder)| state.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
             .map(|(vm, folder)| (vm, Trail::of(&folder)))
             .collect()
     }
@@ -207,7 +207,10 @@ impl Replicas {
 
     fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
         let Some(rewind) = state.rewind_span() else {
-            return self.scan_trails(|_| true).iter().try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
+            // An imported journal has its own retention.
+            let (trails, now) = (self.scan_trails(|_| true), self.node.outside.clock.wall());
+            let mut unwanted = trails.iter().filter(|(vm, _)| rewind_of(state, *vm, now).is_none());
+            return unwanted.try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
         };
         let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
