@@ -23,6 +23,7 @@ use landfall_proto::model::{
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm, vm_files};
+use crate::golden_import;
 
 const BOOT: Boot = Boot { order: 2, port: Some(5432) };
 const PROVEN: Proven = Proven { at: UnixMillis(30), after_ms: 48_000 };
@@ -79,6 +80,11 @@ fn disks() -> Vec<DiskSpec> {
 }
 
 fn changes() -> Vec<SiteChange> {
+    let imports = golden_import::steps().map(|step| SiteChange::Import(Form, vm(), step));
+    other_changes().into_iter().chain(imports).collect()
+}
+
+fn other_changes() -> Vec<SiteChange> {
     let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
     let dating = Dating { vm: vm(), epoch: epoch(3), add: vec![(point_name(), UnixMillis(32))], drop: vec![4] };
     let rule = NetworkRule { peer: cap(), from: "10.1.0.0/16".parse().unwrap(), to: "10.9.0.0/16".parse().unwrap() };
@@ -342,6 +348,8 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::CheckStorage(Form, vm()),
         MemberRequest::EstimateImages(Form, vm()),
         MemberRequest::Activity(Form, vm(), FailoverTime::Before(UnixMillis(5))),
+        MemberRequest::Folders(Form, vm(), vm()),
+        MemberRequest::Import(Form, Box::new(golden_import::request())),
     ]
 }
 
@@ -396,6 +404,8 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::ImageUsers(Form, vec![None, Some((vm(), "web".into()))]),
         MemberAnswer::Images(Form, vm_files().images),
         MemberAnswer::Activity(Form, activity()),
+        MemberAnswer::Folders(Form, golden_import::folders()),
+        MemberAnswer::Imported(Form, golden_import::report()),
     ]
 }
 

@@ -9,6 +9,7 @@ mod carriers;
 mod cast;
 mod codec;
 mod golden;
+mod golden_import;
 mod golden_rounds;
 mod golden_site;
 mod join;

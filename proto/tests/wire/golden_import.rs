@@ -1,0 +1,212 @@
+//! The golden bytes of `storage import`, and the JSON of a replica's `record` file.
+
+use landfall_proto::id::{MemberId, Position, UnixMillis};
+use landfall_proto::internal::{
+    BehindReport, Divergence, FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders, ImportReport,
+    ImportRequest, ImportStep, KeptRecord, LastImagesRecord, LineageRecord, MappingRule, PointsRecord, ReplicaRecord,
+    ReportedRestore, Resumption, SecondVersion, Standing, StartRecord, StayRecord,
+};
+use landfall_proto::model::{
+    Adapter, AdapterKind, Addresses, Attachment, Boot, DiskId, DiskSpec, FailoverKind, Frequency, GuestAdapter,
+    GuestNetwork, ImageName, KnownDisk, Label, Launch, LaunchImage, Loss, OldCopy, Profile, Promotion, PromotionState,
+    Provenance, Readdressing, Return, RuleServers, VmPlan, VmSpec,
+};
+
+use crate::golden::{cap, check_all, epoch, point_name, promotion_id, vm};
+
+/// A record with every field set. Released versions have written such files, so never edit this one: give a new field a
+/// default, and add another file that has it.
+const RECORD_JSON: &str = include_str!("replica_record.json");
+const MAC: &str = "52:54:00:aa:bb:01";
+
+fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().unwrap()
+}
+
+fn addresses() -> Addresses {
+    Addresses { addresses: vec![parse("10.9.0.5/24")], gateways: vec![parse("10.9.0.1")], dns: vec![parse("fd00::53")] }
+}
+
+fn spec(name: &str) -> VmSpec {
+    VmSpec {
+        id: vm(),
+        name: parse(name),
+        disks: vec![DiskSpec { target: parse("vda"), bytes: 1 << 30 }],
+        adapters: vec![Adapter {
+            name: "eth0".into(),
+            kind: AdapterKind::Synthetic,
+            mac: MAC.into(),
+            network: addresses(),
+        }],
+        launch: Launch {
+            command: vec!["./guest".into()],
+            images: vec![LaunchImage { target: parse("vda"), path: "disk.raw".into(), raw: true }],
+        },
+    }
+}
+
+fn start() -> StartRecord {
+    let adapters = vec![Attachment { mac: MAC.into(), network: "br0".into(), addresses: vec![parse("10.1.0.5")] }];
+    let profile = Profile { memory: 2 << 30, processors: 4, adapters, off_since: Some(UnixMillis(20)) };
+    let adapters = vec![GuestAdapter { mac: MAC.into(), fixed: addresses(), leased: Addresses::default() }];
+    let servers = RuleServers { gateways: vec![parse("10.9.0.1")], dns: vec![parse("10.9.0.2")] };
+    StartRecord {
+        plan: Some(VmPlan { boot: Boot { order: 2, port: Some(5432) }, profile }),
+        addresses: [("eth0".to_owned(), addresses())].into(),
+        guest_network: Some(GuestNetwork { readdressing: Readdressing::ByAgent, adapters }),
+        rules: vec![MappingRule { from: parse("10.1.0.0/16"), to: parse("10.9.0.0/16"), servers }],
+        gone_since: Some(UnixMillis(21)),
+    }
+}
+
+fn points() -> PointsRecord {
+    let point = point_name();
+    let id = DiskId { first_seen: Position::from_number(6), place: 1 };
+    PointsRecord {
+        expiry: [(12, UnixMillis(30))].into(),
+        kept: vec![KeptRecord { point, at: UnixMillis(31), vm: Some(spec("before")) }],
+        labels: vec![Label { point, text: "upgrade".into(), until: UnixMillis(32), undoes: true }],
+        dates: vec![(point, UnixMillis(33))],
+        stays: vec![StayRecord { from: 12, since: UnixMillis(34), next: Some(14) }],
+        fork: Some(ForkRecord { from: point, number: 16, run: Some(promotion_id()), first: 14, at: UnixMillis(35) }),
+        cancelled: vec![(8, 10, UnixMillis(36))],
+        disks: [(1, vec![KnownDisk { id, target: parse("vda"), image: Some(ImageName([5; 8])) }])].into(),
+        rewind_seconds: Some(3600),
+        last_images: Some(LastImagesRecord {
+            branch: promotion_id(),
+            base: point,
+            newer_than: 13,
+            at: UnixMillis(37),
+            resumed_by: Some(promotion_id()),
+        }),
+        restore: Some(ReportedRestore { target: point, replaced: point, finished_at: Some(UnixMillis(38)) }),
+        behind: Some(BehindReport { point: 7, newest: 8 }),
+    }
+}
+
+fn failover() -> FailoverRecord {
+    let id = promotion_id();
+    FailoverRecord {
+        promotion: Promotion {
+            id,
+            parent: Some(id),
+            kind: FailoverKind::Unplanned,
+            point: point_name(),
+            holder: MemberId::from_number(3),
+            order: Some(Position::from_number(40)),
+            state: PromotionState::Running,
+            started_at: UnixMillis(41),
+            loss: Loss { millis: 42, bytes: 4096 },
+        },
+        run: id,
+        run_point: Some(point_name()),
+        vm: Some(spec("after")),
+        excluded: vec![parse("vdb")],
+        stays_off: true,
+        is_home_suspect: true,
+        is_leaving: true,
+        divergence: Some(Divergence {
+            id,
+            failed_over_at: Some(UnixMillis(43)),
+            second: Some(SecondVersion::RanThrough),
+        }),
+        taken_over: Some((id, UnixMillis(44))),
+        overwritten: Some(id),
+    }
+}
+
+fn record() -> ReplicaRecord {
+    let back = Return { id: promotion_id(), point: point_name(), branch: true };
+    let old_copies = vec![OldCopy { site: cap(), back, parent: Some(promotion_id()) }];
+    ReplicaRecord {
+        installation: Some(u128::MAX),
+        settings: vec!["keep_days=7".into()],
+        standing: Standing::Current,
+        epoch: epoch(9),
+        vm: spec("web"),
+        home: parse("home.contoso.com"),
+        home_name: Some(parse("Home")),
+        frequency: Frequency::FiveMinutes,
+        recovery_points: 4,
+        start: start(),
+        points: points(),
+        lineage: LineageRecord {
+            is_known: true,
+            descends_from: Some(promotion_id()),
+            provenance: Some(Provenance { vm: vm(), home: Some(cap()), old_copies }),
+            last_handover: Some(Position::from_number(50)),
+        },
+        failover: Some(failover()),
+    }
+}
+
+pub fn steps() -> [ImportStep; 4] {
+    let import = FolderImport {
+        host: MemberId::from_number(3),
+        storage: parse("default"),
+        record: record(),
+        newest: 17,
+        is_trusted: true,
+        resumption: Some(Resumption::Images),
+        next_run: promotion_id(),
+    };
+    [
+        ImportStep::Import(Box::new(import)),
+        ImportStep::Trust,
+        ImportStep::Home(cap()),
+        ImportStep::Confirm(cap(), Some(promotion_id())),
+    ]
+}
+
+pub fn request() -> ImportRequest {
+    let placed = Some(spec("web"));
+    ImportRequest { vm: vm(), storage: parse("default"), home: Some(cap()), placed, is_trusted: false, dry_run: true }
+}
+
+pub fn folders() -> FoundFolders {
+    let whole = FoundFolder {
+        vm: vm(),
+        name: Some(parse("web")),
+        storage: parse("default"),
+        path: "/srv/replicas".into(),
+        installation: Some(9),
+        home: Some(cap()),
+        standing: Standing::Moved,
+        epoch: epoch(9),
+        newest: Ok((17, UnixMillis(60))),
+        has_images: true,
+    };
+    let damaged = FoundFolder { newest: Err("no manifest".into()), ..whole.clone() };
+    FoundFolders { folders: vec![whole, damaged], has_more: true, unlisted: vec!["not mounted".into()] }
+}
+
+pub fn report() -> ImportReport {
+    ImportReport { is_failed_over: true, notes: vec!["a note".into()], settings: vec!["keep_days=7".into()] }
+}
+
+const STANDINGS: [Standing; 5] =
+    [Standing::Current, Standing::Moved, Standing::Ended, Standing::Local, Standing::Unfinished];
+
+#[test]
+fn the_steps_of_an_import_keep_their_encoding() {
+    check_all("import_step", &steps());
+    check_all("standing", &STANDINGS);
+    check_all("resumption", &[Resumption::Running, Resumption::Images, Resumption::Point(17, UnixMillis(60))]);
+}
+
+#[test]
+fn a_released_record_keeps_its_meaning() {
+    assert_eq!(serde_json::from_str::<ReplicaRecord>(RECORD_JSON).unwrap(), record());
+}
+
+#[test]
+fn a_record_is_written_as_the_pinned_json() {
+    assert_eq!(serde_json::to_string(&record()).unwrap(), String::from_iter(RECORD_JSON.split_whitespace()));
+    assert_eq!(serde_json::to_string(&STANDINGS).unwrap(), r#"["current","moved","ended","local","unfinished"]"#);
+}
+
+#[test]
+fn a_record_with_a_field_of_a_later_version_still_opens() {
+    let extended = RECORD_JSON.replacen('{', r#"{"later": [1],"#, 1);
+    assert_eq!(serde_json::from_str::<ReplicaRecord>(&extended).unwrap(), record());
+}
