@@ -1,1 +1,394 @@
-//! x
+//! Imports the record of one site into the state of another.
+
+use landfall_proto::codec;
+use landfall_proto::internal::{FailoverRecord, FolderImport, LineageRecord, PointsRecord, ReplicaRecord};
+use landfall_proto::level::{Form, Level};
+use landfall_proto::model::{
+    Adapter, AdapterKind, Addresses, Amendment, Boot, Command, Dating, FailoverStep, Found, Goal, HistoryStep, Label,
+    Loss, NetworkChange, NetworkRule, PointName, Progress, Provenance, RuleServers, RunOptions, RunStep, RunVm,
+    SiteChange, SiteRun, StayChange, StayStep, Stop,
+};
+
+use super::*;
+use crate::limits;
+use crate::state::fixture::{Bench, HOUR, R1, cap, entry, founding, name, peer, vm};
+use crate::state::replica_record::replica_record;
+use crate::state::reversal_tests::{POINT, VM, id, it};
+
+const DAY: u64 = 24 * HOUR;
+const BOOT: Boot = Boot { order: 2, port: Some(5432) };
+/// The number of the newest point in the imported folder.
+const NEWEST: u64 = 5;
+
+fn point(sequence: u64) -> PointName {
+    PointName { sequence, ..POINT }
+}
+
+fn change(change: SiteChange) -> Command {
+    Command::Site(Form, Box::new(change))
+}
+
+fn history(step: HistoryStep) -> Command {
+    change(SiteChange::History(Form, it(), step))
+}
+
+fn import_step(step: ImportStep) -> Command {
+    change(SiteChange::Import(Form, it(), step))
+}
+
+/// Commits the arrival of point `sequence`, which replaces the points in `replaces`.
+fn receive(site: &mut Bench, sequence: u64, keep: bool, replaces: &[u64]) {
+    let Replica { epoch, holder, .. } = *site.replica(VM);
+    let add = vec![(point(sequence), UnixMillis(site.at))];
+    site.ok(change(SiteChange::Dated(Form, holder, vec![Dating { vm: it(), epoch, add, drop: replaces.to_vec() }])));
+    site.ok(change(SiteChange::Arrived { vm: it(), epoch, point: point(sequence), keep, drop: Vec::new() }));
+}
+
+/// Returns a site whose replica has the kept point 3, the labelled point 4, the newest point 5, and start settings.
+fn lost_site() -> Bench {
+    let (mut site, [_, holder, _]) = Bench::ready();
+    site.state.level = Level(9);
+    site.set(&[("keep_days", "7"), ("rewind", "12h")]);
+    let mut place = site.asks_to_place(VM, 'p', holder);
+    if let Command::Place { vm: spec, lineage, .. } = &mut place {
+        let mac = "52:54:00:aa:bb:01".into();
+        spec.adapters =
+            vec![Adapter { name: "eth0".into(), kind: AdapterKind::Synthetic, mac, network: Addresses::default() }];
+        *lineage = Some(id(5));
+    }
+    site.ok(place);
+    let epoch = site.replica(VM).epoch;
+    site.ok(Command::Acknowledged { vm: it(), epoch });
+    (3..=NEWEST).for_each(|sequence| receive(&mut site, sequence, sequence == 3, &[]));
+    let label = Label { point: point(4), text: "upgrade".into(), until: UnixMillis(site.at + 2 * DAY), undoes: false };
+    site.ok(change(SiteChange::Label(Form, it(), label)));
+    site.ok(change(SiteChange::Boot(it(), BOOT)));
+    let addresses = Addresses { addresses: vec![name("10.9.0.5/24")], ..Addresses::default() };
+    site.ok(Command::Network(Box::new(NetworkChange::Set { vm: it(), adapter: "eth0".into(), addresses })));
+    let rule = NetworkRule { peer: cap('p'), from: name("10.1.0.0/16"), to: name("10.9.0.0/16") };
+    let servers = RuleServers { gateways: vec![name("10.9.0.1")], dns: Vec::new() };
+    site.ok(change(SiteChange::AddRule(Form, rule, servers)));
+    site
+}
+
+/// Returns the record of [`lost_site`] after failover 1 from point 4, with a suspect home site.
+fn failed_over_record() -> ReplicaRecord {
+    let mut site = lost_site();
+    let epoch = site.replica(VM).epoch;
+    let promote =
+        FailoverStep::Promote { epoch, id: id(1), point: point(4), loss: Loss::default(), if_died: Default::default() };
+    site.ok(history(HistoryStep::Recover(Box::new(promote))));
+    site.ok(history(HistoryStep::Stay(Form, StayStep::Fork { epoch, run: Some(id(1)), from: point(4), number: 8 })));
+    record_of(&site)
+}
+
+fn record_of(site: &Bench) -> ReplicaRecord {
+    replica_record(&site.state, it(), UnixMillis(site.at), DAY).unwrap()
+}
+
+/// Returns a new installation with default settings and no peer.
+fn new_site() -> Bench {
+    let mut site = Bench::founded_as(Found { cluster_id: 10, ..founding() });
+    site.state.level = Level(9);
+    site
+}
+
+fn import(record: &ReplicaRecord, resumption: Option<Resumption>) -> Command {
+    import_step(ImportStep::Import(Box::new(FolderImport {
+        host: R1,
+        storage: name("default"),
+        record: record.clone(),
+        newest: NEWEST,
+        is_trusted: false,
+        resumption,
+        next_run: id(2),
+    })))
+}
+
+fn site_after_import(record: &ReplicaRecord, resumption: Option<Resumption>) -> Bench {
+    let mut site = new_site();
+    site.ok(import(record, resumption));
+    site
+}
+
+fn begin(goal: Goal) -> Command {
+    change(SiteChange::Begin(Box::new(SiteRun {
+        token: id(3),
+        goal,
+        peer: cap('p'),
+        arrives: true,
+        by: String::new(),
+        options: RunOptions::default(),
+        begun_at: UnixMillis(0),
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: vec![RunVm { vm: it(), name: vm(VM).name, boot: BOOT, progress: Progress::default() }],
+        findings: None,
+    })))
+}
+
+#[test]
+fn an_import_restores_the_marks_plan_addresses_and_lineage() {
+    let lost = lost_site();
+    let record = record_of(&lost);
+    let site = site_after_import(&record, None);
+    let state = &site.state;
+    let replica = site.replica(VM);
+    assert_eq!((&replica.vm, &replica.primary), (&lost.replica(VM).vm, &cap('p')));
+    assert_eq!((replica.holder, replica.stopped.clone()), (R1, Some(Stop::PeerRemoved)));
+    assert_eq!(state.site.kept(it(), 3), Some(lost.state.site.kept(it(), 3).unwrap()));
+    assert_eq!(Vec::from_iter(state.site.labels_of(it(), UnixMillis(site.at)).map(|label| label.point)), [point(4)]);
+    assert_eq!(Vec::from_iter(state.site.dates_of(it()).unwrap().iter().map(|(point, _)| point.sequence)), [3, 4]);
+    assert_eq!((state.site.boot(it()), state.lineage(it())), (BOOT, Some(id(5))));
+    assert_eq!(Vec::from_iter(state.addresses_of(it())), Vec::from_iter(lost.state.addresses_of(it())));
+    assert_eq!(mapping_rules(state, it(), &cap('p')), mapping_rules(&lost.state, it(), &cap('p')));
+    assert_eq!(site_name(state, &cap('p')), Some(&name("Cluster-p")));
+
+    // A second loss must not lose anything either.
+    let again = record_of(&site);
+    assert_eq!((again.installation, &again.start, &again.lineage), (Some(10), &record.start, &record.lineage));
+    assert_eq!(PointsRecord { dates: record.points.dates.clone(), ..again.points }, record.points);
+}
+
+#[test]
+fn an_import_continues_a_running_failover_under_its_id() {
+    let record = failed_over_record();
+    let site = site_after_import(&record, Some(Resumption::Running));
+    assert_eq!(site.state.running(it()).map(|run| (run.id, run.point)), Some((id(1), Some(point(4)))));
+    assert!(site.state.is_recovered(it()) && site.state.makes_own_points(it()) && !site.state.stays_off(it()));
+    let again = record_of(&site);
+    let mut expected: FailoverRecord = record.failover.unwrap();
+    expected.promotion.holder = R1;
+    assert_eq!(again.failover, Some(expected));
+    assert_eq!((again.points.fork, again.points.stays), (record.points.fork, record.points.stays));
+}
+
+#[test]
+fn imported_points_and_journals_keep_their_expiry_although_keep_days_is_zero() {
+    let site = site_after_import(&record_of(&lost_site()), None);
+    let state = &site.state;
+    assert_eq!((state.resolved_settings().keep_days, state.rewind_span()), (0, None));
+    let after = |millis: u64| UnixMillis(site.at + millis);
+    assert_eq!(imported_until(state, it(), 3, after(8 * DAY - 1)), Some(after(8 * DAY)));
+    assert_eq!(imported_until(state, it(), 3, after(8 * DAY)), None);
+    assert_eq!(imported_until(state, it(), NEWEST, after(0)), None);
+    assert_eq!(rewind_of(state, it(), after(12 * HOUR - 1)), Some(Duration::from_secs(12 * 3600)));
+    assert_eq!(rewind_of(state, it(), after(12 * HOUR)), None);
+}
+
+#[test]
+fn the_retention_that_a_record_asks_for_is_limited_to_366_days() {
+    let mut record = record_of(&lost_site());
+    record.points.expiry.insert(3, UnixMillis(u64::MAX));
+    record.points.labels[0].until = UnixMillis(u64::MAX);
+    record.points.rewind_seconds = Some(u64::MAX);
+    let site = site_after_import(&record, None);
+    let end = site.at + 366 * DAY;
+    assert!(site.state.has_imported_history(it(), UnixMillis(end - 1)));
+    assert!(!site.state.has_imported_history(it(), UnixMillis(end)));
+    assert_eq!(site.state.site.labels_of(it(), UnixMillis(end)).count(), 0);
+}
+
+#[test]
+fn the_home_site_cannot_remove_a_replica_until_its_imported_points_expire() {
+    let mut record = record_of(&lost_site());
+    record.points = PointsRecord { expiry: record.points.expiry, ..PointsRecord::default() };
+    let mut site = site_after_import(&record, None);
+    let remove = Command::RemoveReplica { vm: it(), primary: Some(cap('p')) };
+    site.ok(remove.clone());
+    assert!(site.state.replicas.contains(&it()));
+    site.at += 8 * DAY;
+    site.ok(remove);
+    assert!(!site.state.replicas.contains(&it()) && imported(&site.state, it()).is_none());
+}
+
+#[test]
+fn an_import_changes_neither_the_settings_nor_another_vm() {
+    let other = vm(2).id;
+    let mut record = record_of(&lost_site());
+    assert!(record.settings.contains(&"keep_days=7".to_owned()));
+    record.settings.push("trusted=true".to_owned());
+    record.lineage.provenance = Some(Provenance { vm: other, home: Some(cap('q')), old_copies: Vec::new() });
+    let (mut site, _) = Bench::ready();
+    site.state.level = Level(9);
+    site.acknowledged(2, R1, &[]);
+    let before = site.state.clone();
+    site.ok(import(&record, None));
+    let now = UnixMillis(site.at);
+    assert_eq!(site.state.settings_values(), before.settings_values());
+    assert!(!site.state.is_trusted(&cap('p')) && site.state.rules_for(&cap('p')).is_empty());
+    assert_eq!(site.state.replicas.get(&other), before.replicas.get(&other));
+    assert_eq!(replica_record(&site.state, other, now, DAY), replica_record(&before, other, now, DAY));
+}
+
+#[test]
+fn an_import_replaces_an_empty_replica_but_never_a_live_one_or_a_primary() {
+    let command = import(&record_of(&lost_site()), None);
+    let (mut empty, [_, second, _]) = Bench::ready();
+    empty.state.level = Level(9);
+    let mut live = empty.clone();
+    live.acknowledged(VM, second, &[]);
+    assert_eq!(live.refused(command.clone()), "already_here");
+    let mut primary = empty.clone();
+    primary.enable(VM);
+    assert_eq!(primary.refused(command.clone()), "already_here");
+
+    empty.place(VM, second);
+    empty.ok(command.clone());
+    assert!(empty.replica(VM).holder == R1 && empty.replica(VM).acknowledged);
+    assert_eq!(empty.refused(command), "already_here");
+}
+
+/// `Bench` asserts that a refused command leaves the state unchanged.
+#[test]
+fn a_record_that_exceeds_a_limit_or_names_another_vm_is_refused() {
+    let valid = failed_over_record();
+    let refused_field = |edit: &dyn Fn(&mut ReplicaRecord)| {
+        let mut record = valid.clone();
+        edit(&mut record);
+        new_site().run(import(&record, Some(Resumption::Images))).unwrap_err().field.unwrap()
+    };
+    assert_eq!(refused_field(&|record| record.vm.id = vm(2).id), "vm");
+    assert_eq!(refused_field(&|record| record.points.kept[0].vm = Some(vm(2))), "vm");
+    assert_eq!(refused_field(&|record| record.failover.as_mut().unwrap().vm = Some(vm(2))), "vm");
+    assert_eq!(refused_field(&|record| record.home = cap('r')), "vm");
+    assert_eq!(refused_field(&|record| record.vm.disks.clear()), "disk");
+    assert_eq!(refused_field(&|record| record.points.labels[0].text = "two\nlines".into()), "label");
+    assert_eq!(refused_field(&|record| record.start.rules[0].to = name("10.9.0.0/24")), "rules");
+
+    let (points, rule) = (&valid.points, &valid.start.rules[0]);
+    let too_many_kept = usize::from(limits::RECOVERY_POINTS) + 1;
+    assert_eq!(refused_field(&|record| record.points.kept = vec![points.kept[0].clone(); too_many_kept]), "kept");
+    assert_eq!(refused_field(&|record| record.points.labels = vec![points.labels[0].clone(); 13]), "labels");
+    assert_eq!(refused_field(&|record| record.points.dates = vec![points.dates[0]; limits::DATES + 1]), "dates");
+    assert_eq!(refused_field(&|record| record.points.stays = vec![points.stays[0]; limits::STAYS + 1]), "stays");
+    assert_eq!(refused_field(&|record| record.start.rules = vec![rule.clone(); limits::NETWORK_RULES + 1]), "rules");
+    let expiry = BTreeMap::from_iter((0..=limits::DATES as u64).map(|sequence| (sequence, UnixMillis(1))));
+    assert_eq!(refused_field(&|record| record.points.expiry.clone_from(&expiry)), "expiry");
+}
+
+#[test]
+fn an_import_that_fails_halfway_leaves_no_replica() {
+    let mut site = new_site();
+    let other = vm(2).id;
+    for adapter in 0..limits::FAILOVER_ADDRESSES {
+        site.state.failover_addresses.put((other, adapter.to_string()), Addresses::default());
+    }
+    assert_eq!(site.refused(import(&record_of(&lost_site()), None)), "too_many");
+    assert!(site.state.replicas.is_empty());
+}
+
+#[test]
+fn trust_in_the_home_site_covers_new_points_but_not_imported_ones() {
+    let mut site = site_after_import(&record_of(&lost_site()), None);
+    let trusted = Amendment { trusted: Some(true), ..Amendment::default() };
+    site.ok(Command::Amend(Form, name(cap('p').as_str()), Box::new(trusted)));
+    receive(&mut site, NEWEST, false, &[]);
+    assert!(!is_definition_trusted(&site.state, site.replica(VM)));
+    receive(&mut site, NEWEST + 1, false, &[]);
+    assert!(is_definition_trusted(&site.state, site.replica(VM)));
+}
+
+#[test]
+fn trust_in_an_import_covers_its_points_but_not_new_ones() {
+    assert_eq!(new_site().refused(import_step(ImportStep::Trust)), "not_found");
+    let mut site = site_after_import(&record_of(&lost_site()), None);
+    assert!(!is_definition_trusted(&site.state, site.replica(VM)));
+    site.ok(import_step(ImportStep::Trust));
+    assert!(is_definition_trusted(&site.state, site.replica(VM)) && !site.state.is_trusted(&cap('p')));
+    receive(&mut site, NEWEST + 1, false, &[]);
+    assert!(!is_definition_trusted(&site.state, site.replica(VM)));
+}
+
+#[test]
+fn an_imported_replica_takes_the_trust_group_of_its_first_authorization() {
+    let mut site = site_after_import(&record_of(&lost_site()), None);
+    let terms = |site: &Bench| (site.replica(VM).trust_group.to_string(), site.replica(VM).stopped.clone());
+    site.set(&[("replication_enabled", "true")]);
+    site.ok(Command::Authorize(entry(cap('p').as_str(), "T2")));
+    assert_eq!(terms(&site), ("DEFAULT".to_owned(), Some(Stop::PeerRemoved)));
+    site.ok(Command::Pair { peer: Box::new(peer('p', 5)), ticket: None });
+    assert_eq!(terms(&site), ("T2".to_owned(), None));
+    site.ok(Command::Authorize(entry(cap('p').as_str(), "T3")));
+    assert_eq!(terms(&site), ("T2".to_owned(), Some(Stop::AuthorizationRemoved)));
+}
+
+#[test]
+fn an_imported_failover_stays_off_until_a_site_failover_starts_it() {
+    let record = failed_over_record();
+    for (from, run) in [(Resumption::Images, id(1)), (Resumption::Point(8, UnixMillis(1)), id(2))] {
+        let mut site = site_after_import(&record, Some(from));
+        assert!(!record_of(&site).failover.unwrap().stays_off, "nobody has stopped it on purpose");
+        site.ok(begin(Goal::Failover));
+        assert_eq!((site.state.stays_off(it()), awaits_start(&site.state, it())), (true, Some(from)));
+
+        let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
+        site.ok(change(SiteChange::Advance { run: 1, vm: it(), from: RunStep::Waiting, progress, step: None }));
+        assert_eq!((site.state.stays_off(it()), awaits_start(&site.state, it())), (false, None));
+        assert_eq!(site.state.running(it()).map(|running| (running.id, running.stays_off)), Some((run, false)));
+        assert_eq!(site.state.promotions.get(&it()).unwrap().id, id(1));
+    }
+}
+
+#[test]
+fn a_vm_that_was_stopped_on_purpose_stays_off_until_it_is_started_by_name() {
+    let mut record = failed_over_record();
+    record.failover.as_mut().unwrap().stays_off = true;
+    let mut site = site_after_import(&record, Some(Resumption::Images));
+    site.ok(begin(Goal::Failover));
+    let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
+    site.ok(change(SiteChange::Advance { run: 1, vm: it(), from: RunStep::Waiting, progress, step: None }));
+    assert!(site.state.stays_off(it()));
+    site.ok(history(HistoryStep::Stay(Form, StayStep::Change(Form, id(1), StayChange::StayOff(false)))));
+    assert!(!site.state.stays_off(it()));
+}
+
+#[test]
+fn an_unpaired_home_site_allows_a_drill_but_no_move() {
+    let mut site = site_after_import(&record_of(&lost_site()), None);
+    assert_eq!(site.refused(begin(Goal::Move)), "not_found");
+    site.ok(begin(Goal::Drill));
+}
+
+#[test]
+fn an_unknown_lineage_is_confirmed_once_and_only_by_the_home_site() {
+    let mut record = ReplicaRecord { lineage: LineageRecord::default(), ..failed_over_record() };
+    record.failover.as_mut().unwrap().promotion.parent = None;
+    let mut site = site_after_import(&record, Some(Resumption::Running));
+    let mut confirm = |home: char, lineage: u128| {
+        site.ok(import_step(ImportStep::Confirm(cap(home), Some(id(lineage)))));
+        (site.state.lineage(it()), site.state.promotions.get(&it()).unwrap().parent, record_of(&site).lineage.is_known)
+    };
+    assert_eq!(confirm('q', 6), (None, None, false));
+    assert_eq!(confirm('p', 7), (Some(id(7)), Some(id(7)), true));
+    assert_eq!(confirm('p', 8), (Some(id(7)), Some(id(7)), true));
+}
+
+#[test]
+fn an_unknown_home_is_named_once_and_never_after_this_site() {
+    let record = ReplicaRecord { home: name(UNKNOWN_HOME), ..record_of(&lost_site()) };
+    let mut site = site_after_import(&record, None);
+    for (home, expected) in [('r', name(UNKNOWN_HOME)), ('p', cap('p')), ('q', cap('p'))] {
+        site.ok(import_step(ImportStep::Home(cap(home))));
+        assert_eq!(site.replica(VM).primary, expected, "after naming {home}");
+    }
+}
+
+#[test]
+fn the_record_changes_with_a_kept_point_but_not_with_an_ordinary_cycle() {
+    let mut site = lost_site();
+    let before = record_of(&site);
+    site.at += HOUR;
+    receive(&mut site, NEWEST + 1, false, &[NEWEST]);
+    assert_eq!(record_of(&site), before);
+    receive(&mut site, NEWEST + 2, true, &[NEWEST + 1]);
+    assert_ne!(record_of(&site), before);
+}
+
+#[test]
+fn a_snapshot_stores_an_import_in_table_55_at_level_9() {
+    let site = site_after_import(&failed_over_record(), Some(Resumption::Images));
+    assert!(site.state.site.rows().any(|row| codec::encode(&row).unwrap().starts_with(&[9, 55])));
+    assert_eq!(State::from_archive(&site.state.archive().unwrap()).unwrap().site, site.state.site);
+}
