@@ -91,3 +91,7 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding
         remedy: remedy.to_owned(),
     }
 }
+
+#[cfg(test)]
+#[path = "leftover_findings_tests.rs"]
+mod tests;

@@ -73,3 +73,7 @@ fn is_better(folder: &FoundFolder, other: &FoundFolder) -> bool {
 pub fn newest_copy(copies: &[(MemberId, FoundFolder)]) -> Option<&(MemberId, FoundFolder)> {
     copies.iter().reduce(|best, copy| if is_better(&copy.1, &best.1) { copy } else { best })
 }
+
+#[cfg(test)]
+#[path = "folder_origin_tests.rs"]
+mod tests;

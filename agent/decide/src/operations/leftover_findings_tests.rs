@@ -1,0 +1,49 @@
+//! Checks the advice that `doctor` gives for each kind of leftover.
+
+use super::*;
+use crate::operations::doctor::{self, Facts};
+
+fn leftover(kind: LeftoverKind, location: &str, name: &str) -> Leftover {
+    Leftover { location: location.to_owned(), kind, name: name.to_owned(), bytes: 1 << 30, has_writes: false }
+}
+
+#[test]
+fn a_folder_of_another_installation_gets_advice_to_import_and_never_to_delete() {
+    for kind in [LeftoverKind::Importable, LeftoverKind::Stale, LeftoverKind::Duplicate] {
+        let Finding { message, remedy, .. } = findings(&[leftover(kind, "r1:default", "web")]).remove(0);
+        assert!(remedy.contains("landfall storage import"), "{remedy}");
+        let text = format!("{message} {remedy}");
+        assert!(!text.contains("remove") && !text.contains("delet"), "{text}");
+    }
+}
+
+#[test]
+fn an_ended_replica_is_called_a_possible_only_copy_before_its_removal_is_offered() {
+    let folder = Leftover { has_writes: true, ..leftover(LeftoverKind::Ended, "r1:default", "web") };
+    let Finding { message, remedy, .. } = findings(&[folder]).remove(0);
+    assert!(message.contains("including branches"), "{message}");
+    assert!(remedy.find("only copy").unwrap() < remedy.find("storage remove").unwrap(), "{remedy}");
+}
+
+#[test]
+fn doctor_reports_each_kind_in_each_location_separately() {
+    let leftovers = vec![
+        leftover(LeftoverKind::Ended, "r1:default", "old"),
+        leftover(LeftoverKind::Importable, "r1:default", "web"),
+        leftover(LeftoverKind::Importable, "r1:large", "mail"),
+        leftover(LeftoverKind::Importable, "r1:default", "db"),
+    ];
+    let found = findings(&leftovers);
+    let subjects = Vec::from_iter(found.iter().map(|finding| (finding.code.as_str(), finding.about.as_str())));
+    assert_eq!(subjects, [("not_imported", "r1:default"), ("not_imported", "r1:large"), ("files_left", "r1:default")]);
+    assert!(found[0].message.starts_with("2 replicas (db, web) are"), "{}", found[0].message);
+    let all = doctor::findings(&Facts { leftovers, ..Facts::default() });
+    assert!(found.iter().all(|finding| all.contains(finding)), "{all:?}");
+}
+
+#[test]
+fn a_finding_names_at_most_five_vms() {
+    let leftovers = ["f", "e", "d", "c", "b", "a"].map(|name| leftover(LeftoverKind::Importable, "r1:default", name));
+    let message = findings(&leftovers).remove(0).message;
+    assert!(message.starts_with("6 replicas (a, b, c, d, e, ...) are"), "{message}");
+}
