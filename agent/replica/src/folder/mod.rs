@@ -68,11 +68,15 @@ mod fault_tests;
 #[cfg(test)]
 mod figures_tests;
 #[cfg(test)]
+mod foreign_tests;
+#[cfg(test)]
 mod kill_tests;
 #[cfg(test)]
 mod matrix_tests;
 #[cfg(test)]
 mod open_check_tests;
+#[cfg(test)]
+mod record_tests;
 #[cfg(test)]
 pub(crate) mod test_primary;
 
