@@ -12,6 +12,7 @@ mod content;
 mod copying;
 mod full_disk;
 mod growth;
+mod importing;
 mod matrix;
 mod own_disks;
 mod relocating;
