@@ -31,6 +31,7 @@ use landfall_proto::seam::Time;
 use landfall_proto::{codec, frame};
 use landfall_replica::folder::Manifest;
 use landfall_replica::image::{ChangeSetReader, HashIndex, Readable, Source, inspect};
+use landfall_replica::internal::{decode_record, encode_record};
 use landfall_store::State;
 use landfall_store::consensus::{Rpc, reads, speaker};
 use landfall_store::settings::{DECLARATIONS, validate};
@@ -58,6 +59,7 @@ pub const TARGETS: &[Target] = &[
     ("code", code),
     ("change_set", change_set),
     ("manifest", manifest),
+    ("replica_record", replica_record),
     ("index", index),
     ("qcow2", qcow2),
     ("record", record),
@@ -218,6 +220,21 @@ fn manifest(bytes: &[u8]) {
     if let Ok(manifest) = Manifest::decode(&whole, path) {
         let written = manifest.encode();
         assert!(written.is_ok_and(|written| Manifest::decode(&written, path).is_ok_and(|again| again == manifest)));
+    }
+}
+
+/// Also tries the bytes behind a valid header, because the checksum would keep them from the JSON parser.
+fn replica_record(bytes: &[u8]) {
+    let path = Path::new("record");
+    drop(decode_record(bytes, path));
+    let header = format!("landfall-record 1 {}\n", blake3::hash(bytes).to_hex());
+    match decode_record(&[header.as_bytes(), bytes].concat(), path) {
+        Ok(record) => {
+            let written = encode_record(&record);
+            assert!(written.is_ok_and(|written| decode_record(&written, path).is_ok_and(|again| again == record)));
+        }
+        // Otherwise a new header format would leave the parser untested.
+        Err(why) => assert!(std::str::from_utf8(bytes).is_err() || why.message.contains("is invalid"), "{why}"),
     }
 }
 

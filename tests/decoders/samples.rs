@@ -22,6 +22,9 @@ const CONFIG: &str = include_str!("../../agent/vm/src/config/node/example.toml")
 /// A VM as libvirt describes it.
 const DOMAIN: &str = include_str!("../../agent/vm/src/libvirt/replicas/definition/testdata/primary.xml");
 
+/// The JSON of a replica's record, with every field set.
+const REPLICA_RECORD: &str = include_str!("../../proto/tests/wire/replica_record.json");
+
 /// Values of settings, names, addresses.
 const TEXTS: &[&str] = &[
     "true",
@@ -203,6 +206,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "code" => codes(),
         "change_set" => change_sets(),
         "manifest" => manifests(),
+        "replica_record" => vec![REPLICA_RECORD.as_bytes().to_vec()],
         "index" => indexes(),
         "record" => vec![codec::encode(&SenderRecord::default()).unwrap()],
         "config" => vec![CONFIG.as_bytes().to_vec()],
