@@ -207,3 +207,33 @@ fn a_claim_writes_nothing_into_a_folder_without_a_manifest() {
     claim_folder(empty.path(), Epoch::from_number(3)).unwrap();
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn an_outside_backing_file_named_late_in_the_header_cluster_is_refused() {
+    let folder = Folder::new();
+    set_backing_file(&folder.overlay, 16 << 10, &folder.base_outside());
+    assert_eq!(folder.refusal().as_deref(), Some("leaves_folder"));
+}
+
+#[test]
+fn a_backing_file_with_a_protocol_is_refused_although_it_resembles_a_path_in_the_folder() {
+    let folder = Folder::new();
+    fs::create_dir_all(folder.overlay.with_file_name("nbd:").join("host.invalid")).unwrap();
+    let inside = folder.path.join(&folder.base);
+    let outside = folder.base_outside();
+    let json = serde_json::json!({"file": {"filename": inside}, "backing": {"file": {"filename": outside}}});
+    for name in ["nbd://host.invalid/disk".to_owned(), format!("json:{json}")] {
+        set_backing_file(&folder.overlay, 1024, &name);
+        assert!(folder.refusal().is_some(), "{name}");
+    }
+}
+
+#[test]
+fn a_backing_format_that_can_name_further_files_is_refused() {
+    const BACKING_FORMAT: u32 = 0xe279_2aca;
+    let folder = Folder::new();
+    fs::write(folder.overlay.with_file_name("descriptor"), "# Disk DescriptorFile\n").unwrap();
+    set_backing_file(&folder.overlay, 1024, "descriptor");
+    set_extension(&folder.overlay, BACKING_FORMAT, "vmdk");
+    assert!(folder.refusal().is_some());
+}
