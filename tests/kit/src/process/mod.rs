@@ -19,6 +19,7 @@ mod line;
 mod node;
 mod pairing;
 mod port;
+mod reinstall;
 mod relay;
 mod wish;
 
@@ -33,6 +34,7 @@ pub use line::Line;
 pub use node::{Node, NodeSpec};
 pub use pairing::pair;
 pub use port::PortPair;
+pub use reinstall::{pair_again, reinstall, wait_for_vm_services};
 pub use relay::{Port, Relay};
 pub use wish::fresh_wish;
 
