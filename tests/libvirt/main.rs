@@ -27,6 +27,7 @@ mod hosts;
 mod idle;
 mod image_pool;
 mod images;
+mod imports;
 mod indirect;
 mod instants;
 mod interruptions;
