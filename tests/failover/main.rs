@@ -14,6 +14,7 @@ mod formats;
 mod gone;
 mod history;
 mod homes;
+mod imports;
 mod long_work;
 mod network;
 mod one_uuid;
