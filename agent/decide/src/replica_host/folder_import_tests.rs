@@ -58,6 +58,7 @@ fn folder(record: Option<ReplicaRecord>, runs: &[StoredRun]) -> FolderFacts {
         record: Ok(record),
         standing: Standing::Current,
         former_name: None,
+        journal_seconds: None,
         runs: runs.to_vec(),
         defined: None,
     }
@@ -93,8 +94,9 @@ fn mentions(notes: &[String], text: &str) -> bool {
 
 #[test]
 fn a_folder_without_a_record_gets_defaults_and_keeps_its_points_for_35_days() {
-    let facts = FolderFacts { former_name: Some("web".to_owned()), ..folder(None, &[]) };
+    let facts = FolderFacts { former_name: Some("web".to_owned()), journal_seconds: Some(3_600), ..folder(None, &[]) };
     let (import, notes) = plan(&facts);
+    assert_eq!(import.record.points.rewind_seconds, Some(3_600));
     assert_eq!(days_left(&import), [(3, 35), (4, 35), (5, 35)]);
     assert_eq!((import.record.vm.name.as_str(), import.record.home.as_str()), ("web", UNKNOWN_HOME));
     assert_eq!((import.newest, import.resumption, import.record.lineage.is_known), (5, None, false));

@@ -21,7 +21,7 @@ use super::overwritten::read_marked;
 use super::pins::FolderLock;
 use crate::codes;
 use crate::image::durable::{self, fault};
-use crate::image::{links, qcow2};
+use crate::image::qcow2;
 
 /// The deepest file is `run-<id>/images/<disk>`. The rest is a margin for what an operator has put there.
 const DEPTH_MAX: usize = 8;
@@ -112,20 +112,32 @@ fn list_contained(folder: &Path, depth: usize, files: &mut Vec<PathBuf>) -> Resu
     Ok(())
 }
 
+/// Fails unless the backing chain of `image` stays below `root`. A file that is missing there, or has no qcow2 header,
+/// leads nowhere. That damage is reported when the image is used.
 fn check_references(root: &Path, image: &Path) -> Result<(), Refusal> {
-    // A missing file is damage, which is reported when the image is used. It must still be missing within the folder.
-    let is_inside = |file: &PathBuf| {
-        let parent = fs::canonicalize(durable::folder_of(file));
-        parent.is_ok_and(|parent| parent.starts_with(root))
+    let is_inside = |file: &Path| {
+        fs::canonicalize(durable::folder_of(file)).is_ok_and(|parent| parent.starts_with(root))
             && file.file_name().and_then(|name| name.to_str()).is_some_and(is_plain)
     };
-    let mut referenced = links::written(image)?.split_off(1);
-    referenced.extend(links::bases(image)?);
-    referenced.extend(qcow2::chain(image).ok().and_then(|(_, raw_base)| raw_base));
-    match referenced.iter().find(|file| !is_inside(file)) {
-        Some(file) => Err(escape_error(image, &format!("refers to {}", quoted(&file.to_string_lossy())))),
-        None => Ok(()),
+    let unclear = |why: Refusal| escape_error(image, &format!("may refer to any file: {}", why.message));
+    let mut current = image.to_owned();
+    for _ in 0..qcow2::CHAIN_MAX {
+        let Some(file) = durable::open_if_there(&current)? else { return Ok(()) };
+        if !qcow2::is_qcow2(&current)? || !qcow2::names_other_file(&file) {
+            return Ok(());
+        }
+        let layer = qcow2::header(&file, &current).map_err(unclear)?;
+        let Some(base) = layer.backing_path().map_err(unclear)? else { return Ok(()) };
+        if !is_inside(&base) {
+            return Err(escape_error(image, &format!("refers to {}", quoted(&base.to_string_lossy()))));
+        }
+        match layer.backing_format.as_deref() {
+            Some("raw") => return Ok(()),
+            Some("qcow2") | None => current = base,
+            Some(other) => return Err(escape_error(image, &format!("has a backing file of format {}", quoted(other)))),
+        }
     }
+    Err(escape_error(image, "has an endless backing chain"))
 }
 
 /// Makes an imported `folder` usable by this installation, whose replica is at `epoch`. Idempotent. The folder's store

@@ -154,6 +154,8 @@ fn a_data_file_outside_the_folder_is_refused() {
     let folder = Folder::new();
     set_backing_file(&folder.overlay, 1024, &format!("../../{}", folder.base));
     set_extension(&folder.overlay, u32::from_be_bytes(*b"DATA"), &folder.base_outside());
+    // QEMU uses the extension only if this feature bit is set.
+    patch(&folder.overlay, 72, &4_u64.to_be_bytes());
     assert_eq!(folder.refusal().as_deref(), Some("leaves_folder"));
 }
 

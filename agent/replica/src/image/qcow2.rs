@@ -154,6 +154,12 @@ pub(super) fn has_data_file(path: &Path) -> bool {
     header.is_some_and(|header| header[..4] == MAGIC && be32(&header, 4) == 3 && be64(&header, 72) & EXTERNAL_DATA != 0)
 }
 
+/// Returns true if the qcow2 image `file` names a backing or data file, even if its header is invalid otherwise.
+pub(crate) fn names_other_file(file: &File) -> bool {
+    let mut header = [0; V3_HEADER_BYTES as usize];
+    file.read_at(&mut header, 0).is_err() || be64(&header, 8) != 0 || be64(&header, 72) & EXTERNAL_DATA != 0
+}
+
 /// Reads and validates one file's header and L1 table. Fails if the file is not qcow2, is truncated, or uses
 /// unsupported features. Performs blocking I/O.
 pub fn inspect(path: &Path) -> Result<Layer, Refusal> {
