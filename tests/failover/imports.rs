@@ -312,7 +312,7 @@ fn a_folder_without_a_record_imports_with_defaults_and_keeps_its_points() {
 
 #[test]
 fn both_copies_have_a_record_that_cycles_do_not_rewrite_and_the_newest_copy_is_imported() {
-    let (r, p) = sites(&["r1", "r2"], "point_interval_ms = 3600000");
+    let (r, p) = sites(&["r1", "r2"], "point_interval_ms = 900000");
     let (r1, r2, p1) = (r.first(), r.node("r2"), p.first());
     let wait_for_two_copies = |vm: &str| {
         until(r1, &["vm", "show", vm], "two copies", |shown| shown["in_sync"] == json!(["r1", "r2"]));
