@@ -20,6 +20,7 @@ mod losses;
 mod partitions;
 mod people;
 mod proportions;
+mod reinstallations;
 mod restored_hosts;
 mod restores;
 mod restores_in_place;

@@ -1,0 +1,148 @@
+//! Histories in which the replica site loses everything except its replica storage, at any moment (R24).
+
+use std::process::Command;
+
+use landfall_vm::service::VmRole;
+
+use super::stories::A_WHILE;
+use super::world::{INTERVAL, SITES, SiteShape, cap};
+use super::{History, live};
+use crate::disk::SimDisk;
+use crate::seeds::each_seed;
+
+const HOME: usize = 0;
+const AWAY: usize = 1;
+
+impl History {
+    /// Returns true if Away has a VM that is not a replica. No replica storage can bring back that VM's site.
+    fn has_own_vm_at_away(&self) -> bool {
+        let all = self.hypervisors();
+        let mut domains = all.hosts.iter().filter(|host| host.site == AWAY).flat_map(|host| host.domains.values());
+        domains.any(|domain| domain.role == VmRole::Primary && self.vms.contains(&domain.definition.id))
+    }
+
+    /// Deletes Landfall's state on all hosts of Away, and creates the site again. With `keeps_vms`, libvirt survives.
+    async fn reinstall_away(&mut self, keeps_vms: bool) {
+        self.record(if keeps_vms { "Away loses its state" } else { "Away loses its system disks" });
+        let hosts = self.world.hosts_of(AWAY);
+        // An unpaired site learns nothing, as if the link were down.
+        self.cut_link(HOME, AWAY);
+        if !keeps_vms {
+            self.world.power_off(&hosts).await;
+        }
+        for host in &hosts {
+            self.world.kill_agent(*host).await;
+            let data = self.hypervisors().hosts[*host].root.join("data");
+            assert!(Command::new("find").arg(data).args(["-mindepth", "1", "-delete"]).status().unwrap().success());
+            self.world.nodes[*host].disk = SimDisk::new();
+            self.world.nodes[*host].is_removed = false;
+            if !keeps_vms {
+                self.hypervisors().hosts[*host].domains.clear();
+                self.hypervisors().hosts[*host].lose_bars();
+            }
+        }
+        for host in &hosts {
+            self.repair_host(*host).await;
+        }
+        self.must(hosts[0], &format!("cluster init --name {} --cap {}", SITES[AWAY], cap(AWAY))).await;
+        for host in &hosts[1..] {
+            let token = self.must(hosts[0], "token create").await;
+            self.must(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
+        }
+        self.pass(INTERVAL).await;
+        self.find_writes();
+    }
+
+    async fn import(&mut self) {
+        let printed = self.expect(AWAY, "storage import", 0).await;
+        self.record(&printed);
+        self.pass(INTERVAL).await;
+        self.find_writes();
+    }
+
+    /// Starts the VMs whose failover was imported, if Home is down or they count as running at Away.
+    async fn continue_failovers(&mut self) {
+        let is_waiting = |vm: &usize| {
+            let state = self.world.state(AWAY).unwrap();
+            landfall_store::internal::awaits_start(&state, self.id(*vm)).is_some()
+        };
+        for vm in self.vms().filter(is_waiting).collect::<Vec<_>>() {
+            self.type_at(self.world.agents_of(AWAY)[0], &format!("vm start {}", self.name(vm)), false).await;
+        }
+    }
+
+    async fn pair_again(&mut self) {
+        for host in self.world.hosts_of(HOME) {
+            self.repair_host(host).await;
+        }
+        self.pass(INTERVAL).await;
+        let [home, away] = [HOME, AWAY].map(|site| self.world.agents_of(site)[0]);
+        self.record("the sites are paired again");
+        self.must(home, &format!("peer remove {}", cap(AWAY))).await;
+        self.world.cut_lines.clear();
+        self.world.rewire();
+        let invitation = self.must(away, "peer invite --authorize").await;
+        self.must(home, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap())).await;
+        self.pass(A_WHILE).await;
+        self.find_writes();
+    }
+
+    /// Reinstalls Away, and recovers in one of the orders that the manual allows.
+    async fn reinstall_and_recover(&mut self) {
+        let keeps_vms = self.random.one_in(3);
+        self.reinstall_away(keeps_vms).await;
+        if self.random.one_in(3) {
+            self.pair_again().await;
+            self.import().await;
+            return self.continue_failovers().await;
+        }
+        self.import().await;
+        if self.random.one_in(4) {
+            self.reinstall_away(false).await;
+            self.import().await;
+        }
+        self.continue_failovers().await;
+        if self.random.one_in(2) {
+            self.lose(HOME).await;
+            self.type_at(self.world.agents_of(AWAY)[0], &format!("site failover {} --yes", cap(HOME)), false).await;
+            self.pass(A_WHILE).await;
+        }
+        self.pair_again().await;
+    }
+}
+
+async fn history(seed: u64) -> String {
+    let shapes = [1, 1 + seed as usize / 2 % 2].map(|hosts| SiteShape { hosts, shares_storage: false });
+    live(History::new(seed, &shapes, vec![[HOME, AWAY]]), async |history| {
+        if seed.is_multiple_of(2) {
+            history.lose(HOME).await;
+            history.expect(AWAY, &format!("site failover {} --yes --force", cap(HOME)), 0).await;
+        }
+        for _ in 0..history.random.below(4) {
+            history.step(History::anything).await;
+        }
+        if history.has_own_vm_at_away() {
+            history.end().await;
+            history.type_at(history.world.agents_of(AWAY)[0], "site failback --yes", false).await;
+            history.end().await;
+        }
+        if !history.has_own_vm_at_away() {
+            history.reinstall_and_recover().await;
+        }
+        for _ in 0..3 {
+            history.step(History::anything).await;
+        }
+        history.end().await;
+    })
+    .await
+}
+
+#[test]
+fn no_write_is_lost_when_the_replica_site_is_reinstalled() {
+    each_seed("sites::reinstallations::no_write_is_lost_when_the_replica_site_is_reinstalled", 2, history);
+}
+
+#[test]
+fn none_is_lost_in_further_histories() {
+    each_seed("sites::reinstallations::none_is_lost_in_further_histories", 24, |seed| history(seed + 2));
+}
