@@ -152,9 +152,9 @@ impl Replicas {
         let (vm, folder) = (replica.vm.id, self.folder(&replica.storage, replica.vm.id)?);
         let acknowledged = self.has_acknowledged(replica);
         let policy = Arc::new(StorePolicy::new(self, vm));
-        let (fold_counter, state) = (self.fold_counter.clone(), self.node.state());
+        let (fold_counter, node) = (self.fold_counter.clone(), self.node.clone());
         blocking(move || {
-            inventory::records::claim(&state, &folder, vm)?;
+            inventory::records::claim(&node, &folder, vm)?;
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
             let mut store = open(&folder, vm, policy.clone())?;
             count_folds(&mut store, fold_counter);

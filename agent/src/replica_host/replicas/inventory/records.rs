@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::stored::list_folders;
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{has_trace, is_foreign, is_own, standing};
+use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
@@ -74,10 +75,20 @@ pub(crate) fn refuse_foreign(state: &State, folder: &Path, vm: VmId) -> Result<(
 
 /// Prepares the `folder` of a replica before its store is opened, in case another installation wrote it. Performs
 /// blocking I/O.
-pub(in crate::replica_host::replicas) fn claim(state: &State, folder: &Path, vm: VmId) -> Result<(), Refusal> {
+pub(in crate::replica_host::replicas) fn claim(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal> {
+    let state = node.state();
     let Some(replica) = state.replicas.get(&vm) else { return Ok(()) };
-    refuse_foreign(state, folder, vm)?;
-    if needs_claim(state, folder, vm) { claim_folder(folder, replica.epoch) } else { Ok(()) }
+    refuse_foreign(&state, folder, vm)?;
+    if !needs_claim(&state, folder, vm) || !folder.join(MANIFEST).exists() {
+        return Ok(());
+    }
+    claim_folder(folder, replica.epoch)?;
+    // Under the old record, the next point would look like one of the other installation that was not imported.
+    current_record(node, &state, vm).map_or(Ok(()), |record| write_record(folder, &record))
+}
+
+fn current_record(node: &Node, state: &State, vm: VmId) -> Option<ReplicaRecord> {
+    replica_record(state, vm, node.outside.clock.wall(), node.config.testing.day_ms())
 }
 
 fn needs_claim(state: &State, folder: &Path, vm: VmId) -> bool {
@@ -128,8 +139,8 @@ impl Replicas {
         let lock = Arc::clone(self.records.0.lock().entry(vm).or_default());
         let mut written = lock.lock().await;
         // Read the state under the lock, so that an older record never replaces a newer one.
-        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
-        let record = replica_record(&state, vm, now, self.node.config.testing.day_ms());
+        let state = self.node.state();
+        let record = current_record(&self.node, &state, vm);
         let Some((replica, record)) = state.replicas.get(&vm).zip(record) else { return Ok(()) };
         let wanted = (self.folder(&replica.storage, vm)?, record);
         if !rereads && written.as_ref() == Some(&wanted) {
