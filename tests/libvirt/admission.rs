@@ -48,7 +48,7 @@ fn a_move_needs_a_storage_that_qemu_can_enter_and_enough_memory() {
     machine.start();
     let (r, p) = clusters(&site);
     let storage = r.first().storage_path();
-    fs::set_permissions(&storage, Permissions::from_mode(0o700)).unwrap();
+    fs::set_permissions(&storage, Permissions::from_mode(0o750)).unwrap();
     replicated(&r, &p);
     allow_return(&p);
     let moves = ["failover planned mail --yes", "site failover Cluster-P --yes"];

@@ -22,11 +22,12 @@ const OTHERS: u16 = 0x20;
 const NO_ID: u32 = u32::MAX;
 const SEARCH: u16 = 1;
 
-/// Encodes an ACL that keeps the owner's permissions in `mode`, lets `users` enter, and denies everyone else.
+/// Encodes an ACL that lets `users` enter, keeps the owner's permissions in `mode` and the group's permission to enter,
+/// and denies everyone else.
 pub(super) fn encode_acl(mode: u32, users: &BTreeSet<u32>) -> Vec<u8> {
     let mut entries = vec![(OWNER, ((mode >> 6) & 0o7) as u16, NO_ID)];
     entries.extend(users.iter().map(|user| (NAMED_USER, SEARCH, *user)));
-    entries.extend([(OWNING_GROUP, 0, NO_ID), (MASK, SEARCH, NO_ID), (OTHERS, 0, NO_ID)]);
+    entries.extend([(OWNING_GROUP, (mode >> 3) as u16 & SEARCH, NO_ID), (MASK, SEARCH, NO_ID), (OTHERS, 0, NO_ID)]);
     let mut bytes = ACL_VERSION.to_le_bytes().to_vec();
     for (tag, permissions, id) in entries {
         bytes.extend(tag.to_le_bytes());

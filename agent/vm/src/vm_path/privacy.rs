@@ -53,6 +53,9 @@ pub(crate) fn is_vm_folder(name: &str) -> bool {
 
 /// Protects every VM's directory in `location`. Returns a note for `doctor` if that fails for any of them.
 pub(crate) fn protect_all(location: &Path, readers: &Readers) -> Option<Note> {
+    if let Err(error) = admit_to_location(location, readers) {
+        tracing::debug!(location = %location.display(), %error, "QEMU was not admitted to a storage location");
+    }
     // The location's probe reports a directory that cannot be listed.
     let entries = fs::read_dir(location).into_iter().flatten().flatten();
     let folders = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_vm_folder));
@@ -79,6 +82,25 @@ pub(crate) fn protect_all(location: &Path, readers: &Readers) -> Option<Note> {
     })
 }
 
+/// Lets QEMU pass through a `location` that is closed to it by its mode alone, as when `config new` created it on a host
+/// where QEMU had another group. Nobody loses access, and an operator's ACL is left alone.
+fn admit_to_location(location: &Path, readers: &Readers) -> io::Result<()> {
+    let directory = File::open(location)?;
+    let metadata = directory.metadata()?;
+    let is_closed = match metadata.mode() & 0o077 {
+        0o000 => true,
+        0o010 => readers.group != Some(metadata.gid()),
+        _ => false,
+    };
+    let has_no_acl = fgetxattr(&directory, ACL_ATTRIBUTE, &mut [0_u8; MAX_ACL_BYTES][..]) == Err(Errno::NODATA);
+    let users: BTreeSet<u32> =
+        readers.qemu.iter().copied().filter(|user| ![0, metadata.uid()].contains(user)).collect();
+    if is_closed && has_no_acl && !users.is_empty() {
+        set_acl(&directory, &encode_acl(metadata.mode(), &users))?;
+    }
+    Ok(())
+}
+
 /// Lets only root, the owner and `readers` enter `folder`. Readers who can enter it already keep their access at every
 /// step. Changes no file in the directory, and writes nothing if the directory is protected already.
 pub(crate) fn protect(folder: &Path, readers: &Readers) -> io::Result<()> {
@@ -92,7 +114,7 @@ pub(crate) fn protect(folder: &Path, readers: &Readers) -> io::Result<()> {
     let users: BTreeSet<u32> = readers.qemu.iter().copied().chain(readers.swtpm).filter(|user| *user != 0).collect();
     if users.is_empty() {
         set_mode(&directory, before.mode() & 0o700)?;
-    } else if !set_acl(&directory, &encode_acl(before.mode(), &users))? {
+    } else if !set_acl(&directory, &encode_acl(before.mode() & 0o700, &users))? {
         limit_to_group(&directory, folder, readers)?;
     }
     // On a disk from another host, the owner's UID may belong to anyone.
@@ -211,6 +233,18 @@ mod tests {
         let note = protect_all(&storage, &Readers::default()).unwrap();
         assert!(note.message.contains("branches-1") && note.message.contains("symbolic link"), "{note:?}");
         assert_eq!([mode(&storage), mode(&outside), mode(&later)], [0o755, 0o755, 0o700]);
+    }
+
+    #[test]
+    fn qemu_may_pass_through_a_location_that_another_host_gave_to_another_group() {
+        let root = tempfile::tempdir().unwrap();
+        let storage = open_folder(open_folder(root.path().to_owned()).join("storage"));
+        fs::set_permissions(&storage, Permissions::from_mode(0o710)).unwrap();
+        let former_group = fs::metadata(&storage).unwrap().gid();
+        let enters = |uid, gid| Account::read(root.path(), uid, Some(gid)).inaccessible_dir(&storage).is_none();
+        assert!(!enters(QEMU, QEMU));
+        protect_all(&storage, &Readers { qemu: [QEMU].into(), group: Some(QEMU), swtpm: None });
+        assert!(enters(QEMU, QEMU) && enters(STRANGER, former_group) && !enters(STRANGER, STRANGER));
     }
 
     #[test]
