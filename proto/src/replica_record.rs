@@ -299,8 +299,9 @@ pub struct ImportRequest {
     pub storage: StorageName,
     /// The home site, for a folder that does not record one.
     pub home: Option<Fqdn>,
-    /// The VM as its home site describes it, which replaces the start command in the folder.
-    pub placed: Option<VmSpec>,
+    /// The VM as its home site describes it, which replaces the start command in the folder, and the failover from
+    /// which that site's version descends.
+    pub placed: Option<(VmSpec, Option<PromotionId>)>,
     /// Whether the operator trusts the folder.
     pub is_trusted: bool,
     /// Whether to check the folder without importing it.

@@ -8,7 +8,7 @@ use landfall_proto::model::{PointName, PromotionId};
 
 use crate::folder::export::Progress;
 pub use crate::folder::fold_counter::{FoldCounter, count_folds};
-pub use crate::folder::foreign::{StoredRun, check_foreign_folder, claim_folder, stored_runs};
+pub use crate::folder::foreign::{StoredRun, check_foreign_folder, claim_folder, disown_start, stored_runs};
 pub use crate::folder::identity::{FolderIdentity, folder_identity};
 use crate::folder::layout::MANIFEST;
 use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};

@@ -153,7 +153,7 @@ async fn import_unknown(
         vm,
         storage: folder.storage.clone(),
         home: Some(home.clone()),
-        placed: place.map(|place| place.vm.clone()),
+        placed: place.map(|place| (place.vm.clone(), place.lineage)),
         is_trusted: false,
         dry_run: false,
     };

@@ -159,7 +159,7 @@ pub fn steps() -> [ImportStep; 4] {
 }
 
 pub fn request() -> ImportRequest {
-    let placed = Some(spec("web"));
+    let placed = Some((spec("web"), Some(promotion_id())));
     ImportRequest { vm: vm(), storage: parse("default"), home: Some(cap()), placed, is_trusted: false, dry_run: true }
 }
 

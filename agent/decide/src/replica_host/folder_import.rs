@@ -69,7 +69,7 @@ pub fn plan_import(
         Some(record) => record,
         None => default_record(request, facts, newest, &mut notes)?,
     };
-    choose_failover(&mut record, facts, host, now);
+    choose_failover(&mut record, request, facts, host, now);
     let resumption = record.failover.as_ref().map(|failover| resumption(failover, facts, newest));
     notes.extend(record.failover.iter().zip(resumption).flat_map(|(failover, from)| failover_notes(failover, from)));
     check_commands(&mut record, request)?;
@@ -131,11 +131,23 @@ fn default_record(
 }
 
 /// Sets the failover of `record` to the one that the import continues, if any.
-fn choose_failover(record: &mut ReplicaRecord, facts: &FolderFacts, host: MemberId, now: UnixMillis) {
+fn choose_failover(
+    record: &mut ReplicaRecord,
+    request: &ImportRequest,
+    facts: &FolderFacts,
+    host: MemberId,
+    now: UnixMillis,
+) {
     let has_images = |failover: &FailoverRecord| facts.runs.iter().any(|run| run.id == failover.run);
     let is_defined = |failover: &FailoverRecord| facts.defined.is_some_and(|(run, _)| run == failover.run);
+    // The other site has the VM back if its version descends from this failover, or from a later one of its own.
+    let has_returned = |Promotion { id, parent, .. }: &Promotion| {
+        let lineage = request.placed.as_ref().and_then(|(_, lineage)| *lineage);
+        lineage == Some(*id) || (facts.standing == Standing::Local && lineage.is_some() && lineage != *parent)
+    };
     let is_over = |failover: &mut FailoverRecord| match facts.standing {
         _ if is_defined(failover) => false,
+        _ if has_returned(&failover.promotion) => true,
         Standing::Current => facts.defined.is_some(),
         Standing::Local => !has_images(failover),
         Standing::Moved | Standing::Ended | Standing::Unfinished => true,
@@ -143,6 +155,7 @@ fn choose_failover(record: &mut ReplicaRecord, facts: &FolderFacts, host: Member
     if record.failover.take_if(is_over).is_some() {
         // With its fork, the replica would take that failover for a cancelled one, and return to an older point.
         record.points.fork = None;
+        record.lineage.is_known = false;
         record.points.stays.retain(|stay| stay.next.is_some());
     }
     if let Some(failover) = &mut record.failover {
@@ -191,7 +204,7 @@ fn choose_failover(record: &mut ReplicaRecord, facts: &FolderFacts, host: Member
 fn resumption(failover: &FailoverRecord, facts: &FolderFacts, newest: &PointEntry) -> Resumption {
     let is_in_run = |run: &StoredRun, image: &LaunchImage| {
         let is_named = |name: &String| {
-            name.rsplit_once('.').is_some_and(|(target, _)| target == image.target.as_str())
+            ["qcow2", "raw"].iter().any(|format| *name == format!("{}.{format}", image.target))
                 && image.path.ends_with(&format!("run-{}/images/{name}", run.id))
         };
         !is_disk_of_guest(image.target.as_str()) || run.images.iter().any(is_named)
@@ -200,7 +213,7 @@ fn resumption(failover: &FailoverRecord, facts: &FolderFacts, newest: &PointEntr
     let is_complete = |run: &StoredRun| {
         let has_base = run.base.is_none_or(|base| facts.manifest.point(base).is_some());
         let mut images = failover.vm.iter().flat_map(|vm| &vm.launch.images);
-        has_base && !run.uses_own_disks && images.all(|image| is_in_run(run, image))
+        has_base && !run.is_superseded && images.all(|image| is_in_run(run, image))
     };
     match facts.defined {
         Some((_, true)) => Resumption::Running,
@@ -222,8 +235,8 @@ pub fn describe_resumption(from: Resumption) -> String {
         Resumption::Running => "it is failed over and still running, and is not restarted".to_owned(),
         Resumption::Images => "it is failed over, and continues from its disk images with its newest writes".to_owned(),
         Resumption::Point(number, taken_at) => format!(
-            "it is failed over, but the disk images that it last used are not in this directory; it continues from \
-             recovery point {number}, WITHOUT its writes after {}",
+            "it is failed over, but its disk images are not in this directory, or a snapshot or other disks have \
+             superseded them; it continues from recovery point {number}, WITHOUT its writes after {}",
             Utc(taken_at)
         ),
     }
@@ -250,8 +263,8 @@ fn check_commands(record: &mut ReplicaRecord, request: &ImportRequest) -> Result
     for spec in later.chain([&mut record.vm]) {
         let is_program = matches!(Starter::of(&spec.launch.command), Starter::Program(_));
         match &request.placed {
-            Some(placed) if is_unknown => spec.clone_from(placed),
-            Some(placed) if is_program => spec.launch.clone_from(&placed.launch),
+            Some((placed, _)) if is_unknown => spec.clone_from(placed),
+            Some((placed, _)) if is_program => spec.launch.clone_from(&placed.launch),
             None if is_program && !request.is_trusted => {
                 let message = format!("{name} is started by a command that is stored in its directory");
                 return Err(Refusal::new(Class::Refused, codes::NOT_TRUSTED, message).field("trusted").remedy(

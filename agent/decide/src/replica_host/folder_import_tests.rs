@@ -66,7 +66,7 @@ fn folder(record: Option<ReplicaRecord>, runs: &[StoredRun]) -> FolderFacts {
 
 fn stored_run() -> StoredRun {
     let images = vec!["vda.qcow2".to_owned()];
-    StoredRun { id: RUN, base: Some(3), started_at: Some(UnixMillis(7)), images, uses_own_disks: false }
+    StoredRun { id: RUN, base: Some(3), started_at: Some(UnixMillis(7)), images, is_superseded: false }
 }
 
 fn request() -> ImportRequest {
@@ -145,7 +145,7 @@ fn a_failover_without_usable_images_continues_from_a_point_with_a_warning() {
     let unusable = [
         StoredRun { id: PromotionId(9), ..stored_run() },
         StoredRun { base: Some(2), ..stored_run() },
-        StoredRun { uses_own_disks: true, ..stored_run() },
+        StoredRun { is_superseded: true, ..stored_run() },
     ];
     for run in unusable {
         let facts = folder(Some(record(true)), &[run]);
@@ -200,7 +200,7 @@ fn the_start_command_of_the_home_site_replaces_the_stored_one() {
     let mut placed = stored.vm.clone();
     placed.launch.command = vec!["placed".into()];
     stored.points.kept = vec![KeptRecord { point: POINT, at: UnixMillis(1), vm: Some(stored.vm.clone()) }];
-    let request = ImportRequest { placed: Some(placed.clone()), ..request() };
+    let request = ImportRequest { placed: Some((placed.clone(), None)), ..request() };
     let (import, _) = plan_for(&request, &folder(Some(stored), &[])).unwrap();
     assert_eq!((&import.record.vm, import.record.points.kept[0].vm.as_ref()), (&placed, Some(&placed)));
 }
@@ -251,6 +251,37 @@ fn a_vm_that_had_become_local_continues_only_if_its_images_are_in_the_folder() {
         plan(&FolderFacts { standing: Standing::Local, ..folder(Some(record(true)), runs) }).0.resumption
     };
     assert_eq!((resumption(&[stored_run()]), resumption(&[])), (Some(Resumption::Images), None));
+}
+
+#[test]
+fn a_failover_is_not_continued_if_the_placing_site_has_the_vm_back() {
+    let resumption = |standing, lineage| {
+        let request = ImportRequest { placed: Some((record(true).vm, lineage)), ..request() };
+        plan_for(&request, &FolderFacts { standing, ..folder(Some(record(true)), &[stored_run()]) })
+            .unwrap()
+            .0
+            .resumption
+    };
+    let (continued, other) = (Some(Resumption::Images), Some(PromotionId(77)));
+    assert_eq!([None, Some(RUN), other].map(|lineage| resumption(Standing::Local, lineage)), [continued, None, None]);
+    assert_eq!(
+        [None, Some(RUN), other].map(|lineage| resumption(Standing::Current, lineage)),
+        [continued, None, continued]
+    );
+}
+
+#[test]
+fn a_run_is_not_continued_if_the_record_names_a_snapshot_beside_its_images() {
+    let resumption = |file: &str| {
+        let (mut record, mut run) = (record(true), stored_run());
+        let path = format!("/srv/{VM}/run-{RUN}/images/{file}");
+        let launch = launch([(name("vda"), path)]);
+        record.failover.as_mut().unwrap().vm = Some(VmSpec { launch, ..record.vm.clone() });
+        run.images.push("vda.s1".to_owned());
+        plan(&folder(Some(record), &[run])).0.resumption.unwrap()
+    };
+    assert_eq!(resumption("vda.qcow2"), Resumption::Images);
+    assert!(matches!(resumption("vda.s1"), Resumption::Point(..)));
 }
 
 #[test]

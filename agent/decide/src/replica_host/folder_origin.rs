@@ -50,7 +50,8 @@ pub fn stale_reason(standing: Standing) -> Option<&'static str> {
         Standing::Moved => "the replica continued on another host, so this copy is out of date",
         Standing::Ended => "its replication was disabled",
         Standing::Local => {
-            "the VM had moved to that site and was no longer a replica; its other site may have started it since"
+            "the VM had moved to that site and was no longer a replica; these may be its only disks, unless its other \
+             site has started it since"
         }
         Standing::Unfinished => "its newest point was being made from the VM's old disks, which may be half written",
     })

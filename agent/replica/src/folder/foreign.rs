@@ -1,7 +1,7 @@
 //! Inspects a folder that another installation wrote, before it is imported, and then claims it.
 //!
-//! Such a folder is untrusted (R14): nothing in it may lead to a file outside it. Only [`claim_folder`] writes. All
-//! functions perform blocking I/O.
+//! Such a folder is untrusted (R14): nothing in it may lead to a file outside it. Only [`claim_folder`] and
+//! [`disown_start`] write. All functions perform blocking I/O.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use super::overwritten::read_marked;
 use super::pins::FolderLock;
 use crate::codes;
 use crate::image::durable::{self, fault};
-use crate::image::qcow2;
+use crate::image::{links, qcow2};
 
 /// The deepest file is `run-<id>/images/<disk>`. The rest is a margin for what an operator has put there.
 const DEPTH_MAX: usize = 8;
@@ -37,8 +37,8 @@ pub struct StoredRun {
     pub started_at: Option<UnixMillis>,
     /// The names of the files in the run's `images` directory.
     pub images: Vec<String>,
-    /// Whether the VM ran from its own images, which are outside the folder.
-    pub uses_own_disks: bool,
+    /// Whether the VM last wrote to other files: its own images outside the folder, or the overlay of a snapshot.
+    pub is_superseded: bool,
 }
 
 /// Returns the failovers that have images in `folder`, the last one started last.
@@ -49,17 +49,34 @@ pub fn stored_runs(folder: &Path) -> Result<Vec<StoredRun>, Refusal> {
         let started = fs::metadata(run.join(STARTED_FILE)).and_then(|started| started.modified()).ok();
         let started = started.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let images = list_files(&run.join(IMAGES_FOLDER))?;
+        let uses_own_disks = read_own_disks(&run)?.is_some_and(|own| !own.disks.is_empty() || !own.new.is_empty());
         runs.push(StoredRun {
             id,
             base: read_base_point(&run)?,
             started_at: started.map(|at| UnixMillis(at.as_millis() as u64)),
             images: images.iter().filter_map(|image| Some(image.file_name()?.to_str()?.to_owned())).collect(),
-            uses_own_disks: read_own_disks(&run)?.is_some_and(|own| !own.disks.is_empty() || !own.new.is_empty()),
+            is_superseded: uses_own_disks || images.iter().any(|image| is_active_overlay(image)),
         });
     }
     runs.retain(|run| !run.images.is_empty());
     runs.sort_by_key(|run| run.started_at);
     Ok(runs)
+}
+
+/// Returns true if `image` is backed by another file of its directory, and is not older than that file. The overlay
+/// that a block commit leaves behind is older.
+fn is_active_overlay(image: &Path) -> bool {
+    let modified = |file: &Path| fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
+    // libvirt writes absolute paths, which are outdated if the storage is mounted elsewhere now.
+    let is_image = |base: &PathBuf| durable::folder_of(base).ends_with(IMAGES_FOLDER);
+    let base = may_be_qcow2(image).then(|| links::bases(image).ok()?.into_iter().next()).flatten().filter(is_image);
+    let base = base.and_then(|base| modified(&image.with_file_name(base.file_name()?)));
+    base.is_some_and(|base| modified(image) >= Some(base))
+}
+
+/// A guest controls the header of a raw image.
+fn may_be_qcow2(image: &Path) -> bool {
+    image.extension() != Some("raw".as_ref())
 }
 
 fn escape_error(file: &Path, why: &str) -> Refusal {
@@ -138,6 +155,13 @@ fn check_references(root: &Path, image: &Path) -> Result<(), Refusal> {
         }
     }
     Err(escape_error(image, "has an endless backing chain"))
+}
+
+/// Records that the VM of `run`, if it has started, did so in no boot of this host. It then starts as after a reboot,
+/// even if only Landfall's state was lost.
+pub fn disown_start(folder: &Path, run: PromotionId) -> Result<(), Refusal> {
+    let started = folder.join(run_name(run, false)).join(STARTED_FILE);
+    if started.exists() { durable::replace(&started, b"imported") } else { Ok(()) }
 }
 
 /// Makes an imported `folder` usable by this installation, whose replica is at `epoch`. Idempotent. The folder's store

@@ -239,3 +239,16 @@ fn a_backing_format_that_can_name_further_files_is_refused() {
     set_extension(&folder.overlay, BACKING_FORMAT, "vmdk");
     assert!(folder.refusal().is_some());
 }
+
+#[test]
+fn a_snapshot_supersedes_the_images_of_a_run_until_it_is_committed() {
+    let folder = Folder::new();
+    let is_superseded = || stored_runs(&folder.path).unwrap()[0].is_superseded;
+    assert!(!is_superseded());
+    let snapshot = folder.overlay.with_extension("s1");
+    fs::copy(&folder.overlay, &snapshot).unwrap();
+    set_backing_file(&snapshot, 1024, "/former/mount/images/vda.qcow2");
+    assert!(is_superseded());
+    File::options().write(true).open(&snapshot).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(!is_superseded());
+}

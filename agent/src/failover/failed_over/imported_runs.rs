@@ -19,31 +19,19 @@ use crate::node::blocking::blocking;
 /// The file among a run's images into which the VM's newest definition and TPM state are extracted.
 const NEWEST_MACHINE_FILE: &str = "machine.newest.raw";
 
-/// Whether an import affects the start of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hold {
-    None,
-    /// The VM stays off until an operator starts it.
-    Waiting,
-    /// An operator has started the VM, although it was left off earlier in this boot.
-    Start,
-}
-
 impl FailedOverVms {
     /// Returns true if `run` was left off at its import, and an operator has started it since.
     pub(super) fn is_released(&self, run: &DesiredRun) -> bool {
         self.held_runs.lock().contains(&run.id) && awaits_start(&self.node.state(), run.replica.vm.id).is_none()
     }
 
-    /// Returns whether `run` waits for an operator, and remembers it if it does.
-    pub(super) fn update_hold(&self, run: &DesiredRun) -> Hold {
-        let (state, vm) = (self.node.state(), run.replica.vm.id);
-        let mut held = self.held_runs.lock();
-        if awaits_start(&state, vm).is_some() && !run.test {
-            held.insert(run.id);
-            return Hold::Waiting;
+    /// Returns true if `run` waits for an operator, and remembers it for [`Self::is_released`].
+    pub(super) fn hold_if_imported(&self, run: &DesiredRun) -> bool {
+        let is_waiting = !run.test && awaits_start(&self.node.state(), run.replica.vm.id).is_some();
+        if is_waiting {
+            self.held_runs.lock().insert(run.id);
         }
-        if held.contains(&run.id) && !state.stays_off(vm) { Hold::Start } else { Hold::None }
+        is_waiting
     }
 
     /// Replaces the `machine` disk among `images` with that of the VM's newest own point, if the VM has run before.

@@ -4,7 +4,6 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_replica::folder::RunFolder;
 
-use super::imported_runs::Hold;
 use super::runs::DesiredRun;
 use crate::failover::failed_over::FailedOverVms;
 
@@ -17,21 +16,23 @@ impl FailedOverVms {
         startable: bool,
     ) -> Result<(), Refusal> {
         let (service, vm) = (self.node.vms.service()?, run.replica.vm.id);
-        let (boot, hold) = (service.boot_id(), self.update_hold(run));
+        let (boot, is_held) = (service.boot_id(), self.hold_if_imported(run));
         if !run.test && folder.started_in().is_none() {
             self.start_change_tracking(vm, folder).await;
         }
         if self.local.should_stay_off(run, folder, &boot).await? {
             // Stopping tells the VM service not to start the VM when it becomes a regular VM of this host.
             self.stop_vm(service.as_ref(), run.vm()).await?;
-            folder.record_start(&boot)?;
+            if !is_held {
+                folder.record_start(&boot)?;
+            }
+        }
+        if is_held {
+            return Ok(());
         }
         let is_barred = !run.test && self.local.cached_lock_state(vm) == Some(true);
-        if startable
-            && !is_barred
-            && hold != Hold::Waiting
-            && (hold == Hold::Start || folder.started_in().as_ref() != Some(&boot))
-        {
+        if startable && !is_barred && folder.started_in().as_ref() != Some(&boot) {
+            let is_adopted = !run.test && folder.started_in().is_some() && self.local.is_running_now(vm).await?;
             // The failover may be cancelled while this call is queued.
             let mut is_still_required = false;
             let start = async {
@@ -44,8 +45,9 @@ impl FailedOverVms {
             }
             folder.record_start(&boot)?;
             let subject = if run.test { "a test copy of" } else { "the failed-over VM" };
+            let verb = if is_adopted { "runs" } else { "started" };
             let message = format!(
-                "{subject} {} started on this host from recovery point {}",
+                "{subject} {} {verb} on this host from recovery point {}",
                 run.replica.vm.name, run.point.sequence
             );
             let event = Happening::info("failover_started", message).vm(run.replica.vm.id).node(&self.node.name);
@@ -53,9 +55,7 @@ impl FailedOverVms {
             // Wait for a fresh report. An older one would raise an alert that the VM has stopped.
             self.node.vms.wait_for_power_state(run.vm(), true).await;
         }
-        if hold != Hold::Waiting {
-            self.held_runs.lock().remove(&run.id);
-        }
+        self.held_runs.lock().remove(&run.id);
         Ok(())
     }
 }

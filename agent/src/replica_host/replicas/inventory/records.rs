@@ -13,7 +13,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::leftover::manifest_of;
-use landfall_replica::internal::{claim_folder, read_record, write_record};
+use landfall_replica::internal::{claim_folder, disown_start, read_record, write_record};
 use landfall_store::State;
 use landfall_store::internal::{imported, replica_record};
 use parking_lot::Mutex;
@@ -83,6 +83,7 @@ pub(in crate::replica_host::replicas) fn claim(node: &Node, folder: &Path, vm: V
         return Ok(());
     }
     claim_folder(folder, replica.epoch)?;
+    state.running(vm).map_or(Ok(()), |run| disown_start(folder, run.id))?;
     // Under the old record, the next point would look like one of the other installation that was not imported.
     current_record(node, &state, vm).map_or(Ok(()), |record| write_record(folder, &record))
 }
