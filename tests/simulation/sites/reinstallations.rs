@@ -4,7 +4,7 @@ use std::process::Command;
 
 use landfall_vm::service::VmRole;
 
-use super::stories::A_WHILE;
+use super::stories::{A_WHILE, ONE_HOST, tell};
 use super::world::{INTERVAL, SITES, SiteShape, cap};
 use super::{History, live};
 use crate::disk::SimDisk;
@@ -56,8 +56,7 @@ impl History {
     async fn import(&mut self) {
         let printed = self.expect(AWAY, "storage import", 0).await;
         self.record(&printed);
-        self.pass(INTERVAL).await;
-        self.find_writes();
+        self.pause(&[0, 10]).await;
     }
 
     /// Starts the VMs whose failover was imported, if Home is down or they count as running at Away.
@@ -145,4 +144,49 @@ fn no_write_is_lost_when_the_replica_site_is_reinstalled() {
 #[test]
 fn none_is_lost_in_further_histories() {
     each_seed("sites::reinstallations::none_is_lost_in_further_histories", 24, |seed| history(seed + 2));
+}
+
+#[test]
+fn an_imported_failover_is_reported_until_site_failover_starts_its_vms() {
+    tell(2, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+            let failover = format!("site failover {} --yes", cap(HOME));
+            history.lose(HOME).await;
+            history.expect(AWAY, &format!("{failover} --force"), 0).await;
+            history.pass(A_WHILE).await;
+            // The host does not reboot, so the VMs have already started in this boot.
+            history.world.kill_agent(AWAY).await;
+            history.vms().for_each(|vm| history.hypervisors().destroy(AWAY, history.id(vm)));
+            history.reinstall_away(true).await;
+            if seed == 0 {
+                history.expect(AWAY, "storage import", 0).await;
+            } else {
+                history.pair_again().await;
+                let status = history.world.read(AWAY, "status").await;
+                assert_eq!(status["site"]["next"]["action"], "failover", "{status}");
+                assert!(status["doctor"].to_string().contains("failed_over_stopped"), "{status}");
+            }
+            history.expect(AWAY, &failover, 0).await;
+            assert!(history.vms().all(|vm| history.hypervisors().running(history.id(vm)).contains(&AWAY)));
+        })
+        .await
+    });
+}
+
+#[test]
+fn home_replicates_again_to_a_reinstalled_site_from_which_it_took_its_vms_back() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+            history.expect(HOME, &format!("site failover {} --yes", cap(HOME)), 0).await;
+            history.pass(A_WHILE).await;
+            history.lose(AWAY).await;
+            history.expect(HOME, &format!("site failover {} --yes --force", cap(AWAY)), 0).await;
+            history.reinstall_away(false).await;
+            history.pair_again().await;
+            history.expect(HOME, "site failback --yes", 0).await;
+            history.end().await;
+            assert!(history.vms().all(|vm| history.phases(vm, AWAY).contains(&"receiving")));
+        })
+        .await
+    });
 }

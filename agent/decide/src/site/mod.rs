@@ -3,6 +3,7 @@
 pub mod capacity;
 pub mod estimate;
 pub mod hook_scripts;
+mod imported;
 pub mod readiness;
 pub mod replacement;
 pub mod report;
@@ -10,7 +11,6 @@ pub mod restore_source;
 pub mod run;
 pub mod run_view;
 pub mod space_check;
-mod unpaired;
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, Finding};
@@ -123,8 +123,11 @@ fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<Site
 /// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
 pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
     let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
-    if !state.peers.contains(cap) && state.site.active().all(|(_, run)| run.peer != *cap) {
-        return unpaired::next_step(state, cap);
+    if state.site.active().all(|(_, run)| run.peer != *cap) {
+        let step = imported::next_step(state, cap);
+        if step.is_some() || !state.peers.contains(cap) {
+            return step;
+        }
     }
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
@@ -232,7 +235,7 @@ pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[Unprotec
         suggest_step(
             Need::Waiting,
             SiteAction::Failback,
-            format!("VMs of {home} are running here, but that site is not paired; {ways}"),
+            format!("VMs of {home} are at this site, but that site is not paired; {ways}"),
         )
     });
     peers

@@ -230,11 +230,12 @@ impl ReadinessInputs<'_> {
             names(is_refused),
             doctor,
         );
-        // An unreachable primary site is no obstacle, since that is when a takeover is needed.
+        // An unreachable or unpaired primary site is no obstacle, since that is when a takeover is needed.
         let is_broken = |vm: &VmStatus| {
-            vm.health_details
-                .iter()
-                .any(|detail| detail.severity == Health::Critical && detail.code != codes::PRIMARY_SILENT)
+            let critical = vm.health_details.iter().filter(|detail| detail.severity == Health::Critical);
+            critical
+                .map(|detail| detail.code.as_str())
+                .any(|code| ![codes::PRIMARY_SILENT, codes::PEER_REMOVED].contains(&code))
         };
         problems.add_for_vms(
             (Level::Critical, codes::VM_CRITICAL),

@@ -7,7 +7,7 @@ use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
-use landfall_store::internal::{is_barred_by_takeover, second_version, takeover_at_home};
+use landfall_store::internal::{awaits_start, is_barred_by_takeover, second_version, takeover_at_home};
 use landfall_store::state::VmRecord;
 
 use super::next_step::{describe_restart, lost_host_remedy};
@@ -98,6 +98,12 @@ fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &
             format!("landfall failover status {vm}"),
         );
         reasons.set_remedy(Some(restart));
+    }
+    if awaits_start(state, vm).is_some() {
+        let message = "the VM is off, because its failover was imported and nobody has started it since";
+        reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
+        let start = reasons.vm_command("start");
+        return reasons.set_remedy(Some(format!("if the VM runs at no other site, run `{start}`")));
     }
     let is_down = |run: &&RunFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,

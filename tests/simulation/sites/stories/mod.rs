@@ -29,14 +29,14 @@ use super::world::{SiteShape, cap};
 use crate::seeds::each_seed;
 
 const DB: usize = 0;
-const ONE_HOST: SiteShape = SiteShape { hosts: 1, shares_storage: false };
+pub(super) const ONE_HOST: SiteShape = SiteShape { hosts: 1, shares_storage: false };
 const SHARED: SiteShape = SiteShape { hosts: 3, shares_storage: true };
 const UNSHARED: SiteShape = SiteShape { hosts: 3, shares_storage: false };
 /// Enough for hosts to notice each other, and for a recovery point.
 pub(super) const A_WHILE: Duration = Duration::from_secs(30);
 
 /// Runs the story of the calling test, whose thread has its name.
-fn tell<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
+pub(super) fn tell<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
     each_seed(std::thread::current().name().unwrap(), seeds, story);
 }
 

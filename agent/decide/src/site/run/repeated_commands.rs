@@ -6,7 +6,7 @@ use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
+use landfall_store::internal::{choices_of, imported};
 
 use crate::codes;
 use crate::site::run_view::goal_noun;
@@ -167,6 +167,12 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
                     goal_noun(run.goal),
                     Utc(run.begun_at)
                 ))
+            }
+            _ if state.promotions.keys().any(|vm| imported(state, *vm).is_some()) => {
+                nothing_to_cancel("no site operation is under way, and an imported failover belongs to none".to_owned())
+                    .remedy(
+                        "to stop a VM and set its writes since the failover aside, run `landfall failover cancel VM`",
+                    )
             }
             _ => nothing_to_cancel("no site operation is under way, and there is no failover to cancel".to_owned())
                 .remedy("run `landfall site status` to see the next step"),

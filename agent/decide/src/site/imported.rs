@@ -1,4 +1,4 @@
-//! The next step for the home site of imported replicas, while it is not paired.
+//! The next step for the home site of imported replicas.
 
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStep};
@@ -8,10 +8,15 @@ use landfall_store::internal::awaits_start;
 
 use super::suggest_step;
 
-/// Returns the step for the unpaired site `cap`, unless all its VMs have been started here.
+/// Returns the step for the site `cap` if imported failovers wait for their start, or if it is not paired and none of
+/// its VMs is failed over.
 pub(super) fn next_step(state: &State, cap: &Fqdn) -> Option<SiteStep> {
     let vms = || state.replicas.values().filter(|replica| replica.primary == *cap).map(|replica| replica.vm.id);
     let is_waiting = vms().any(|vm| awaits_start(state, vm).is_some());
+    if state.peers.contains(cap) {
+        let sentence = format!("run `landfall site failover {cap}` to start the VMs whose failover was imported");
+        return suggest_step(Need::Due, SiteAction::Failover, sentence).filter(|_| is_waiting);
+    }
     if !is_waiting && vms().any(|vm| state.vm(vm).is_failed_over()) {
         return None;
     }
