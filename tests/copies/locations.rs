@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::pair::{in_sync, replicated};
-use crate::stage::{LONG, WORK, goes_on, replicas, workload};
+use crate::stage::{LONG, WORK, enable, goes_on, replicas, workload};
 
 /// Gives every data node the location `large`, and starts the site.
 fn start_with_large(r: &Cluster) {
@@ -100,4 +100,30 @@ fn an_occupied_destination_fails_the_move_until_it_is_cleared() {
     goes_on(node, WORK);
     fs::remove_file(other.join("notes")).unwrap();
     move_to(node, "large");
+}
+
+#[test]
+fn a_move_spares_an_image_that_a_vm_uses_and_a_later_replica_finds_the_moved_files() {
+    let r = replicas().node("r1").create();
+    start_with_large(&r);
+    let p = replicated(&r, 1);
+    let node = r.first();
+    let images = node.storage_path().join(folder_name()).join(format!("branch-{:032x}/images", 1));
+    fs::create_dir_all(&images).unwrap();
+    let rescue = VmFolder::new("rescue").disk("vda", 1 << 20, 1).create_in(&node.vm_path()).unwrap();
+    fs::rename(rescue.join("vda.raw"), images.join("vda.raw")).unwrap();
+    std::os::unix::fs::symlink(images.join("vda.raw"), rescue.join("vda.raw")).unwrap();
+    eventually(LONG, "the VM to be listed", || node.try_cli(["vm", "show", "rescue"]));
+    let failed = node.call(["vm", "move", WORK, "--storage", "large", "--wait", "--timeout", "2m"]);
+    assert!(failed.stderr.contains("the VM rescue uses the image"), "{failed:?}");
+    assert!(rescue.join("vda.raw").exists());
+
+    fs::remove_dir_all(rescue).unwrap();
+    eventually(LONG, "the VM to be gone", || node.try_cli(["vm", "show", "rescue"]).is_err());
+    move_to(node, "large");
+    p.first().cli(["vm", "disable", WORK]);
+    eventually(LONG, "the replica to end", || node.cli(["vm", "list"]) == serde_json::json!([]));
+    enable(p.first(), WORK);
+    goes_on(node, WORK);
+    assert_eq!(node.cli(["vm", "show", WORK])["storage"], "large");
 }

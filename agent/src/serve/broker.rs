@@ -15,6 +15,7 @@ use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::permit_for;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codes;
@@ -30,6 +31,7 @@ use crate::node::vm_service_wait::await_registered;
 use crate::node::{Node, member_view, peer_contact, peers, rpc, vm_locations};
 use crate::replica_host::imports;
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::transfer::relocation;
 
 /// The maximum age of the hosts' VM reports when placing a replica. All VMs of a site are placed within seconds.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
@@ -260,13 +262,14 @@ async fn ensure_not_running_here(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Re
 pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAnswer, Refusal> {
     Box::pin(imports::import_for(node, primary, place.vm.id, Some(&place))).await?;
     ensure_not_running_here(node, primary, &place.vm).await?;
+    Box::pin(relocation::forget_removed_location(node, primary, place.vm.id)).await?;
     let mut except: Option<MemberId> = None;
     let mut instead_of = place.instead_of;
     let mut unregistered: Vec<NodeName> = Vec::new();
     for attempt in 0..MAX_PLACE_ATTEMPTS {
         let term = node.owner.active_term().ok_or_else(no_quorum_error)?;
         let state = node.state();
-        let storage = state.permit(primary)?.storage;
+        let storage = permit_for(&state, primary, place.vm.id)?.storage;
         // This is also checked when the entry is applied, but a cluster with older members applies the older rule.
         state.refuse_other_primary(place.vm.id, primary)?;
         let existing = state.replicas.get(&place.vm.id);

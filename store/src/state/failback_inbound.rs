@@ -92,7 +92,8 @@ impl State {
         let primary = self.require_primary(spec.id)?;
         let entry = Entry { position: self.applied, at: UnixMillis(0) };
         let schedule = (primary.frequency, primary.recovery_points);
-        Ok(new_replica(entry, spec, primary.to.clone(), self.permit(&primary.to)?, schedule, host))
+        let permit = super::storage_moves::permit_for(self, &primary.to, spec.id)?;
+        Ok(new_replica(entry, spec, primary.to.clone(), permit, schedule, host))
     }
 
     /// Fails if a failback has left the disks of `vm` half written.

@@ -200,7 +200,7 @@ impl State {
         id: PromotionId,
         holder: MemberId,
     ) -> Result<(), Refusal> {
-        let permit = self.permit(from)?;
+        let permit = super::storage_moves::permit_for(self, from, vm)?;
         let primary = self.require_primary(vm)?.clone();
         self.save_send_options(&primary);
         self.save_home_adapters(&primary.vm);

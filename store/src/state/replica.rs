@@ -123,7 +123,7 @@ impl State {
         holder: MemberId,
         instead_of: Option<Epoch>,
     ) -> Answer {
-        let permit = self.permit(request.primary)?;
+        let permit = super::storage_moves::permit_for(self, request.primary, request.vm.id)?;
         check_vm(request.vm)?;
         check_points(request.recovery_points)?;
         let id = request.vm.id;

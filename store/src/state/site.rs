@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, Position, UnixMillis, VmId, VmName};
+use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, Position, StorageName, UnixMillis, VmId, VmName};
 use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, ReportedRestore, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
@@ -149,6 +149,8 @@ site_tables! {
     57, level 9: pub(super) rebuilds: Table<VmId, Rebuild>,
     /// The replicas that were imported from the storage of another installation.
     55, level 9: pub(super) imports: Table<VmId, Imported>,
+    /// The storage location to which each replica was last moved. The row outlasts the replica, as its files do.
+    58, level 9: pub(super) chosen_locations: Table<VmId, StorageName>,
 }
 
 /// The options of a primary that a replica record cannot store.

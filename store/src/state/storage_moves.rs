@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use landfall_proto::id::{MemberId, StorageName, VmId};
+use landfall_proto::id::{Fqdn, MemberId, StorageName, VmId};
 use landfall_proto::internal::StorageStep;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use crate::codes;
+use super::{Permit, State};
+use crate::{codes, limits};
 
 /// The characters that are kept of the reason for a failure: enough for two paths and a remedy.
 const REASON_CHARS_MAX: usize = 600;
@@ -50,8 +50,31 @@ pub fn storage_move(state: &State, vm: VmId) -> Option<&StorageMove> {
     state.site.storage_moves.get(&vm).filter(|_| state.replicas.contains(&vm))
 }
 
+/// Returns the permit of `primary` for a new replica of `vm`. It names the location of the VM's earlier replica, if that
+/// was moved, so that a failback or `vm enable` finds the files again.
+pub fn permit_for(state: &State, primary: &Fqdn, vm: VmId) -> Result<Permit, Refusal> {
+    let permit = state.permit(primary)?;
+    Ok(Permit { storage: state.site.chosen_locations.get(&vm).cloned().unwrap_or(permit.storage), ..permit })
+}
+
 impl State {
+    /// Remembers `storage` as the location of later replicas of `vm`, unless the table is full.
+    pub(super) fn choose_location(&mut self, vm: VmId, storage: StorageName) {
+        if self.site.chosen_locations.contains(&vm) || self.site.chosen_locations.len() < limits::REPLICAS {
+            self.site.chosen_locations.put(vm, storage);
+        }
+    }
+
     pub(super) fn apply_storage_step(&mut self, vm: VmId, step: &StorageStep) -> Result<(), Refusal> {
+        if matches!(step, StorageStep::Request(_)) && !self.replicas.contains(&vm) {
+            // The location of the earlier replica is no longer configured.
+            return self
+                .site
+                .chosen_locations
+                .take(&vm)
+                .map(drop)
+                .ok_or_else(|| Refusal::not_found("replica", &vm.to_string()));
+        }
         let replica = self.require_replica(vm)?;
         // A host may arrive just after its move was cancelled. The new row then sends it back.
         let mut row = self.site.storage_moves.get(&vm).cloned().unwrap_or_else(|| StorageMove {
@@ -82,8 +105,9 @@ impl State {
             return Ok(());
         }
         self.site.storage_moves.take(&vm);
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.storage = row.to;
+        if let Some(replica) = self.replicas.edit(&vm).filter(|replica| replica.storage != row.to) {
+            replica.storage = row.to.clone();
+            self.choose_location(vm, row.to);
         }
         Ok(())
     }
@@ -133,6 +157,21 @@ mod tests {
         assert_eq!(apply(&mut bench, StorageStep::Arrived(r2, name("large"))), ("default".into(), true));
         bench.copied(1, r3);
         assert_eq!(apply(&mut bench, StorageStep::Arrived(r3, name("large"))), ("large".into(), false));
+    }
+
+    #[test]
+    fn a_later_replica_of_the_vm_gets_the_location_of_the_move_until_that_is_withdrawn() {
+        let (mut bench, [r1, r2, _]) = moving();
+        apply(&mut bench, StorageStep::Arrived(r1, name("large")));
+        apply(&mut bench, StorageStep::Arrived(r2, name("large")));
+        let remove = Command::RemoveReplica { vm: vm(1).id, primary: None };
+        bench.ok(remove.clone());
+        bench.acknowledged(1, r1, &[]);
+        assert_eq!(bench.replica(1).storage.as_str(), "large");
+        bench.ok(remove);
+        bench.ok(StorageStep::Request(name("default")).command(vm(1).id));
+        bench.acknowledged(1, r1, &[]);
+        assert_eq!(bench.replica(1).storage.as_str(), "default");
     }
 
     #[test]

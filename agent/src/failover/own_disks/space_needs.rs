@@ -11,6 +11,7 @@ use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, room};
 use landfall_store::State;
+use landfall_store::internal::permit_for;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 
@@ -184,7 +185,7 @@ impl OwnImages {
 
     /// Returns the folder that would store the replica of `vm` if the site `primary` replicated it here.
     fn replica_folder_for(&self, state: &State, vm: VmId, primary: &Fqdn) -> Option<PathBuf> {
-        self.replicas.folder(&state.permit(primary).ok()?.storage, vm).ok()
+        self.replicas.folder(&permit_for(state, primary, vm).ok()?.storage, vm).ok()
     }
 
     fn space_for_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {

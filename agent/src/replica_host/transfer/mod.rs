@@ -10,7 +10,7 @@
 
 mod destination;
 pub(crate) mod former_points;
-mod relocation;
+pub(crate) mod relocation;
 mod source;
 
 use std::collections::BTreeMap;

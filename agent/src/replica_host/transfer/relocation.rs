@@ -8,16 +8,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::id::{StorageName, VmId};
+use landfall_proto::id::{Fqdn, StorageName, VmId};
 use landfall_proto::internal::StorageStep;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::evidence;
 use landfall_replica::folder::Import;
 use landfall_replica::image::durable;
 use landfall_replica::image::room::{self, Reservation};
-use landfall_replica::internal::{Relocation, RelocationStep, clean_up, has_arrived};
+use landfall_replica::internal::{Relocation, RelocationStep, VmFolder, clean_up, has_arrived};
 use landfall_store::State;
-use landfall_store::internal::storage_move;
+use landfall_store::internal::{permit_for, storage_move};
 use tokio::time::{Instant, sleep};
 
 use super::IO_TIMEOUT;
@@ -25,6 +26,7 @@ use crate::codes;
 use crate::decide::replica_host::reserve::reserve_bytes;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::{Node, member_view};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::stored::size_of;
 
@@ -112,6 +114,22 @@ async fn commit(replicas: &Replicas, vm: VmId, step: StorageStep) -> Result<(), 
     proposer.wait_applied(position, Instant::now() + IO_TIMEOUT).await.map(drop)
 }
 
+/// Makes the next replica of `vm` from `primary` use that site's location, if no host has the location of the VM's earlier
+/// replica any more.
+pub(crate) async fn forget_removed_location(node: &Node, primary: &Fqdn, vm: VmId) -> Result<(), Refusal> {
+    let state = node.state();
+    let (usual, earlier) = (state.permit(primary)?.storage, permit_for(&state, primary, vm)?.storage);
+    // A host that reports no location is down or starting.
+    let hosts = member_view::placement_candidates(node, vm).into_iter();
+    let locations: Vec<StorageName> = hosts.flat_map(|host| host.locations).map(|location| location.name).collect();
+    let is_removed = !locations.is_empty() && !locations.contains(&earlier);
+    if is_removed && earlier != usual && !state.replicas.contains(&vm) {
+        let (_, position) = node.proposer.commit(StorageStep::Request(usual).command(vm)).await?;
+        node.proposer.wait_applied(position, Instant::now() + IO_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
 /// Commits the new location of each replica that has switched, and then deletes its old files.
 async fn commit_locations(replicas: &Replicas) -> Result<(), Refusal> {
     let node = replicas.node();
@@ -192,6 +210,7 @@ async fn copy_and_switch(replicas: &Replicas, replica: &Replica, to: &StorageNam
     remove_leftovers(replicas, vm).await?;
     let shared = replicas.store(replica).await?;
     let mut space = Space::reserve(replicas, replicas.folder(&replica.storage, vm)?, &folder).await?;
+    refuse_used_files(replicas, replica).await?;
     let mut store = shared.lock_owned().await;
     let mut relocation = blocking(move || Relocation::begin(&mut store, &folder)).await?;
     for _ in 0..PASSES_MAX {
@@ -221,32 +240,48 @@ async fn end_pass(
     let vm = replica.vm.id;
     while may_copy(replicas, vm, to) {
         let mut store = replicas.store(replica).await?.lock_owned().await;
-        let replicas = replicas.clone();
-        let replica = replica.clone();
-        let to = to.clone();
-        let (remaining, step) = blocking(move || {
+        let (this, target) = (replicas.clone(), to.clone());
+        let step;
+        (relocation, store, step) = blocking(move || {
             // Check again under the lock: a failover that is committed later finds the store in its new folder.
-            let is_idle = may_copy(&replicas, vm, &to) && !replicas.has_readers(vm);
+            let is_idle = may_copy(&this, vm, &target) && !this.has_readers(vm);
             let step = if is_idle { relocation.next_step(&store)? } else { RelocationStep::Wait };
-            match step {
-                RelocationStep::Wait => {}
-                RelocationStep::NextPass => relocation.next_pass(&mut store)?,
-                RelocationStep::Switch => {
-                    relocation.switch(&mut store)?;
-                    replicas.record_switch(&replica, to, &mut store);
-                    return Ok((None, step));
-                }
+            if step == RelocationStep::NextPass {
+                relocation.next_pass(&mut store)?;
             }
-            Ok((Some(relocation), step))
+            Ok((relocation, store, step))
         })
         .await?;
-        match remaining {
-            Some(waiting) if step == RelocationStep::Wait => relocation = waiting,
-            next => return Ok(next),
+        match step {
+            RelocationStep::Wait => drop(store),
+            RelocationStep::NextPass => return Ok(Some(relocation)),
+            RelocationStep::Switch => {
+                refuse_used_files(replicas, replica).await?;
+                let (this, replica, to) = (replicas.clone(), replica.clone(), to.clone());
+                return blocking(move || {
+                    if may_copy(&this, vm, &to) && !this.has_readers(vm) {
+                        relocation.switch(&mut store)?;
+                        this.record_switch(&replica, to, &mut store);
+                    }
+                    Ok(None)
+                })
+                .await;
+            }
         }
         sleep(IDLE_POLL_INTERVAL).await;
     }
     Ok(None)
+}
+
+/// Fails if a VM on this host uses a file of `replica`, such as the image of a branch. The move would delete it (R15).
+async fn refuse_used_files(replicas: &Replicas, replica: &Replica) -> Result<(), Refusal> {
+    let folder = replicas.folder(&replica.storage, replica.vm.id)?;
+    let mut found = blocking(move || VmFolder::find(&folder)).await?;
+    found.retain(|folder| !folder.is_replaced);
+    replicas.discarded_folders(replica.vm.id, found).await.map(drop).map_err(|why| match why.code.as_str() {
+        evidence::IN_USE => why.remedy("undefine that VM, or give it a copy of the image"),
+        _ => why,
+    })
 }
 
 /// The disk space for a move at its destination.

@@ -10,7 +10,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{refuse_takeover, second_version};
+use landfall_store::internal::{permit_for, refuse_takeover, second_version};
 use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;
@@ -133,7 +133,7 @@ async fn reverse_into_empty_replica(
     }
     let disks = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks);
     let request = PlacementRequest {
-        storage: state.permit(from)?.storage,
+        storage: permit_for(&state, from, vm)?.storage,
         largest_disk: placement::largest_disk(disks.clone()),
         bytes: disks.fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
         // Only the site that runs the VM knows the allocated size of its thin disks.

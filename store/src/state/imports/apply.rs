@@ -76,6 +76,7 @@ impl State {
         replica.acknowledged = true;
         replica.in_sync.insert(*host);
         self.replicas.put(vm, replica);
+        self.choose_location(vm, import.storage.clone());
         self.import_start(vm, &record.start)?;
         self.import_points(entry, *host, &record.vm, &record.points);
         self.import_lineage(vm, &record.home, &record.lineage)?;
