@@ -178,7 +178,7 @@ fn a_node_leaves_with_everything_moved_away_and_may_join_again() {
 
     let refused = p.first().try_cli(["cluster", "leave"]).unwrap_err();
     assert_eq!((refused.exit, refused.code.as_str()), (3, "last_node"), "{refused}");
-    assert!(refused.remedy.unwrap().contains("data_dir"));
+    assert!(refused.remedy.unwrap().contains("landfall cluster reset"));
     let lost = r.nodes().iter().find(|node| node.name() != stays.name()).unwrap();
     lost.lose();
     eventually(SOON, "the death to be noticed", || state(stays, lost.name()) != "up");

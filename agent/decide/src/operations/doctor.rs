@@ -187,7 +187,7 @@ fn check_node(node: &NodeFact, findings: &mut Findings) {
                 format_size(*free),
                 format_size(*promised)
             );
-            let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST`";
+            let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST` or --storage NAME";
             findings.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
         } else if u128::from(spare_bytes) < headroom {
             let message = format!(
@@ -195,8 +195,7 @@ fn check_node(node: &NodeFact, findings: &mut Findings) {
                 format_size(spare_bytes),
                 format_size(*replica_bytes)
             );
-            let remedy =
-                "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST`";
+            let remedy = "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST` or --storage NAME";
             findings.add(Level::Warning, codes::STORAGE_LOW, &about, message, remedy);
         }
     }

@@ -35,7 +35,8 @@ pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
     let power_off = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
     format!(
-        "if the storage of {host} is not mounted, mount it; if the storage is lost, {power_off}{}",
+        "if the storage of {host} is not mounted, mount it, and if another disk was mounted over it, unmount that; if \
+         the storage is lost, {power_off}{}",
         newest_data_remedy(state, vm)
     )
 }

@@ -17,7 +17,7 @@ use landfall_store::internal::is_live;
 use landfall_vm::service::VmRole;
 
 use crate::decide::operations::leftover_findings::{Leftover, LeftoverKind};
-use crate::decide::replica_host::folder_origin::{has_trace, standing};
+use crate::decide::replica_host::folder_origin::{has_trace, is_own, standing};
 use crate::decide::replica_host::leftover::FileStatus;
 use crate::node::blocking::blocking;
 use crate::node::{Node, rpc};
@@ -97,7 +97,10 @@ pub(crate) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Left
         let has_points = folder.manifest.as_ref().is_some_and(|manifest| manifest.newest().is_some());
         let is_unknown = folder.record.is_none() && has_points && !has_trace(&state, vm);
         let is_current = standing(&state, node.me, vm, folder.record.as_ref()) == Standing::Current;
-        let is_ordinary_vm = node.vms.vm(vm).is_some_and(|report| report.role == VmRole::Primary);
+        // An adopted VM keeps the role of a failover for a moment.
+        let is_adopted =
+            folder.record.as_ref().is_some_and(|record| is_own(&state, record)) && !state.replicas.contains(&vm);
+        let is_ordinary_vm = node.vms.vm(vm).is_some_and(|report| report.role == VmRole::Primary || is_adopted);
         let kind = match folder.is_foreign(&state) || is_unknown {
             true if is_live(&state, vm) => LeftoverKind::Duplicate,
             // The VM may run from the images in the folder.

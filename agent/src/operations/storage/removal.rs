@@ -28,8 +28,8 @@ use crate::vms::context::AgentContext;
 use crate::vms::status::census::collect_inventory;
 
 /// The remedy for files that a VM uses.
-const DETACH_REMEDY: &str = "undefine that VM, or move its disks with `virsh blockcopy VM DISK FILE \
-     --pivot`, then repeat the command";
+const DETACH_REMEDY: &str = "undefine that VM, or shut it down and point its definition to copies of its disks \
+     and UEFI variables, then repeat the command";
 
 /// The folders of one VM that have passed all checks.
 struct Removal {

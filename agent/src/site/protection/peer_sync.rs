@@ -139,7 +139,10 @@ async fn sync_peers(context: &AgentContext, sync: &mut SyncState) {
     let node = &context.node;
     sent.extend(std::iter::from_fn(|| tasks.try_join_next()?.ok()));
     let state = node.state();
-    let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < minutes(node, 1) && count == state.primaries.len());
+    // The replica site advises failing a deleted VM over until it learns of a namesake.
+    let has_deleted_vm = state.primaries.keys().any(|vm| state.may_be_gone(*vm));
+    let max_age = if has_deleted_vm { minutes(node, 1) / 12 } else { minutes(node, 1) };
+    let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < max_age && count == state.primaries.len());
     if !is_fresh {
         if !state.primaries.is_empty() || state.peers.keys().any(|peer| has_forgotten_replicas(&state, peer)) {
             *unprotected = count_unprotected(node).await;
