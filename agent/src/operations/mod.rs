@@ -256,7 +256,7 @@ impl Operations for Agent {
 
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
         let context = self.context()?;
-        match relationships::enable(&context, &vm, request).await {
+        match Box::pin(relationships::enable(&context, &vm, request)).await {
             Err(refusal) => Err(port_check::with_health_remedy(&context, &vm, refusal).await),
             enabled => enabled,
         }
@@ -303,7 +303,7 @@ impl Operations for Agent {
     }
 
     async fn vm_set(&self, vm: VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
-        options::set_options(&self.context()?, &vm, request).await
+        Box::pin(options::set_options(&self.context()?, &vm, request)).await
     }
 
     async fn vm_resync(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
@@ -311,7 +311,7 @@ impl Operations for Agent {
     }
 
     async fn vm_reset_statistics(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {
-        replication_control::reset_statistics(&self.context()?, &vm).await
+        Box::pin(replication_control::reset_statistics(&self.context()?, &vm)).await
     }
 
     async fn vm_seed(&self, vm: VmSelector, request: SeedRequest) -> Result<Seeded, Refusal> {

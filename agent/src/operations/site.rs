@@ -219,7 +219,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_select_disks(&self, vm: VmSelector, request: DiskSelection) -> Result<VmDetail, Refusal> {
-        options::select_disks(&self.context()?, &vm, request).await
+        Box::pin(options::select_disks(&self.context()?, &vm, request)).await
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {

@@ -105,14 +105,20 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Activity(_, vm, failover) => {
             MemberAnswer::Activity(Form, versions::recording::local_activity(context, vm, failover).await)
         }
-        MemberRequest::Folders(_, first, last) => {
-            MemberAnswer::Folders(Form, context.replicas.find_folders(first..=last).await?)
-        }
-        MemberRequest::Import(_, request) => {
-            MemberAnswer::Imported(Form, Box::pin(context.replicas.import_folder(*request)).await?)
-        }
-        _ => return Err(unsupported_error()),
+        other => Box::pin(handle_import(context, other)).await?,
     }))
+}
+
+/// Handles the requests of `storage import`, and rejects all others.
+async fn handle_import(context: &AgentContext, request: MemberRequest) -> Result<MemberAnswer, Refusal> {
+    let replicas = &context.replicas;
+    match request {
+        MemberRequest::Folders(_, first, last) => {
+            Ok(MemberAnswer::Folders(Form, replicas.find_folders(first..=last).await?))
+        }
+        MemberRequest::Import(_, request) => Ok(MemberAnswer::Imported(Form, replicas.import_folder(*request).await?)),
+        _ => Err(unsupported_error()),
+    }
 }
 
 async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<MemberAnswer, Refusal> {

@@ -246,9 +246,7 @@ impl State {
                 self.record_arrival(entry, (*vm, *epoch), *point, *keep, drop)?;
             }
             SiteChange::ExcludedAgain(_, vm, id, disks) => self.record_excluded_again(*vm, *id, disks),
-            SiteChange::Dated(_, holder, datings) => {
-                datings.iter().for_each(|dating| self.record_point_dates(*holder, dating))
-            }
+            SiteChange::Dated(_, holder, all) => all.iter().for_each(|dating| self.record_point_dates(*holder, dating)),
             SiteChange::History(_, vm, step) => return self.apply_history_step(entry, *vm, step),
             SiteChange::GoBack(_, run, vm, progress, rewind) => {
                 self.rewind_in_run(entry, *run, *vm, progress, rewind)?

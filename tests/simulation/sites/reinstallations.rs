@@ -162,6 +162,9 @@ fn an_imported_failover_is_reported_until_site_failover_starts_its_vms() {
                 history.expect(AWAY, "storage import", 0).await;
             } else {
                 history.pair_again().await;
+                // A VM that Home has autostarted would be left out.
+                history.vms().for_each(|vm| history.hypervisors().destroy(HOME, history.id(vm)));
+                history.pass(INTERVAL).await;
                 let status = history.world.read(AWAY, "status").await;
                 assert_eq!(status["site"]["next"]["action"], "failover", "{status}");
                 assert!(status["doctor"].to_string().contains("failed_over_stopped"), "{status}");

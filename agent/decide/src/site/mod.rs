@@ -122,13 +122,15 @@ fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<Site
 
 /// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
 pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
-    let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
-    if state.site.active().all(|(_, run)| run.peer != *cap) {
-        let step = imported::next_step(state, cap);
-        if step.is_some() || !state.peers.contains(cap) {
-            return step;
-        }
+    let is_idle = state.site.active().all(|(_, run)| run.peer != peer.cap);
+    match is_idle.then(|| imported::next_step(state, &peer.cap)) {
+        Some(step) if step.is_some() || !state.peers.contains(&peer.cap) => step,
+        _ => usual_step(state, peer, is_refusing),
     }
+}
+
+fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
+    let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
     let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));

@@ -74,7 +74,7 @@ pub async fn run_action(
     }
     // Compare first, because the verdict can block a reversal.
     let versions = Box::pin(super::split_brain::describe_versions(context, id, &request)).await;
-    let mut prepared = prepare(context, id, &request).await;
+    let mut prepared = Box::pin(prepare(context, id, &request)).await;
     prepared.plan.warnings.extend(versions);
     prepared.blockers.extend(Box::pin(planned::check_target_host(context, &request, &mut prepared.plan)).await);
     if let Some(branch) = &branch {

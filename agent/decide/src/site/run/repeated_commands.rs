@@ -168,7 +168,7 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
                     Utc(run.begun_at)
                 ))
             }
-            _ if state.promotions.keys().any(|vm| imported(state, *vm).is_some()) => {
+            _ if state.failovers().any(|vm| vm.is_failed_over() && imported(state, vm.id).is_some()) => {
                 nothing_to_cancel("no site operation is under way, and an imported failover belongs to none".to_owned())
                     .remedy(
                         "to stop a VM and set its writes since the failover aside, run `landfall failover cancel VM`",

@@ -124,7 +124,11 @@ async fn update_records(replicas: &Replicas, worker: &mut WorkerState) {
     if is_check_due || has_lost_one {
         replicas.records.0.lock().retain(|vm, _| hosted.contains(vm));
         let this = replicas.clone();
-        drop(blocking(move || Ok(this.mark_stale_folders())).await);
+        let marking = blocking(move || {
+            this.mark_stale_folders();
+            Ok(())
+        });
+        drop(marking.await);
         worker.checked_at = Some(Instant::now());
     }
     worker.written_for = is_complete.then_some(state);
