@@ -5,6 +5,7 @@
 
 mod codes;
 mod imports;
+mod metrics;
 mod pages;
 mod rules;
 mod tree;
