@@ -5,6 +5,7 @@
 
 mod codes;
 mod imports;
+mod limits;
 mod metrics;
 mod pages;
 mod rules;
