@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -19,6 +19,7 @@ use tokio::net::TcpListener;
 
 use crate::client::Client;
 use crate::codes;
+use crate::server::request::read_proxied_body;
 use crate::server::response::ErrorResponse;
 
 const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
@@ -77,7 +78,7 @@ async fn handle_request(
     method: Method,
     uri: Uri,
     headers: HeaderMap,
-    body: Bytes,
+    body: Body,
 ) -> Result<Response, ErrorResponse> {
     let (agent, token) = &*state;
     let header_value = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -105,6 +106,8 @@ async fn handle_request(
     {
         return Err(forbidden_error("the page's token is missing or no longer valid"));
     }
+    // Only now wait for the body, so that a client without the token cannot occupy a connection with it.
+    let body = read_proxied_body(body).await?;
     let (response, connection) =
         agent.open(method, uri.path_and_query().map_or("/", |path| path.as_str()), body).await?;
     Ok(response.map(|body| {
@@ -114,4 +117,53 @@ async fn handle_request(
             frame
         }))
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    /// Sends the unfinished request that `request` builds from the token. Returns all that arrives until the server
+    /// closes the connection.
+    async fn answer_to(request: impl FnOnce(&str) -> String) -> String {
+        let folder = tempfile::tempdir().unwrap();
+        let page = Page::open(Client::new(folder.path().join("agent.sock")), 0).await.unwrap();
+        let request = request(page.address.split_once("#token=").unwrap().1);
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, page.port)).await.unwrap();
+        let server = tokio::spawn(page.serve());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        let closed = tokio::time::timeout(Duration::from_secs(25), stream.read_to_string(&mut answer)).await;
+        server.abort();
+        closed.expect("the server closes the connection").unwrap();
+        answer
+    }
+
+    fn post_without_body(host: &str, token: &str) -> String {
+        format!(
+            "POST /v1/cluster HTTP/1.1\r\nHost: {host}:1\r\nAuthorization: Bearer {token}\r\nContent-Length: 10\r\n\r\n"
+        )
+    }
+
+    #[tokio::test]
+    async fn a_wrong_host_or_token_is_refused_before_the_body_arrives() {
+        let wrong_token = answer_to(|_| post_without_body("localhost", "0")).await;
+        assert!(wrong_token.starts_with("HTTP/1.1 403"), "{wrong_token}");
+        let wrong_host = answer_to(|token| post_without_body("other.test", token)).await;
+        assert!(wrong_host.starts_with("HTTP/1.1 403"), "{wrong_host}");
+    }
+
+    #[tokio::test]
+    async fn unfinished_headers_and_bodies_time_out() {
+        let (_, answer) = tokio::join!(
+            answer_to(|_| "GET / HTTP/1.1\r\n".to_owned()),
+            answer_to(|token| post_without_body("localhost", token))
+        );
+        assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
@@ -144,6 +144,17 @@ impl FromQuery for EventQuery {
 }
 
 async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, ErrorResponse> {
+    let bytes = read_body(body, max).await?;
+    parse_json(if bytes.is_empty() { b"{}" } else { &bytes })
+}
+
+/// Reads the body of a request that is passed on to the agent, which applies the size limit of its route.
+pub(crate) async fn read_proxied_body(body: Body) -> Result<Bytes, ErrorResponse> {
+    read_body(body, REPORT_MAX).await
+}
+
+/// Reads a body of at most `max` bytes within [`BODY_TIMEOUT`].
+async fn read_body(body: Body, max: usize) -> Result<Bytes, ErrorResponse> {
     let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await;
     let bytes = match collected {
         Err(_) => {
@@ -166,7 +177,7 @@ async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, ErrorRes
         }
         Ok(Ok(collected)) => collected.to_bytes(),
     };
-    parse_json(if bytes.is_empty() { b"{}" } else { &bytes })
+    Ok(bytes)
 }
 
 /// Deserializes `text` as JSON, rejecting trailing data.

@@ -1,6 +1,7 @@
 //! An HTTP server over TCP with a connection limit, used for the metrics and for `landfall web`.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::Router;
 use hyper::server::conn::http1;
@@ -9,10 +10,13 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::limits::{ACCEPT_RETRY_DELAY, HEAD_MAX, HEAD_TIMEOUT};
+use super::limits::{ACCEPT_RETRY_DELAY, HEAD_MAX};
 
 /// The maximum number of concurrent connections, beyond which clients wait. A browser opens six.
 const CONNECTIONS_MAX: usize = 32;
+
+/// The timeout for receiving a request's headers. It is short, because anyone can occupy a connection for that long.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves `router` until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, router: Router) -> Infallible {
