@@ -14,6 +14,7 @@ mod handshakes;
 mod process;
 mod streams;
 mod twin;
+mod unauthorized;
 
 use std::time::Duration;
 
