@@ -241,6 +241,9 @@ fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result
             proofs.retain(|(vm, proven)| state.vm(*vm).peer() == Some(from) && site.proven.get(vm) != Some(proven));
             (!proofs.is_empty()).then(|| SiteChange::Proofs(from.clone(), proofs))
         }
+        // No replica limits these two reports, so pairing alone would let a site commit them without end. An error
+        // would hold up the site's other reports.
+        SiteRequest::Unprotected(_) | SiteRequest::Unexempt(..) if state.permit(from).is_err() => None,
         SiteRequest::Unprotected(names) => {
             let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
             is_new.then(|| SiteChange::Unprotected(from.clone(), names))
