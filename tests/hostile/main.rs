@@ -13,6 +13,7 @@ mod gossip;
 mod handshakes;
 mod process;
 mod streams;
+mod text;
 mod twin;
 mod unauthorized;
 
