@@ -48,7 +48,8 @@ impl Close {
     pub fn of(error: &quinn::ConnectionError) -> Option<(Self, String)> {
         let quinn::ConnectionError::ApplicationClosed(close) = error else { return None };
         let code = Self::ALL.into_iter().find(|code| code.code() == close.error_code)?;
-        Some((code, String::from_utf8_lossy(&close.reason[..close.reason.len().min(REASON_MAX)]).into_owned()))
+        let reason = String::from_utf8_lossy(&close.reason[..close.reason.len().min(REASON_MAX)]).into_owned();
+        Some((code, crate::received_text::Text::cleaned(reason)))
     }
 
     /// Returns the name of the rejected item, for an error's `field`, or `None` if nothing was rejected.

@@ -31,6 +31,7 @@ pub mod machine;
 pub mod message;
 pub mod model;
 pub mod planted;
+mod received_text;
 pub mod redirects;
 pub mod refusal;
 mod replica_record;

@@ -48,12 +48,16 @@ pub struct Refusal {
     /// The category, which determines the exit code.
     pub class: Class,
     /// A stable, machine-readable code, such as `stale_epoch`.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub code: String,
     /// A human-readable description that includes the offending value.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub message: String,
     /// The offending field, as the user wrote it.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub field: Option<String>,
     /// The suggested fix.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub remedy: Option<String>,
 }
 

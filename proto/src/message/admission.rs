@@ -15,6 +15,7 @@ pub struct Verdict {
     /// The reason that the VM cannot start.
     pub obstacle: Option<Refusal>,
     /// The reason that the result is not available yet.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub pending: Option<String>,
     /// Resources that the VM needs and the host lacks. Only an unplanned failover starts the VM without them.
     pub missing: Vec<Note>,
@@ -78,5 +79,6 @@ pub struct Admission {
     /// Why the assessment is not complete, so the VM must not be stopped yet.
     pub pending: Option<Refusal>,
     /// Warnings to show to the operator beforehand.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub warnings: Vec<String>,
 }

@@ -119,5 +119,6 @@ pub struct PassedOver {
     /// The node.
     pub node: NodeName,
     /// The reason, or `not drawn` if the node was eligible but lost the random choice.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub reason: String,
 }

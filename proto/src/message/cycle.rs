@@ -19,8 +19,10 @@ pub struct InFlight {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
     /// The cause, as a stable code.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub code: String,
     /// The cause, as a human-readable message.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub message: String,
     /// The start time, by the sender's wall clock.
     pub at: UnixMillis,

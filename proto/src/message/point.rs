@@ -90,8 +90,10 @@ pub struct ProofFigures {
     /// When the point was found intact.
     pub verified_at: Option<UnixMillis>,
     /// A description of damage that remains.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub damage: Option<String>,
     /// A description of repaired damage, and of the copies used.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub repaired: Option<String>,
     /// Whether another program has changed the point's files, so no VM should start from it before verification.
     pub touched: Since<4, bool>,

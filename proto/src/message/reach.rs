@@ -11,6 +11,7 @@ pub struct Reach {
     /// The path MTU, if the connection succeeded.
     pub mtu: Option<u16>,
     /// The error, if the connection failed.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub fault: Option<String>,
     /// How the connection was made.
     pub route: Since<4, Route>,

@@ -20,6 +20,7 @@ pub struct ReadingFigures {
     /// The last times that the guest was asked to freeze its file systems, oldest first.
     pub guest_freezes: Vec<GuestFreeze>,
     /// Why there has been no application-consistent point for twice the interval at which such points are due.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub application_overdue: Option<String>,
     /// Why a newly added disk is not replicated.
     pub left_out: Option<Refusal>,
@@ -63,6 +64,7 @@ pub struct GuestFreeze {
     /// The time from the request until the file systems were thawed.
     pub micros: u64,
     /// Why the point is only crash-consistent.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub failure: Option<String>,
 }
 
@@ -72,10 +74,13 @@ pub struct Note {
     /// The VM, or [`Note::HOST`].
     pub vm: VmId,
     /// A stable, machine-readable code.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub code: String,
     /// A human-readable description.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub message: String,
     /// The suggested fix.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub remedy: String,
 }
 

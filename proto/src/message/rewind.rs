@@ -74,7 +74,7 @@ pub enum RewindAnswer {
     /// The response to `Label` and `Disks`.
     Done,
     /// The response to `Plan`, as human-readable messages.
-    Notes(Vec<String>),
+    Notes(#[serde(deserialize_with = "crate::received_text::clean")] Vec<String>),
     /// The response to `SameDisks`, with the root hash of the newest point.
     SameDisks(Form<6>, Root, Vec<SameDisk>),
     /// The response to `Holds`, oldest first.

@@ -35,6 +35,7 @@ pub struct RoomNeed {
     /// An ID of the file system, unique on the node.
     pub file_system: u64,
     /// A folder on the file system.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub folder: String,
     /// The usable free space.
     pub available_bytes: u64,

@@ -94,8 +94,10 @@ pub struct RunPlan {
     /// The run.
     pub run: SiteRun,
     /// Notes on VMs that get special treatment.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub notes: Vec<(VmId, String)>,
     /// Warnings about the run.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub warnings: Vec<String>,
     /// The problems that prevent the run from starting.
     pub blockers: Vec<Refusal>,

@@ -35,8 +35,10 @@ pub struct HolderFigures {
     /// The traffic received since the agent started. Zeroes count as content.
     pub received: Traffic,
     /// Why nothing can be received just now, or why the replica cannot run here.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub fault: Option<String>,
     /// A description of unrepaired damage: the point, disk and byte range.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub damage: Option<String>,
     /// The saved branches that are stored next to the replica.
     pub branches: Vec<PromotionId>,
@@ -48,6 +50,7 @@ pub struct SenderFigures {
     /// The sender's epoch.
     pub epoch: SenderEpoch,
     /// The current activity: `waiting`, `comparing`, `sending`, `retrying` or `stopped`.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub activity: String,
     /// The point acknowledged last.
     pub acknowledged: Option<Point>,
@@ -59,10 +62,12 @@ pub struct SenderFigures {
     /// Cycles that were late.
     pub missed_cycles: u64,
     /// How the last point-in-time view was captured: `cloned` or `stopped`.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub freeze: Option<String>,
     /// How long the VM was paused for the last capture, in microseconds.
     pub frozen_micros: u64,
     /// Where the last changes came from: `index`, `compare`, `initial`.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub source: Option<String>,
     /// The current error, if any.
     pub fault: Option<Refusal>,

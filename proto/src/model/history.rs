@@ -181,6 +181,7 @@ pub struct Label {
     /// The point.
     pub point: PointName,
     /// The operator's description, for display only.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub text: String,
     /// The expiry time.
     pub until: UnixMillis,

@@ -136,10 +136,12 @@ pub struct Progress {
     /// When the VM was first seen running.
     pub started_at: Option<UnixMillis>,
     /// When the guest responded, and to which probe.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub proof: Option<(UnixMillis, String)>,
     /// When the point was verified, and the duration in milliseconds.
     pub verified: Option<(UnixMillis, u64)>,
     /// A warning about a VM that has nevertheless reached the goal.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub note: Option<String>,
     /// The branch that preserves the writes of the VM's old copy.
     pub branch: Option<PromotionId>,
@@ -214,6 +216,7 @@ pub struct SiteRun {
     /// Whether the VMs start at this site.
     pub arrives: bool,
     /// Who started the run.
+    #[serde(deserialize_with = "crate::received_text::clean")]
     pub by: String,
     /// The operator's options.
     pub options: RunOptions,
@@ -228,6 +231,7 @@ pub struct SiteRun {
     /// The run's VMs, in boot order.
     pub vms: Vec<RunVm>,
     /// The findings of `doctor` after the run, each as name and message.
+    #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub findings: Option<Vec<(String, String)>>,
 }
 
