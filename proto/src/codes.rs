@@ -25,15 +25,21 @@ pub struct Declared {
 }
 
 /// Declares a constant for each code, and a `DECLARED` list of all codes.
+///
+/// A variant of `internal::Alert` after the description makes the code alert even as a warning.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! declare_codes {
-    ($($name:ident = $word:literal, $course:ident, $meaning:literal;)*) => {
+    ($($name:ident = $word:literal, $course:ident, $meaning:literal $(, $alert:ident)?;)*) => {
         $(#[doc = $meaning] pub const $name: &str = $word;)*
 
         /// The codes that this crate declares.
         pub const DECLARED: &[$crate::codes::Declared] =
             &[$($crate::codes::Declared { word: $word, course: $crate::codes::Course::$course, meaning: $meaning }),*];
+
+        /// The codes of this crate that alert even as warnings.
+        #[doc(hidden)]
+        pub const ALERTS: &[(&str, $crate::internal::Alert)] = &[$($(($word, $crate::internal::Alert::$alert),)?)*];
     };
 }
 
@@ -63,9 +69,9 @@ declare_codes! {
     EXTENTS_MISSING = "extents_missing", Stays, "A change set ended too early.";
     FAILED_OVER = "failed_over", Stays, "The VM is failed over.";
     GUEST_AGENT_LOST = "guest_agent_lost", Stays, "libvirt did not notice that the guest agent started.";
-    GUEST_FROZEN = "guest_frozen", Stays, "The guest's file systems may still be frozen.";
+    GUEST_FROZEN = "guest_frozen", Stays, "The guest's file systems may still be frozen.", Alerts;
     HANDSHAKE_FAILED = "handshake_failed", Stays, "A TLS handshake failed.";
-    IMAGE_HALF_WRITTEN = "image_half_written", Stays, "A failback or a restore started writing an image and has not finished.";
+    IMAGE_HALF_WRITTEN = "image_half_written", Stays, "A failback or a restore started writing an image and has not finished.", Alerts;
     IMAGE_LOCKED = "image_locked", Stays, "Another program holds the image's lock.";
     INTERNAL_SNAPSHOTS = "internal_snapshots", Stays, "QEMU refuses to revert to an internal snapshot while the image has bitmaps.";
     INVALID_VALUE = "invalid_value", Stays, "A value is not allowed. `field` names it.";
@@ -91,10 +97,10 @@ declare_codes! {
     OTHER_PRIMARY = "other_primary", Stays, "Another site is the replica's primary.";
     PACEMAKER_FILE_OUTDATED = "pacemaker_file_outdated", Stays, "The disks in Pacemaker's definition file differ from the VM's disks.";
     PAUSED_AT_REPLICA = "paused_at_replica", Stays, "Replication is paused at the replica site.";
-    PAUSED_FOR_ROOM = "paused_for_room", Stays, "Replication is paused until the replica site has enough disk space.";
+    PAUSED_FOR_ROOM = "paused_for_room", Stays, "Replication is paused until the replica site has enough disk space.", Alerts;
     PERMISSION_DENIED = "permission_denied", Stays, "The agent's user has no permission to access a file.";
-    POINTS_OVERWRITTEN = "points_overwritten", Stays, "A block commit overwrote the recovery points that a VM runs from. They are lost on that host.";
-    POINTS_STOPPED = "points_stopped", Stays, "A failed-over VM gets no new recovery points.";
+    POINTS_OVERWRITTEN = "points_overwritten", Stays, "A block commit overwrote the recovery points that a VM runs from. They are lost on that host.", Alerts;
+    POINTS_STOPPED = "points_stopped", Stays, "A failed-over VM gets no new recovery points.", Alerts;
     PROTOCOL = "protocol", Stays, "Another host sent an unexpected response.";
     READ_ONLY = "read_only", Stays, "A file system is mounted read-only.";
     REPLICA_IN_USE = "replica_in_use", Stays, "The replica is open elsewhere on its host.";
@@ -109,14 +115,14 @@ declare_codes! {
     STALE_EPOCH = "stale_epoch", Stays, "The replica was reassigned in the meantime.";
     STALE_SEQUENCE = "stale_sequence", Stays, "The change set is not newer than the newest point.";
     STALE_TERM = "stale_term", Passes, "The site's leader changed after the request was made.";
-    START_OVERDUE = "start_overdue", Stays, "A VM that was asked to shut down for a move or a restore has not started again within an hour.";
+    START_OVERDUE = "start_overdue", Stays, "A VM that was asked to shut down for a move or a restore has not started again within an hour.", Alerts;
     STEP_FAILED = "step_failed", Stays, "A hook script failed.";
     TLS_FAILED = "tls_failed", Stays, "TLS could not be set up.";
     TOO_MANY = "too_many", Stays, "A table has reached its limit.";
     TOO_MANY_CONNECTIONS = "too_many_connections", Stays, "The host has reached its connection limit.";
     TOO_OLD = "too_old", Stays, "The request is too old to tell whether it was applied.";
-    TRAIL_DAMAGED = "trail_damaged", Stays, "A file of the rewind journal is damaged, so the rewind points up to the next recovery point are lost.";
-    TRAIL_SHORT = "trail_short", Stays, "Rewind points were pruned early because disk space is low.";
+    TRAIL_DAMAGED = "trail_damaged", Stays, "A file of the rewind journal is damaged, so the rewind points up to the next recovery point are lost.", Alerts;
+    TRAIL_SHORT = "trail_short", Stays, "Rewind points were pruned early because disk space is low.", Alerts;
     UNAUTHORIZED_PRIMARY = "unauthorized_primary", Stays, "No authorization entry allows the primary.";
     UNKNOWN_PEER = "unknown_peer", Stays, "The site is not paired with this one.";
     UNKNOWN_PROTOCOL = "unknown_protocol", Stays, "The caller requested a protocol that this host does not support.";

@@ -12,6 +12,18 @@ use crate::message::rounds::OldCopyBranch;
 use crate::model::{Command, DiskSpec, ImageName, PointName, PromotionId, SiteChange};
 pub use crate::replica_record::*;
 
+/// When a finding alerts. Declared beside its code; a critical finding without a declaration is `Alerts`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alert {
+    /// After `notify_after`.
+    Alerts,
+    /// Without delay, because the condition never clears automatically.
+    AlertsAtOnce,
+    /// After three times `notify_after`, because the condition is normal for some minutes, or a more precise finding
+    /// usually replaces it.
+    AlertsLate,
+}
+
 /// A failback action that requires the consent of an operator at the VM's home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Consent {

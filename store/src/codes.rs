@@ -9,7 +9,7 @@ landfall_proto::declare_codes! {
     ALREADY_HOLDER = "already_holder", Stays, "The replica is already on that host.";
     ANY_SERVER_ALLOWED = "any_server_allowed", Stays, "Every paired site may replicate here, so an authorization entry can only set trust and limits.";
     AT_HOME = "at_home", Stays, "A VM cannot be failed over to an older recovery point at its home site.";
-    BRANCHED = "branched", Stays, "Split brain: each site has its own version of the VM. Run `failover resolve` to choose one.";
+    BRANCHED = "branched", Stays, "Split brain: each site has its own version of the VM. Run `failover resolve` to choose one.", AlertsAtOnce;
     CA_IN_USE = "ca_in_use", Stays, "That CA is pinned to another site.";
     CA_NOT_FOLLOWED = "ca_not_followed", Stays, "This host does not accept a new CA's key now.";
     CAP_IN_USE = "cap_in_use", Stays, "That CAP is pinned to another CA.";
@@ -36,7 +36,7 @@ landfall_proto::declare_codes! {
     NO_BRANCH = "no_branch", Stays, "No reachable host has that branch.";
     NO_DISKS = "no_disks", Stays, "No host has the VM's old copy.";
     NO_FAILOVER = "no_failover", Stays, "The VM has no failover.";
-    NO_POINT = "no_point", Stays, "There is no recovery point to start from.";
+    NO_POINT = "no_point", Stays, "There is no recovery point to start from.", Alerts;
     NO_POINT_YET = "no_point_yet", Stays, "Initial replication is still running.";
     NO_PRIMARY = "no_primary", Stays, "The VM is not replicated from this site.";
     NO_RIVAL = "no_rival", Stays, "The other site has reported no such branch.";

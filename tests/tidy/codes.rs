@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::codes::{Course, Declared};
+use landfall_proto::internal::Alert;
 
 use super::rules::is_test;
 use super::tree::{Tree, Trespass, code_lines, without_tests};
 
 pub const PAGE: &str = "docs/codes.md";
 /// The line before the first row.
-const HEAD: &str = "|---|---|---|---|\n";
+const HEAD: &str = "|---|---|---|---|---|\n";
 /// By exit code from 1.
 const CLASSES: [&str; 5] =
     ["Class::Failed,", "Class::Usage,", "Class::Refused,", "Class::NotFound,", "Class::Unreachable,"];
@@ -69,7 +70,23 @@ pub fn page(tree: &Tree) -> String {
     }
     let row = |Declared { word, course, meaning }| {
         let exits = Vec::from_iter(exits.remove(word).unwrap_or_default()).join(", ");
-        format!("| `{word}` | {exits} | {} | {meaning} |\n", if course == Course::Passes { "yes" } else { "" })
+        let alerts = match landfall_decide::codes::declared_alert(word) {
+            Some(Alert::Alerts) => "yes",
+            Some(Alert::AlertsAtOnce) => "at once",
+            Some(Alert::AlertsLate) => "late",
+            None => "",
+        };
+        format!(
+            "| `{word}` | {exits} | {} | {alerts} | {meaning} |\n",
+            if course == Course::Passes { "yes" } else { "" }
+        )
     };
     format!("{head}{HEAD}{}", declared().into_iter().map(row).collect::<String>())
+}
+
+#[test]
+fn a_code_that_alerts_is_declared_where_the_alert_tracker_sees_it() {
+    for (word, alert) in [landfall_cli::codes::ALERTS, landfall_agent::codes::ALERTS].concat() {
+        assert_eq!(landfall_decide::codes::declared_alert(word), Some(alert), "declare `{word}` in agent/decide");
+    }
 }

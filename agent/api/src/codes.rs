@@ -3,7 +3,7 @@
 pub use landfall_vm::codes::*;
 
 landfall_proto::declare_codes! {
-    BEHIND_REPLICA = "behind_replica", Stays, "The VM's disks are older than its replica, as after its host was restored from a backup. Replication waits for `vm restore` or `vm resync`.";
+    BEHIND_REPLICA = "behind_replica", Stays, "The VM's disks are older than its replica, as after its host was restored from a backup. Replication waits for `vm restore` or `vm resync`.", AlertsAtOnce;
     ALREADY_MEMBER = "already_member", Stays, "The host already belongs to a site.";
     AMBIGUOUS_NAME = "ambiguous_name", Stays, "Several VMs have that name. Specify the UUID.";
     AMBIGUOUS_PEER = "ambiguous_peer", Stays, "Several paired sites have that name. Specify the site's DNS name (CAP).";

@@ -1,6 +1,7 @@
 //! Error and finding codes of this crate, with re-exports of those of its dependencies.
 
 pub use landfall_api::codes::*;
+use landfall_proto::internal::Alert;
 pub use landfall_store::codes::*;
 
 /// Returns true if this crate or a dependency declares the code `word` as a condition that clears by itself.
@@ -16,6 +17,19 @@ pub fn is_transient(word: &str) -> bool {
     crates.into_iter().flatten().any(|code| code.word == word && code.course == Course::Passes)
 }
 
+/// Returns when a finding with the code `word` alerts, or `None` if it alerts only when it is critical.
+pub fn declared_alert(word: &str) -> Option<Alert> {
+    let crates = [
+        landfall_proto::codes::ALERTS,
+        landfall_store::codes::ALERTS,
+        landfall_replica::codes::ALERTS,
+        landfall_vm::codes::ALERTS,
+        landfall_api::codes::ALERTS,
+        ALERTS,
+    ];
+    crates.into_iter().flatten().find(|(code, _)| *code == word).map(|(_, alert)| *alert)
+}
+
 landfall_proto::declare_codes! {
     ADDRESSES_OUT_OF_REACH = "addresses_out_of_reach", Stays, "A VM has failover addresses, but no agent in the guest can set them, or its adapter is emulated.";
     AUTHORIZATION_REMOVED = "authorization_removed", Stays, "The authorization entry that allowed the replication was removed.";
@@ -27,18 +41,18 @@ landfall_proto::declare_codes! {
     CAP_ADDRESS_UNFIT = "cap_address_unfit", Stays, "This host cannot take over the site's floating (CAP) address.";
     CAP_ADDRESS_UNHELD = "cap_address_unheld", Stays, "The leader does not have the site's floating (CAP) address.";
     CAP_ADDRESS_UNREACHABLE = "cap_address_unreachable", Stays, "No agent answers at the site's floating (CAP) address.";
-    CERTIFICATE_EXPIRES = "certificate_expires", Stays, "The host's certificate was not renewed, and expires soon.";
+    CERTIFICATE_EXPIRES = "certificate_expires", Stays, "The host's certificate was not renewed, and expires soon.", Alerts;
     CLOCK_SKEW = "clock_skew", Stays, "Two clocks differ so much that the ages of recovery points are inaccurate.";
     CONNECTION_LOST = "connection_lost", Stays, "A connection was lost. Landfall retries automatically.";
     CONSENT_NEEDED = "consent_needed", Stays, "A failback would remove a disk's encryption, or overwrite an image whose use is unknown. Run `landfall failover allow` at the VM's primary site to permit this.";
-    COPY_DAMAGED = "copy_damaged", Stays, "One copy of the replica is damaged.";
-    COPY_FAULT = "copy_fault", Stays, "A second copy of the replica cannot be created or kept in sync.";
+    COPY_DAMAGED = "copy_damaged", Stays, "One copy of the replica is damaged.", AlertsAtOnce;
+    COPY_FAULT = "copy_fault", Stays, "A second copy of the replica cannot be created or kept in sync.", Alerts;
     CYCLES_MISSED = "cycles_missed", Stays, "Replication cycles took longer than the replication interval.";
     DECLINED = "declined", Stays, "The other site declined to take over the VM, so the VM stays at this site.";
     DISK_DAMAGED = "disk_damaged", Stays, "A disk image is missing, corrupt or unreadable. Run `landfall vm restore` to replace it.";
     DISK_RESIZED = "disk_resized", Stays, "A disk has shrunk, so the VM is not being replicated.";
-    DRILL_FAILED = "drill_failed", Stays, "The last drill failed.";
-    DRILL_OVERDUE = "drill_overdue", Stays, "A scheduled drill did not run.";
+    DRILL_FAILED = "drill_failed", Stays, "The last drill failed.", Alerts;
+    DRILL_OVERDUE = "drill_overdue", Stays, "A scheduled drill did not run.", Alerts;
     EXCLUDED_NAME_REUSED = "excluded_name_reused", Stays, "Another disk has the name of an excluded disk, and is replicated.";
     FAILED_OVER_STOPPED = "failed_over_stopped", Stays, "The VM is failed over to this site, but is not running.";
     FAILOVER_ROOM_LOW = "failover_room_low", Stays, "The VMs that are failed over will soon run out of disk space.";
@@ -57,9 +71,9 @@ landfall_proto::declare_codes! {
     LATENCY_HIGH = "latency_high", Stays, "Replication cycles are slow compared with the replication interval.";
     LEVEL_KEPT_DOWN = "level_kept_down", Stays, "A host with an older version prevents the site from using new features.";
     LINE_TOO_SLOW = "line_too_slow", Stays, "The guest writes data faster than the link can transfer it.";
-    MISSING_HERE = "missing_here", Stays, "This site lacks something that VMs need.";
+    MISSING_HERE = "missing_here", Stays, "The replica site lacks a network or device that VMs need.", Alerts;
     NO_ANSWER = "no_answer", Stays, "A check timed out with no answer.";
-    NO_APPLICATION_POINT = "no_application_point", Stays, "Application-consistent recovery points are missing.";
+    NO_APPLICATION_POINT = "no_application_point", Stays, "Application-consistent recovery points are missing.", Alerts;
     NO_HALF = "no_half", Stays, "The other site has no record of this move or failback.";
     NO_LOSS_SURVIVABLE = "no_loss_survivable", Stays, "The site has two voting hosts, and loses quorum if either one fails.";
     NO_MEMORY = "no_memory", Stays, "No host has enough memory for the VM.";
@@ -94,10 +108,10 @@ landfall_proto::declare_codes! {
     PEER_REFUSES = "peer_refuses", Stays, "The other site is up, but refuses this site's connections or requests.";
     PEER_REMOVED = "peer_removed", Stays, "The other site is no longer paired.";
     PEER_SILENT = "peer_silent", Stays, "The other site is unreachable.";
-    POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.";
-    POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.";
+    POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.", AlertsAtOnce;
+    POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.", Alerts;
     POINT_UNCONFIRMED = "point_unconfirmed", Stays, "The recovery point was acknowledged while the replica host had no quorum.";
-    PRIMARY_REFUSES = "primary_refuses", Stays, "The VM's primary site is up, but refuses to tell this site whether the VM is running.";
+    PRIMARY_REFUSES = "primary_refuses", Stays, "The VM's primary site is up, but refuses to tell this site whether the VM is running.", Alerts;
     PRIMARY_RUNS = "primary_runs", Stays, "The VM is still running at its primary site.";
     PRIMARY_SILENT = "primary_silent", Stays, "The VM's primary site is unreachable.";
     PRIMARY_STILL_SENDS = "primary_still_sends", Stays, "Another site still replicates a VM with this UUID.";
@@ -109,14 +123,14 @@ landfall_proto::declare_codes! {
     READ_BACK_OVERDUE = "read_back_overdue", Stays, "Parts of the replica are overdue for verification.";
     REPLICA_FAULT = "replica_fault", Stays, "The replica host reports an error.";
     REPLICA_LEFT = "replica_left", Stays, "The other site still keeps a replica whose replication has ended.";
-    REPLICATION_ENDED = "replication_ended", Stays, "The primary site disabled replication. The replica remains because it has retained recovery points.";
+    REPLICATION_ENDED = "replication_ended", Stays, "The primary site disabled replication. The replica remains because it has retained recovery points.", Alerts;
     RESERVE_USED = "reserve_used", Stays, "The disk space reserved for failovers is in use.";
     REVERSAL_FAILING = "reversal_failing", Stays, "Reversing the replication keeps failing.";
     RIGHT_GIVEN_UP = "right_given_up", Stays, "The other site was chosen to run the VM, but does not confirm it.";
     ROLLED_BACK = "rolled_back", Stays, "The host's data directory was rolled back to an older state. The host must rejoin the site.";
     ROOM_KEPT = "room_kept", Stays, "The next changes do not fit, because the remaining disk space is reserved for other primary sites.";
-    ROOM_SHORT = "room_short", Stays, "There is not enough disk space for a failover.";
-    RUN_GIVEN_UP = "run_given_up", Stays, "A site operation was rolled back because it could not continue, or one of its hook scripts failed.";
+    ROOM_SHORT = "room_short", Stays, "There is not enough disk space for a failover.", Alerts;
+    RUN_GIVEN_UP = "run_given_up", Stays, "A site operation was rolled back because it could not continue, or one of its hook scripts failed.", Alerts;
     RUN_LOST = "run_lost", Stays, "The host of a failed-over VM no longer has its images.";
     RUN_STALLED = "run_stalled", Stays, "A VM has held up a site operation for more than five minutes.";
     RUN_TOO_LARGE = "run_too_large", Stays, "More VMs are replicated than one site operation can handle.";
@@ -126,8 +140,8 @@ landfall_proto::declare_codes! {
     SENDER_SILENT = "sender_silent", Stays, "The host that sends the VM's changes is unreachable.";
     SETTINGS_BEHIND = "settings_behind", Stays, "A host's VM service has not applied the newest settings.";
     SHORT_HISTORY = "short_history", Stays, "Neither `keep_days` nor `rewind` is set, so no recovery point is retained over a weekend.";
-    SINGLE_COPY = "single_copy", Stays, "A failed-over VM's data is on only one host, although a second host could hold a copy.";
-    SITE_TOO_SMALL = "site_too_small", Stays, "This site does not have enough memory to start all VMs.";
+    SINGLE_COPY = "single_copy", Stays, "A failed-over VM's data is on only one host, although a second host could hold a copy.", Alerts;
+    SITE_TOO_SMALL = "site_too_small", Stays, "This site does not have enough memory to start all VMs.", Alerts;
     SLOW_LINE = "slow_line", Stays, "The round-trip time between two hosts is high.";
     SMALL_MTU = "small_mtu", Stays, "The link has a small MTU, which slows transfers.";
     STATIC_ADAPTER = "static_adapter", Stays, "An adapter has a static address at the primary site, but no failover address.";
@@ -137,7 +151,7 @@ landfall_proto::declare_codes! {
     STOOD_STILL = "stood_still", Stays, "The VM was paused for a long time while its changes were captured.";
     STORAGE_FAULT = "storage_fault", Stays, "A storage location is unusable.";
     STORAGE_FULL = "storage_full", Stays, "A storage location is full.";
-    STORAGE_LOW = "storage_low", Stays, "A storage location will soon be full.";
+    STORAGE_LOW = "storage_low", Stays, "A storage location will soon be full.", Alerts;
     TAKEN_BACK = "taken_back", Stays, "Another command ended the VM's failover.";
     TEST_FORGOTTEN = "test_forgotten", Stays, "A test failover has been running for more than a day.";
     TIME_SHOWN_TWICE = "time_shown_twice", Stays, "The replica host's clock was set back, so the requested time is ambiguous.";
@@ -147,12 +161,12 @@ landfall_proto::declare_codes! {
     UNKNOWN_STORAGE = "unknown_storage", Stays, "A rule names a storage location that no host has.";
     UNREACHABLE_CONTROL = "unreachable_control", Stays, "One host cannot reach the control port of another.";
     UNREACHABLE_DATA = "unreachable_data", Stays, "One host cannot reach the data port of another.";
-    VM_CRITICAL = "vm_critical", Stays, "The replication of some VMs is critical.";
+    VM_CRITICAL = "vm_critical", Stays, "The replication of some VMs is critical.", AlertsLate;
     VM_GONE = "vm_gone", Stays, "The VM is no longer defined at its site.";
     VM_NAMESAKE = "vm_namesake", Stays, "The VM seems to be down, but another VM at its site has its name and may have replaced it.";
-    VM_SERVICE = "vm_service", Stays, "A host's VM service is stopped or degraded.";
+    VM_SERVICE = "vm_service", Stays, "A host's VM service is stopped or degraded.", Alerts;
     VM_STAYS_BEHIND = "vm_stays_behind", Stays, "VMs of this site would stay behind in a failback.";
     VM_STOPPED = "vm_stopped", Stays, "The VM stopped while it was booting.";
-    VM_UNPROTECTED = "vm_unprotected", Stays, "The VM has no replica.";
-    VM_UNPROVEN = "vm_unproven", Stays, "No drill has shown that the VM boots.";
+    VM_UNPROTECTED = "vm_unprotected", Stays, "The VM has no replica.", AlertsLate;
+    VM_UNPROVEN = "vm_unproven", Stays, "No drill in the last 90 days has shown that the VM boots.";
 }

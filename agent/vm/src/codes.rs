@@ -18,7 +18,7 @@ landfall_proto::declare_codes! {
     DISK_ENCRYPTED = "disk_encrypted", Stays, "QEMU encrypts the disk, but its replica would be unencrypted.";
     DISK_FORMAT = "disk_format", Stays, "The disk's image format is not supported.";
     DISK_IS_LUN = "disk_is_lun", Stays, "The disk passes SCSI commands through to a device, so it cannot be read consistently.";
-    DISK_LEFT_OUT = "disk_left_out", Stays, "A new disk is not in the recovery points.";
+    DISK_LEFT_OUT = "disk_left_out", Stays, "A new disk is not in the recovery points.", Alerts;
     DISK_NOT_DEFINED = "disk_not_defined", Stays, "A disk is attached, but is not in the VM's definition.";
     DISK_SHARED = "disk_shared", Stays, "The disk is shared, so other VMs may write to it.";
     DISK_STAYED = "disk_stayed", Stays, "A disk was not replicated, so the VM uses its previous image on this host.";

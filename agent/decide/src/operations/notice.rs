@@ -6,37 +6,11 @@ use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::UnixMillis;
+use landfall_proto::internal::Alert;
 use landfall_proto::model::notified::Notified;
 
 use crate::codes;
 
-/// The warnings that trigger an alert. Critical findings always do.
-const ALERTING_WARNINGS: [&str; 22] = [
-    codes::TRAIL_SHORT,
-    codes::TRAIL_DAMAGED,
-    codes::POINTS_STOPPED,
-    codes::SINGLE_COPY,
-    codes::START_OVERDUE,
-    codes::POINTS_OVERWRITTEN,
-    codes::IMAGE_HALF_WRITTEN,
-    codes::VM_UNPROTECTED,
-    codes::SITE_TOO_SMALL,
-    codes::DRILL_FAILED,
-    codes::DRILL_OVERDUE,
-    codes::RUN_GIVEN_UP,
-    codes::REPLICATION_ENDED,
-    codes::POINT_LATE,
-    codes::DISK_LEFT_OUT,
-    codes::NO_APPLICATION_POINT,
-    codes::GUEST_FROZEN,
-    codes::PAUSED_FOR_ROOM,
-    codes::STORAGE_LOW,
-    codes::COPY_FAULT,
-    codes::CERTIFICATE_EXPIRES,
-    codes::VM_SERVICE,
-];
-/// Conditions that never clear automatically, and so are reported without delay.
-const IMMEDIATE_ALERTS: [&str; 4] = [codes::BEHIND_REPLICA, codes::POINT_DAMAGED, codes::COPY_DAMAGED, codes::BRANCHED];
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The contents of an alert notification.
@@ -70,6 +44,22 @@ fn condition_key(finding: &Finding) -> String {
         name.pop();
     }
     name
+}
+
+/// Returns for how many alert delays `finding` must persist before it alerts, or `None` if it never alerts.
+fn delays_until_alert(finding: &Finding) -> Option<u64> {
+    match codes::declared_alert(&finding.code) {
+        Some(Alert::AlertsAtOnce) => Some(0),
+        Some(Alert::Alerts) => Some(1),
+        Some(Alert::AlertsLate) => Some(3),
+        None => (finding.level == Level::Critical).then_some(1),
+    }
+}
+
+/// Returns true if the condition `key` is about an unreachable site, which cannot say whether it persists.
+fn is_about_unreachable_site(key: &str, findings: &[Finding]) -> bool {
+    let about = key.split_once(' ').map(|(_, about)| about);
+    findings.iter().any(|finding| finding.code == codes::PEER_SILENT && Some(finding.about.as_str()) == about)
 }
 
 impl AlertTracker {
@@ -113,18 +103,20 @@ impl AlertTracker {
         self.present =
             findings.iter().chain(causes).map(|finding| since(&self.present, condition_key(finding))).collect();
         let cleared = notified.keys().filter(|name| !self.present.contains_key(*name));
+        let cleared = cleared.filter(|name| !is_about_unreachable_site(name, findings));
         self.absent = cleared.map(|name| since(&self.absent, name.clone())).collect();
 
         let resolved = self.absent.iter().filter(|(_, since)| age(**since) >= alert_delay);
         let resolved: BTreeMap<_, _> =
             resolved.map(|(name, end)| (name.clone(), end.0.saturating_sub(notified[name].0) / 1000)).collect();
-        let alerting = causes
-            .iter()
-            .filter(|finding| finding.level == Level::Critical || ALERTING_WARNINGS.contains(&finding.code.as_str()));
+        let alerting = causes.iter().filter(|finding| delays_until_alert(finding).is_some());
         let (old, mut new): (Vec<_>, Vec<_>) =
             alerting.partition(|finding| notified.contains_key(&condition_key(finding)));
-        let is_immediate = |finding: &Finding| IMMEDIATE_ALERTS.contains(&finding.code.as_str());
-        new.retain(|finding| is_immediate(finding) || age(self.present[&condition_key(finding)]) >= alert_delay);
+        let is_immediate = |finding: &Finding| delays_until_alert(finding) == Some(0);
+        new.retain(|finding| {
+            let waited = age(self.present[&condition_key(finding)]);
+            delays_until_alert(finding).is_some_and(|delays| waited >= delays * alert_delay)
+        });
 
         let mut conditions = notified.clone();
         conditions.retain(|name, _| !resolved.contains_key(name));
@@ -210,6 +202,12 @@ mod tests {
     fn a_trail_that_is_short_or_damaged_is_reported_although_it_is_only_a_warning() {
         let warned = |code| notices(10, 0, |_| vec![Finding { level: Level::Warning, ..finding(code, 1) }]).len();
         assert_eq!(["trail_short", "trail_damaged", "slow_line"].map(warned), [1, 1, 0]);
+    }
+
+    #[test]
+    fn an_obstacle_at_a_site_is_not_resolved_while_that_site_is_unreachable() {
+        let code = |minute| if (20..50).contains(&minute) { "peer_silent" } else { "missing_here" };
+        assert_eq!(notices(59, 0, |minute| vec![finding(code(minute), 1)]), [(5, 1, 0), (25, 1, 0), (55, 0, 1)]);
     }
 
     #[test]
