@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
-use landfall_api::shapes::vm::Health;
+use landfall_api::shapes::vm::{Health, HealthDetail, VmStatus};
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
+use landfall_proto::message::reading::Note;
 use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
 use tokio::time::{Instant, timeout_at};
@@ -25,6 +26,7 @@ use crate::decide::operations::rotation_findings::RotationFact;
 use crate::decide::operations::{stale_tests, unreachable_peer};
 use crate::decide::replica_host::placement::Candidate;
 use crate::decide::site;
+use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::member_versions;
 use crate::latest::Latest;
@@ -52,7 +54,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
     let alerts = super::alerts::findings(context);
     let cap_probes = cap_address::probe_addresses(node, &state, deadline);
-    let (estimates, hooks, low_space, run_space, site, vm_notes, probes, vms, cap_probes, leftovers) = tokio::join!(
+    let (estimates, hooks, low_space, run_space, site, vm_notes, probes, vms, cap, leftovers, asked) = tokio::join!(
         timeout_at(deadline, Box::pin(estimate::advice(context))),
         timeout_at(deadline, Box::pin(hook_scripts::findings(context))),
         timeout_at(deadline, Box::pin(free_space::findings(context))),
@@ -62,33 +64,34 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         probe_all_hosts(node, &state, deadline),
         timeout_at(deadline, status::list(context)),
         cap_probes,
-        timeout_at(deadline, storage::leftover_replicas(context))
+        timeout_at(deadline, storage::leftover_replicas(context)),
+        Box::pin(takeover_reports(context, deadline))
     );
+    let low_space = low_space.unwrap_or_default();
     facts.vm_service_findings =
-        [vm_notes.unwrap_or_default(), alerts, low_space.unwrap_or_default(), hooks.unwrap_or_default()].concat();
+        [vm_notes.unwrap_or_default(), alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     let advice =
-        [add_site_findings(node, &state, site.ok().as_ref(), &mut facts), estimates.unwrap_or_default()].concat();
+        [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default()].concat();
     match leftovers {
         Ok(Ok(leftovers)) => facts.leftovers = leftovers,
         Ok(Err(_)) | Err(_) => facts.timed_out.push("storage list".to_owned()),
     }
     if let Some(fact) = &mut facts.cap_address {
-        fact.connect_results = cap_probes;
+        fact.connect_results = cap;
     }
     let mut routes = add_probe_results(context, &state, probes, &mut facts);
-    match vms {
-        Ok(vms) => {
-            let is_unhealthy = |severity| matches!(severity, Health::Warning | Health::Critical);
-            facts.vms = vms
-                .into_iter()
-                .map(|vm| {
-                    (vm.name, vm.health_details.into_iter().filter(|reason| is_unhealthy(reason.severity)).collect())
-                })
-                .collect();
-        }
+    match &vms {
+        Ok(vms) => facts.vms = vms.iter().map(health_problems).collect(),
         Err(_) => facts.timed_out.push("vm list".to_owned()),
+    }
+    if let (Ok(site), Ok(vms)) = (&site, &vms) {
+        let (peer_obstacles, notes) = &asked;
+        let now = facts.now;
+        let inputs = ReadinessInputs { state: &state, site, vms, low_space: &low_space, notes, peer_obstacles, now };
+        let obstacles = inputs.findings(&findings(&facts));
+        facts.vm_service_findings.extend(obstacles);
     }
     let all_findings = findings(&facts);
     routes.sort();
@@ -102,6 +105,21 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         routes,
         advice,
     })
+}
+
+/// Returns what the replica sites and the VM services report for the takeover verdict, if they answer by `deadline`.
+async fn takeover_reports(context: &AgentContext, deadline: Instant) -> (PeerObstacles, Vec<Note>) {
+    let (obstacles, notes) = tokio::join!(
+        timeout_at(deadline, Box::pin(overview::ask_replica_sites(context))),
+        timeout_at(deadline, notes::collect(&context.node, None))
+    );
+    (obstacles.unwrap_or_default(), notes.unwrap_or_default().into_iter().map(|(_, note)| note).collect())
+}
+
+/// Returns the name of `vm`, and its warnings and errors.
+fn health_problems(vm: &VmStatus) -> (String, Vec<HealthDetail>) {
+    let is_problem = |detail: &&HealthDetail| matches!(detail.severity, Health::Warning | Health::Critical);
+    (vm.name.clone(), vm.health_details.iter().filter(is_problem).cloned().collect())
 }
 
 /// Adds the results of the host probes to `facts`. Returns the routes that the probes found in use.

@@ -8,7 +8,7 @@ use landfall_api::shapes::readiness::{Readiness, Verdict};
 use landfall_api::shapes::run::RunState;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_api::shapes::vm::{Health, VmStatus};
-use landfall_proto::id::Fqdn;
+use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -17,6 +17,10 @@ use super::run_view::format_vm_count;
 use super::summarize_names;
 use crate::codes;
 use crate::operations::causes::format_seconds;
+
+mod findings;
+#[cfg(test)]
+mod tests;
 
 /// The obstacles that only the replica site can see. No others are sent to the primary site, or accepted by it.
 const SHARED_CODES: [&str; 6] = [
@@ -29,6 +33,9 @@ const SHARED_CODES: [&str; 6] = [
 ];
 /// How many characters of another site's message are shown.
 const PEER_MESSAGE_MAX: usize = 300;
+/// For how many days a drill proves that a VM boots. Guests and hosts change, so a quarterly drill is the minimum.
+const PROOF_DAYS: u64 = 90;
+const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The obstacles that each replica site reported, or `None` if it was asked and did not answer.
 pub type PeerObstacles = BTreeMap<Fqdn, Option<Vec<Refusal>>>;
@@ -63,6 +70,8 @@ pub struct ReadinessInputs<'a> {
     pub notes: &'a [Note],
     /// The obstacles that the replica sites report.
     pub peer_obstacles: &'a PeerObstacles,
+    /// The current time.
+    pub now: UnixMillis,
 }
 
 /// Collects the reasons why a takeover with one peer is not ready.
@@ -153,7 +162,8 @@ impl ReadinessInputs<'_> {
         Some(Readiness { from: here.clone(), to: here.clone(), verdict, sentence, reasons })
     }
 
-    fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
+    /// Returns the VMs that replicate from `peer` if `receives`, and otherwise those that replicate to it.
+    fn vms_in_direction(&self, peer: &SitePeer, receives: bool) -> Vec<&VmStatus> {
         let phases: &[Phase] = if receives { &[Phase::Receiving, Phase::Returning] } else { &[Phase::Sending] };
         let is_relevant = |vm: &&VmStatus| {
             let is_disabled = self.state.site.ended.contains(&vm.uuid);
@@ -161,7 +171,11 @@ impl ReadinessInputs<'_> {
                 && vm.phase.is_some_and(|phase| phases.contains(&phase))
                 && !is_disabled
         };
-        let vms: Vec<&VmStatus> = self.vms.iter().filter(is_relevant).collect();
+        self.vms.iter().filter(is_relevant).collect()
+    }
+
+    fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
+        let vms = self.vms_in_direction(peer, receives);
         vms.first()?;
         let mut problems = ReadinessProblems { peer, reasons: Vec::new() };
         self.check_replication(&mut problems, &vms, receives);
@@ -230,13 +244,6 @@ impl ReadinessInputs<'_> {
             names(is_refused),
             doctor,
         );
-        // An unreachable or unpaired primary site is no obstacle, since that is when a takeover is needed.
-        let is_broken = |vm: &VmStatus| {
-            let critical = vm.health_details.iter().filter(|detail| detail.severity == Health::Critical);
-            critical
-                .map(|detail| detail.code.as_str())
-                .any(|code| ![codes::PRIMARY_SILENT, codes::PEER_REMOVED].contains(&code))
-        };
         problems.add_for_vms(
             (Level::Critical, codes::VM_CRITICAL),
             "a critical error affects",
@@ -300,12 +307,27 @@ impl ReadinessInputs<'_> {
         // Drills do not boot VMs that are off.
         let is_running =
             |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
-        let unproven = vms.iter().filter(|vm| vm.proven_at.is_none() && is_running(vm)).map(|vm| &vm.name);
-        problems.add_for_vms((Level::Warning, codes::VM_UNPROVEN), "no drill has booted", unproven, &remedy);
+        let is_proven =
+            |vm: &VmStatus| vm.proven_at.is_some_and(|at| self.now.0.saturating_sub(at.0.0) <= PROOF_DAYS * DAY_MS);
+        let unproven = || vms.iter().filter(|vm| !is_proven(vm) && is_running(vm));
+        let prefix = match unproven().any(|vm| vm.proven_at.is_some()) {
+            true => format!("no drill in the last {PROOF_DAYS} days has booted"),
+            false => "no drill has booted".to_owned(),
+        };
+        problems.add_for_vms((Level::Warning, codes::VM_UNPROVEN), &prefix, unproven().map(|vm| &vm.name), &remedy);
         if peer.drill_overdue_since.is_some() && receives {
             problems.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);
         }
     }
+}
+
+/// Returns true if a critical error affects `vm`. An unreachable or unpaired primary site does not count, since that is
+/// when a takeover is needed.
+fn is_broken(vm: &VmStatus) -> bool {
+    let critical = vm.health_details.iter().filter(|detail| detail.severity == Health::Critical);
+    critical
+        .map(|detail| detail.code.as_str())
+        .any(|code| ![codes::PRIMARY_SILENT, codes::PEER_REMOVED].contains(&code))
 }
 
 fn is_missing_resource(note: &Note) -> bool {

@@ -52,7 +52,8 @@ pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary:
     SiteAnswer::Readiness(Form, verdict.map(readiness::shared_obstacles).unwrap_or_default())
 }
 
-async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
+/// Asks each reachable replica site why it could not take over from this site.
+pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
     let reports_readiness = |peer: &&Peer| {
         peer.list.level.0 >= feature::SHARED_READINESS
@@ -91,6 +92,7 @@ async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Ou
         low_space: &low_space,
         notes: &notes,
         peer_obstacles: &peer_obstacles,
+        now: context.node.outside.clock.wall(),
     };
     SiteOverview { readiness: inputs.verdicts(), host_loss: inputs.host_loss_verdict(), status }
 }

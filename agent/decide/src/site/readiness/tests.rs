@@ -1,0 +1,262 @@
+//! Follows the takeover verdict through `doctor`'s findings to the alerts.
+
+use std::time::Duration;
+
+use landfall_api::shapes::run::RunResult;
+use landfall_api::shapes::samples;
+use landfall_api::shapes::site::UnprotectedVm;
+use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
+
+use super::*;
+use crate::operations::causes::{root_causes, unreachable_peer_finding};
+use crate::operations::doctor::{self, ClusterFact, Facts};
+use crate::operations::notice::AlertTracker;
+use crate::vms::two_sites_tests::{Sites, VM, name};
+
+const DAY_MINUTES: u64 = 24 * 60;
+
+/// What one of two sites knows about the VM `web`.
+struct Site {
+    state: State,
+    status: SiteStatus,
+    vm: VmStatus,
+    low_space: Vec<Finding>,
+    notes: Vec<Note>,
+    obstacles: PeerObstacles,
+    now: UnixMillis,
+}
+
+type Change = fn(&mut Site);
+
+impl Site {
+    /// Returns the healthy replica site if `receives`, and otherwise the healthy primary site, after `change`.
+    fn new(receives: bool, change: impl FnOnce(&mut Self)) -> Self {
+        let (cap, phase) = if receives { ("home.test", Phase::Receiving) } else { ("away.test", Phase::Sending) };
+        let mut status = SiteStatus { protection: None, ..samples::site_status() };
+        status.peers[0].cap = name(cap);
+        status.peers[0].unprotected.clear();
+        let vm = VmStatus {
+            uuid: VM,
+            name: "web".to_owned(),
+            health_details: Vec::new(),
+            connection_point: Some(name(cap)),
+            phase: Some(phase),
+            ..samples::vm_status()
+        };
+        let mut site = Self {
+            state: Sites::new().states[usize::from(receives)].clone(),
+            status,
+            vm,
+            low_space: Vec::new(),
+            notes: Vec::new(),
+            obstacles: PeerObstacles::new(),
+            now: samples::at().0,
+        };
+        change(&mut site);
+        site
+    }
+
+    fn inputs(&self) -> ReadinessInputs<'_> {
+        ReadinessInputs {
+            state: &self.state,
+            site: &self.status,
+            vms: std::slice::from_ref(&self.vm),
+            low_space: &self.low_space,
+            notes: &self.notes,
+            peer_obstacles: &self.obstacles,
+            now: self.now,
+        }
+    }
+
+    fn verdict(&self) -> Readiness {
+        self.inputs().verdicts().remove(0)
+    }
+
+    /// Returns the root causes that `doctor` reports.
+    fn causes(&self) -> Vec<Finding> {
+        let peer = &self.status.peers[0];
+        let mut others = crate::site::findings(&self.state, &self.status, self.now);
+        others.extend(self.low_space.iter().cloned());
+        others.extend(peer.silent_since.map(|since| unreachable_peer_finding(&self.state, &peer.cap, since.0)));
+        let mut findings = doctor::findings(&Facts {
+            cluster: ClusterFact { cap: String::new(), has_leader: true, quorate: true, voters: 1, live_voters: 1 },
+            vms: vec![(self.vm.name.clone(), self.vm.health_details.clone())],
+            vm_service_findings: others,
+            ..Facts::default()
+        });
+        let obstacles = self.inputs().findings(&findings);
+        findings.extend(obstacles);
+        root_causes(&self.state, &findings)
+    }
+
+    /// Returns the codes of each alert that an hour in this state causes.
+    fn alerts_in_an_hour(&self) -> Vec<Vec<String>> {
+        let causes = self.causes();
+        alerts(60, |_| causes.as_slice())
+    }
+
+    fn add_detail(&mut self, code: &str, severity: Health) {
+        let code = code.to_owned();
+        let detail = HealthDetail { code, severity, message: String::new(), command: String::new(), remedy: None };
+        self.vm.health_details.push(detail);
+    }
+
+    fn add_unprotected_vm(&mut self) {
+        if self.vm.phase == Some(Phase::Sending) {
+            let uuid = samples::vm();
+            self.status.unprotected.push(UnprotectedVm {
+                uuid,
+                name: "new".to_owned(),
+                bytes: 0,
+                is_exempt: false,
+                fault: None,
+            });
+        } else {
+            self.status.peers[0].unprotected.push("new".to_owned());
+        }
+    }
+
+    fn start_initial_replication(&mut self) {
+        self.vm.recoverable_rpo_seconds = None;
+        self.vm.state = ReplicationState::InitialReplication;
+        self.add_detail(codes::INITIAL_COPY_INCOMPLETE, Health::Warning);
+    }
+
+    fn use_reserve(&mut self) {
+        let code = codes::RESERVE_USED.to_owned();
+        let about = "n1:default".to_owned();
+        self.low_space.push(Finding {
+            level: Level::Warning,
+            code,
+            about,
+            message: String::new(),
+            remedy: String::new(),
+        });
+    }
+
+    fn remove_network(&mut self) {
+        let code = codes::ADAPTER_UNCONNECTED.to_owned();
+        self.notes.push(Note { vm: VM, code, message: String::new(), remedy: String::new() });
+    }
+
+    fn fail_drill(&mut self) {
+        let mut drill = samples::run_status();
+        drill.state = RunState::Failed;
+        drill.vms[0].uuid = VM;
+        drill.vms[0].result = RunResult::Failed;
+        self.status.peers[0].drill = Some(drill);
+    }
+}
+
+/// Returns the codes of each alert, with the default `notify_after` and a check every minute.
+fn alerts<'a>(minutes: u64, causes_at: impl Fn(u64) -> &'a [Finding]) -> Vec<Vec<String>> {
+    let mut tracker = AlertTracker::default();
+    let mut sent = Vec::new();
+    for minute in 0..minutes {
+        let causes = causes_at(minute);
+        let now = UnixMillis(100 * DAY_MS + minute * 60_000);
+        if let Some(update) = tracker.check(causes, causes, Duration::from_secs(300), now) {
+            sent.push(update.open.into_iter().map(|finding| finding.code).collect());
+        }
+        let committed = tracker.notified.clone();
+        tracker.record_delivery(true, &committed);
+    }
+    sent
+}
+
+#[test]
+fn every_reason_for_not_ready_gives_one_alert_at_each_site() {
+    // The reason, the code that alerts at the replica site, and the change that causes both.
+    let reasons: [(&str, &str, Change); 9] = [
+        (codes::VM_UNPROTECTED, codes::VM_UNPROTECTED, Site::add_unprotected_vm),
+        (codes::NO_POINT, codes::NO_POINT, |site| site.vm.recoverable_rpo_seconds = None),
+        (codes::POINT_LATE, codes::POINT_LATE, |site| site.add_detail(codes::POINT_LATE, Health::Warning)),
+        (codes::PRIMARY_REFUSES, codes::PRIMARY_REFUSES, |site| {
+            site.add_detail(codes::PRIMARY_REFUSES, Health::Warning)
+        }),
+        (codes::VM_CRITICAL, codes::REPLICA_FAULT, |site| site.add_detail(codes::REPLICA_FAULT, Health::Critical)),
+        (codes::SITE_TOO_SMALL, codes::SITE_TOO_SMALL, |site| {
+            site.status.peers[0].without_memory.push("web".to_owned())
+        }),
+        (codes::ROOM_SHORT, codes::ROOM_SHORT, Site::use_reserve),
+        (codes::MISSING_HERE, codes::MISSING_HERE, Site::remove_network),
+        (codes::DRILL_FAILED, codes::DRILL_FAILED, Site::fail_drill),
+    ];
+    for (reason, alert, change) in reasons {
+        let replica = Site::new(true, change);
+        let primary = Site::new(false, |site| match SHARED_CODES.contains(&reason) {
+            true => drop(site.obstacles.insert(name("away.test"), Some(shared_obstacles(replica.verdict())))),
+            false => change(site),
+        });
+        for (site, code) in [(&replica, alert), (&primary, reason)] {
+            let verdict = site.verdict();
+            assert_eq!((verdict.verdict, verdict.reasons[0].code.as_str()), (Verdict::NotReady, reason));
+            assert_eq!(site.alerts_in_an_hour(), [[code]], "{reason} in phase {:?}", site.vm.phase);
+        }
+    }
+}
+
+#[test]
+fn an_unprotected_vm_under_a_protection_rule_is_reported_once() {
+    let site = Site::new(false, |site| {
+        site.status.protection = Some(samples::site_rule());
+        site.add_unprotected_vm();
+    });
+    assert_eq!(site.alerts_in_an_hour(), [[codes::VM_UNPROTECTED]]);
+}
+
+#[test]
+fn an_initial_replication_or_a_failed_over_direction_is_not_ready_without_an_alert() {
+    let returning = |site: &mut Site| {
+        site.vm.phase = Some(Phase::Returning);
+        site.remove_network();
+    };
+    for site in [Site::new(true, Site::start_initial_replication), Site::new(true, returning)] {
+        assert_eq!(site.verdict().verdict, Verdict::NotReady);
+        assert!(site.alerts_in_an_hour().is_empty(), "{:?}", site.causes());
+    }
+}
+
+#[test]
+fn a_drill_older_than_90_days_gives_unproven_without_a_finding() {
+    let after = |days: u64| Site::new(true, |site| site.now.0 += days * DAY_MS);
+    assert_eq!([90, 91].map(|days| after(days).verdict().verdict), [Verdict::Ready, Verdict::Unproven]);
+    assert_eq!(after(91).verdict().reasons[0].message, "no drill in the last 90 days has booted web");
+    assert!(after(91).causes().is_empty());
+}
+
+#[test]
+fn a_healthy_month_with_link_breaks_reboots_and_new_vms_sends_no_alert() {
+    for receives in [true, false] {
+        let healthy = Site::new(receives, |_| {}).causes();
+        let link_break = Site::new(receives, |site| {
+            site.status.peers[0].silent_since = Some(samples::at());
+            site.obstacles.insert(name("away.test"), None);
+            site.add_detail(codes::POINT_LATE, Health::Warning);
+        })
+        .causes();
+        let reboot = Site::new(receives, |site| {
+            site.vm.recoverable_rpo_seconds = None;
+            site.add_detail(if receives { codes::HOLDER_SILENT } else { codes::SENDER_SILENT }, Health::Critical);
+        })
+        .causes();
+        let new_vm = Site::new(receives, |site| {
+            site.status.protection = (!receives).then(samples::site_rule);
+            site.add_unprotected_vm();
+        })
+        .causes();
+        let first_copy = Site::new(receives, Site::start_initial_replication).causes();
+        assert!(
+            healthy.is_empty() && [&link_break, &reboot, &new_vm, &first_copy].iter().all(|found| !found.is_empty())
+        );
+        let sent = alerts(30 * DAY_MINUTES, |minute| match (minute / DAY_MINUTES % 7, minute % DAY_MINUTES) {
+            (_, 120..124) => link_break.as_slice(),
+            (6, 240..244) => reboot.as_slice(),
+            // `site protect` waits ten minutes, and the replica site learns of the change a minute later.
+            (1 | 3, 600..612) => new_vm.as_slice(),
+            (1 | 3, 612..1000) => first_copy.as_slice(),
+            _ => healthy.as_slice(),
+        });
+        assert!(sent.is_empty(), "{sent:?}");
+    }
+}
