@@ -29,6 +29,11 @@ pub use crate::state::takeover::{
     takeover_here, takeovers,
 };
 
+/// Returns the interval of heartbeats (the `heartbeat` setting), if enabled.
+pub fn heartbeat_interval(values: &crate::settings::Values) -> Option<std::time::Duration> {
+    crate::settings::value::parse_span(values.get("heartbeat")?)
+}
+
 /// Locks the store in `folder` without opening it, until the returned file is dropped. Fails only if another process has
 /// the store open: a directory that is missing or unusable has no lock to take.
 pub fn lock_store(folder: &Path) -> Result<Option<File>, Refusal> {

@@ -25,7 +25,7 @@ fn two_commands_set_up_both_ways_and_doctor_names_a_missing_way_home() {
     assert!(text.stdout.contains("would be unable to fail back"), "{text}");
 
     p1.cli(["peer", "accept", code, "--authorize"]);
-    assert_eq!(doctor()["advice"], Value::Null);
+    assert!(!doctor()["advice"].to_string().contains("no_way_home"));
     p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
     r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
 

@@ -1,9 +1,14 @@
 //! Word on trouble from a site of three nodes, each with its `landfall notify`.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_decide::operations::notice::AlertUpdate;
+use landfall_decide::operations::notice_text::{Origin, alert_notice};
 use landfall_kit::process::{Node, eventually};
 
 use crate::stage::{LANDFALL, LONG, R_CAP, WORK, replicated};
@@ -50,4 +55,92 @@ fn a_silent_site_is_reported_once_with_its_command_and_again_when_it_is_back() {
 
     ["r2", "r3"].iter().for_each(|node| r.node(node).lose());
     eventually(LONG, "the last host to speak for itself", || mails("1 of 3 voting hosts are reachable") > 0);
+}
+
+#[test]
+#[allow(clippy::zombie_processes, reason = "it ends with its host")]
+fn a_broken_hook_beside_working_mail_is_reported_and_retried_alone() {
+    let (r, p, _) = replicated(&["r1"]);
+    let r1 = r.first();
+    let hook = "#!/bin/sh\n[ -e \"$0.works\" ] && echo \"$LANDFALL_KIND $LANDFALL_VERDICT $1\" >>\"$0.box\"\n";
+    for (name, script) in [("sendmail", "#!/bin/sh\n/bin/cat >>\"$0.box\"\n"), ("hook", hook)] {
+        fs::write(r.folder().join(name), script).unwrap();
+        fs::set_permissions(r.folder().join(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let inbox = |name: &str| fs::read_to_string(r.folder().join(name)).unwrap_or_default();
+    let doctor = |part: &str| {
+        serde_json::from_str::<serde_json::Value>(&r1.call(["doctor", "-o", "json"]).stdout).unwrap()[part].to_string()
+    };
+    assert!(doctor("advice").contains("no_recipient") && !doctor("findings").contains("no_recipient"));
+    r1.cli(["settings", "set", "notify_mail=a@example.com", "notify_after=2s", "--wait"]);
+    assert!(!doctor("advice").contains("no_recipient"));
+
+    p.first().lose();
+    let mut notify = Command::new(LANDFALL);
+    notify.args(["notify", "--hook"]).arg(r.folder().join("hook")).arg("--socket").arg(r1.socket());
+    notify.env("PATH", r.folder()).envs([r1.family().variable()]).stdout(Stdio::null());
+    drop(notify.spawn().unwrap());
+    eventually(LONG, "the mail", || inbox("sendmail.box").contains("unreachable"));
+    eventually(LONG, "the finding", || doctor("findings").contains("delivery_failed"));
+    assert!(r1.events().iter().any(|event| event["kind"] == "delivery_failed"));
+    assert!(r1.call(["metrics"]).stdout.contains("landfall_delivery_failed{channel=\"hook\"} 1"));
+
+    fs::write(r.folder().join("hook.works"), "").unwrap();
+    eventually(LONG, "the retry", || inbox("hook.box").contains("alert "));
+    eventually(LONG, "the end of the finding", || !doctor("findings").contains("delivery_failed"));
+
+    assert!(!inbox("hook.box").contains("heartbeat"));
+    r1.cli(["settings", "set", "heartbeat=1m"]);
+    eventually(LONG, "a heartbeat", || inbox("hook.box").contains("] heartbeat: "));
+    assert!(!inbox("sendmail.box").contains("] heartbeat: "));
+}
+
+/// Answers one request like an ntfy server with default settings, and returns its body.
+fn serve_like_ntfy(listener: &TcpListener) -> String {
+    let mut stream = BufReader::new(listener.accept().unwrap().0);
+    let headers: Vec<String> = (&mut stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+    let length = headers.iter().find_map(|line| line.strip_prefix("Content-Length: ")).unwrap();
+    let mut body = vec![0; length.parse().unwrap()];
+    stream.read_exact(&mut body).unwrap();
+    let status = if body.len() < 4096 { "200 OK" } else { "400 Bad Request" };
+    write!(stream.get_mut(), "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").unwrap();
+    String::from_utf8(body).unwrap()
+}
+
+#[test]
+fn the_example_hook_delivers_the_loss_of_500_vms_to_ntfy() {
+    if Command::new("curl").arg("--version").output().is_err() {
+        eprintln!("skipped: curl is not installed");
+        return;
+    }
+    let finding = |code: &str, about: &str| Finding {
+        level: Level::Critical,
+        code: code.into(),
+        about: about.into(),
+        message: "the primary site is unreachable. ".repeat(5),
+        remedy: "run `landfall site failover home`".into(),
+    };
+    let vms: std::collections::BTreeSet<String> = (0..500).map(|number| format!("server-{number}")).collect();
+    let mut open = vec![finding("peer_silent", "home")];
+    open.extend(vms.iter().map(|vm| finding("primary_silent", vm)));
+    let origin = Origin { cluster: "away".into(), node: "r1".into() };
+    let notice = alert_notice(&origin, AlertUpdate { new: open.len(), open, resolved: Vec::new() }, &vms);
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    let example = include_str!("../../packaging/files/usr/share/doc/landfall/examples/notify")
+        .replace("https://ntfy.example.com", &address)
+        .replace("https://heartbeat.example.com", &address);
+    let server = std::thread::spawn(move || [serve_like_ntfy(&listener), serve_like_ntfy(&listener)]);
+    for kind in ["alert", "heartbeat"] {
+        let mut hook = Command::new("sh");
+        hook.args(["-c", example.as_str(), "notify", notice.subject.as_str()]).env("no_proxy", "127.0.0.1");
+        hook.env("LANDFALL_KIND", kind).env("LANDFALL_VERDICT", "not_ready").stdin(Stdio::piped());
+        let mut child = hook.spawn().unwrap();
+        _ = child.stdin.take().unwrap().write_all(notice.text.as_bytes());
+        assert!(child.wait().unwrap().success(), "{kind}");
+    }
+    let [alert, heartbeat] = server.join().unwrap();
+    assert!(alert.starts_with("home (500 VMs): "), "{alert}");
+    assert_eq!(heartbeat, "not_ready");
 }

@@ -23,6 +23,7 @@ const GROUPS = {
   Alerts: {
     notify_mail: ["Email recipients", "Where to send alerts.", "ops@example.com"],
     notify_after: ["Alert after", "How long a problem must last before an alert is sent."],
+    heartbeat: ["Heartbeat", "How often the alert hook is run for a dead man's switch. Leave empty to disable.", "5m"],
     time_zone: ["Time zone", "The time zone for all schedules.", "Europe/Berlin"],
     monitoring_interval: ["Statistics period", "How often the statistics are reset."],
     monitoring_start_time: ["Statistics start time", "The time of day, in UTC, at which a period starts."],

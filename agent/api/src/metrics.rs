@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
+use crate::shapes::delivery::{Channel, DeliveryStatus};
 use crate::shapes::node::NodeState;
 use crate::shapes::readiness::{Readiness, Verdict};
 use crate::shapes::run::RunState;
@@ -44,6 +45,9 @@ pub(crate) async fn handle_scrape(State(operations): State<Arc<dyn Operations>>)
         if let Ok(site) = async { operations.site()?.site_overview().await }.await {
             text.write_site(&site.status);
             text.write_readiness(&site.readiness);
+        }
+        if let Ok(deliveries) = async { operations.site()?.delivery_status().await }.await {
+            text.write_deliveries(&deliveries);
         }
         text.write_vms(&operations.vm_list().await.unwrap_or_default());
     }
@@ -174,6 +178,13 @@ impl MetricsWriter {
                 .map(|why| (format_labels([("from", &entry.from), ("to", &entry.to), ("reason", &why.code)]), 1.0))
         });
         self.write_family("site_readiness_reason", "Why a site is not ready.", reasons);
+    }
+
+    fn write_deliveries(&mut self, deliveries: &DeliveryStatus) {
+        let samples = Channel::ALL.iter().map(|channel| {
+            (format_labels([("channel", &channel.name())]), f64::from(deliveries.failing.contains(channel)))
+        });
+        self.write_family("delivery_failed", "Whether this host's last delivery on a channel failed.", samples);
     }
 
     fn write_vms(&mut self, vms: &[VmStatus]) {

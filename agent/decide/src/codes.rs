@@ -49,6 +49,7 @@ landfall_proto::declare_codes! {
     COPY_FAULT = "copy_fault", Stays, "A second copy of the replica cannot be created or kept in sync.", Alerts;
     CYCLES_MISSED = "cycles_missed", Stays, "Replication cycles took longer than the replication interval.";
     DECLINED = "declined", Stays, "The other site declined to take over the VM, so the VM stays at this site.";
+    DELIVERY_FAILED = "delivery_failed", Stays, "The host could not deliver an alert or a heartbeat by mail or through the hook.";
     DISK_DAMAGED = "disk_damaged", Stays, "A disk image is missing, corrupt or unreadable. Run `landfall vm restore` to replace it.";
     DISK_RESIZED = "disk_resized", Stays, "A disk has shrunk, so the VM is not being replicated.";
     DRILL_FAILED = "drill_failed", Stays, "The last drill failed.", Alerts;
@@ -81,6 +82,7 @@ landfall_proto::declare_codes! {
     NO_OWNER = "no_owner", Stays, "The site has no leader.";
     NO_POOL = "no_pool", Stays, "A new image cannot be created in libvirt's `default` pool.";
     NO_QUORUM_LEFT = "no_quorum_left", Stays, "Finishing the CA rotation now would leave the site without quorum.";
+    NO_RECIPIENT = "no_recipient", Stays, "Neither `notify_mail` nor a hook program receives the site's alerts.";
     NO_ROOM_FOR_OUTAGE = "no_room_for_outage", Stays, "A host of the other site would probably run out of disk space during a week-long failover.";
     NO_SENDER = "no_sender", Stays, "No host is currently replicating the VM.";
     NO_WAY_HOME = "no_way_home", Stays, "VMs could not fail back after a failover.";

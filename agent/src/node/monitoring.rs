@@ -9,6 +9,7 @@ use landfall_proto::message::site::{GuestSigns, Sample};
 use landfall_proto::model::PromotionId;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::decide::operations::delivery::Deliveries;
 use crate::decide::operations::notice::AlertTracker;
 
 /// A shared handle to this node's monitoring state.
@@ -39,6 +40,8 @@ pub struct MonitorState {
     pub site_alerts: AlertTracker,
     /// The alert condition for a missing leader, which each node tracks on its own.
     pub leaderless_alert: AlertTracker,
+    /// Whether this node's notifications arrive.
+    pub deliveries: Deliveries,
     /// The guests that are booting on this node for a site-wide operation, such as a drill, keyed by failover ID.
     pub guests: BTreeMap<PromotionId, BootingGuest>,
     /// The last day's statistics for each VM that this node sends or receives, oldest first.

@@ -4,11 +4,12 @@
 //! this site is up. `landfall notify` runs outside the agent's sandbox and polls for notices. A delivery is recorded afterwards, so a crash can repeat a
 //! notice but never loses one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::delivery::{Channel, DeliveryReport, DeliveryStatus, HeartbeatDue};
+use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
 use landfall_proto::level::Form;
@@ -23,6 +24,7 @@ use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, Unrespons
 use crate::decide::operations::{causes, notice_text};
 use crate::node::peer_contact;
 use crate::node::peers::{self, NoAnswer};
+use crate::site::report::overview;
 use crate::vms::context::AgentContext;
 
 /// Tracks which peers are unreachable. Never returns.
@@ -95,6 +97,7 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
         .map(|(cap, since)| causes::unreachable_peer_finding(&state, cap, *since))
         .collect();
     findings.extend(context.monitor.lock().refusing.iter().map(|(cap, why)| causes::refusing_peer_finding(cap, why)));
+    findings.extend(context.monitor.lock().deliveries.findings(context.node.name.as_str()));
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = context.node.name.to_string();
         findings.push(Finding {
@@ -115,6 +118,59 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
     findings
 }
 
+/// Adds advice to `report` if the site's alerts have no recipient. Advice does not change the report's level.
+pub(super) fn with_recipient_advice(context: &AgentContext, mut report: DoctorReport) -> DoctorReport {
+    let AgentContext { node, monitor, .. } = context;
+    let has_mail = node.state().resolved_settings().notify_mail.is_some();
+    let now = node.outside.clock.wall();
+    report.advice.extend(monitor.lock().deliveries.recipient_advice(node.name.as_str(), has_mail, now));
+    report
+}
+
+/// Returns the state of this host's channels.
+pub(super) fn delivery_status(context: &AgentContext) -> DeliveryStatus {
+    let mut status = DeliveryStatus::default();
+    status.failing = context.monitor.lock().deliveries.failing();
+    status
+}
+
+/// Records the notifier's deliveries, and returns the heartbeat that it should deliver now, if any. Only the leader
+/// sends heartbeats, so that they also stop when the site loses its quorum.
+pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryReport) -> Result<HeartbeatDue, Refusal> {
+    let AgentContext { node, monitor, .. } = context;
+    let now = node.outside.clock.wall();
+    let has_mail = node.state().resolved_settings().notify_mail.is_some();
+    let interval = landfall_store::internal::heartbeat_interval(node.state().settings_values())
+        .filter(|_| report.hook && node.owner.active_term().is_some());
+    for attempt in &report.attempts {
+        let event = monitor.lock().deliveries.record(attempt, now);
+        if let Some(event) = event {
+            node.events.record(event);
+        }
+    }
+    if report.test {
+        return Ok(HeartbeatDue::default());
+    }
+    let channels = [(Channel::Mail, has_mail), (Channel::Hook, report.hook), (Channel::Heartbeat, interval.is_some())];
+    for (channel, _) in channels.into_iter().filter(|(_, is_used)| !is_used) {
+        monitor.lock().deliveries.forget(channel);
+    }
+    let is_due = interval.is_some_and(|interval| monitor.lock().deliveries.take_heartbeat(interval, now));
+    if !is_due {
+        return Ok(HeartbeatDue::default());
+    }
+    let origin =
+        notice_text::Origin { cluster: clusters::status(node)?.cluster.to_string(), node: node.name.to_string() };
+    Ok(notice_text::heartbeat(&origin, &Box::pin(overview::status_with_readiness(context)).await.readiness))
+}
+
+/// Returns the names of the VMs that this site sends or receives.
+fn vm_names(context: &AgentContext) -> BTreeSet<String> {
+    let state = context.node.state();
+    let received = state.replicas.values().map(|replica| replica.vm.name.to_string());
+    received.chain(state.primaries.values().map(|primary| primary.vm.name.to_string())).collect()
+}
+
 /// Records the previous delivery, and returns the notice that this host should deliver now, if any.
 pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> Result<NoticeDue, Refusal> {
     let AgentContext { node, monitor, .. } = context;
@@ -124,6 +180,9 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     let origin = notice_text::Origin { cluster: cluster.cluster.to_string(), node: node.name.to_string() };
     if request.test {
         return Ok(NoticeDue { notice: Some(notice_text::test_notice(&origin)), ..due });
+    }
+    if request.hook {
+        monitor.lock().deliveries.record_hook(node.outside.clock.wall());
     }
     let (is_leader, committed) = (node.owner.active_term().is_some(), node.state().notified.clone());
     let (site_notified, has_leaderless_alert) = {
@@ -155,6 +214,7 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     let mut alerts = monitor.lock();
     let news = alerts.leaderless_alert.check(&leaderless_causes, &leaderless_causes, after, now);
     let news = news.or_else(|| is_leader.then(|| alerts.site_alerts.check(&report.findings, &causes, after, now))?);
-    due.notice = news.map(|news| notice_text::alert_notice(&origin, news));
+    drop(alerts);
+    due.notice = news.map(|news| notice_text::alert_notice(&origin, news, &vm_names(context)));
     Ok(due)
 }

@@ -387,7 +387,7 @@ impl Operations for Agent {
 
     async fn doctor(&self, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
         match self.context() {
-            Ok(context) => doctor::run_checks(&context, wait).await,
+            Ok(context) => Ok(alerts::with_recipient_advice(&context, doctor::run_checks(&context, wait).await?)),
             Err(no_site) => Ok(host_check::check_host(self, no_site).await),
         }
     }

@@ -10,6 +10,7 @@ use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
 use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
+use landfall_api::shapes::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_api::shapes::pause::VmPause;
@@ -104,6 +105,14 @@ impl SiteOperations for Agent {
 
     async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
         Ok(overview::status_with_readiness(&self.context()?).await)
+    }
+
+    async fn delivery_status(&self) -> Result<DeliveryStatus, Refusal> {
+        Ok(super::alerts::delivery_status(&self.context()?))
+    }
+
+    async fn delivery_report(&self, report: DeliveryReport) -> Result<HeartbeatDue, Refusal> {
+        super::alerts::record_deliveries(&self.context()?, report).await
     }
 
     async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {

@@ -72,6 +72,7 @@ impl Declaration {
             "application_points" | "notify_mail" | "notify_after" => Level(3),
             "drill" | "keep_days" | "recovery_target" => Level(4),
             "failover_reserve" | "rewind" => Level(5),
+            "heartbeat" => Level(9),
             _ => Level::FIRST,
         }
     }
@@ -322,6 +323,15 @@ pub const DECLARATIONS: &[Declaration] = &[
         hyper_v: "",
         prose: "How long a problem must last before it is reported, and how long it must be absent before it counts \
              as resolved.",
+    },
+    Declaration {
+        key: "heartbeat",
+        kind: Kind::Span { least: Duration::from_secs(60), most: DAY },
+        default: None,
+        hyper_v: "",
+        prose: "How often the site's leader runs the alert hook with the takeover verdict, so that an external dead \
+             man's switch notices when the site stops. The hook sees LANDFALL_KIND=heartbeat. It is off if no \
+             value is set.",
     },
     Declaration {
         key: "placement",

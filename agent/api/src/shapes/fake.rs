@@ -164,6 +164,8 @@ answers! { fake, asked;
     VmDisabled => samples::disabled();
     Vec<VmPower> => Vec::new();
     NoticeDue => Self::default();
+    DeliveryStatus => Self::default();
+    HeartbeatDue => Self::default();
     Seeded => samples::seeded();
     Vec<PointStatus> => vec![samples::point()];
     PointExported => samples::exported();

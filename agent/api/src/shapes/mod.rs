@@ -19,6 +19,7 @@ pub mod cap_address;
 pub mod cluster;
 pub mod connection;
 pub mod consent;
+pub mod delivery;
 pub mod disabled;
 pub mod disks;
 pub mod doctor;

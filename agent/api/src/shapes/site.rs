@@ -12,6 +12,7 @@ use super::adoption::{SiteAdopt, SiteAdopted};
 use super::branch::{BranchExport, BranchExported, BranchStatus};
 use super::connection::{ConnectionRequest, ConnectionStatus};
 use super::consent::{FailbackAllow, FailbackAllowed};
+use super::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use super::disks::DiskSelection;
 use super::estimate::{EstimateRequest, SiteEstimate};
 use super::failure::ErrorBody;

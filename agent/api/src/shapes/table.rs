@@ -19,6 +19,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::cluster::*;
     pub(crate) use crate::shapes::connection::*;
     pub(crate) use crate::shapes::consent::*;
+    pub(crate) use crate::shapes::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
     pub(crate) use crate::shapes::disabled::*;
     pub(crate) use crate::shapes::disks::*;
     pub(crate) use crate::shapes::doctor::*;
@@ -272,6 +273,12 @@ macro_rules! site_operations {
         call site_overview() -> Result<SiteOverview, Refusal> {
             Ok(SiteOverview { status: self.site_status().await?, readiness: Vec::new(), host_loss: None })
         }
+        /// Returns the channels on which this host fails to deliver notifications.
+        GET "/v1/site/deliveries"
+        call delivery_status() -> Result<DeliveryStatus, Refusal> { Err(not_supported()) }
+        /// Records this host's deliveries of notifications, and returns the heartbeat that is due, if any.
+        POST "/v1/site/deliveries" => "notify"
+        call delivery_report(body report: DeliveryReport) -> Result<HeartbeatDue, Refusal> { Err(not_supported()) }
         /// Makes this site the permanent home of VMs that failed over from another site.
         POST "/v1/site/adopt" => "site adopt"
         call site_adopt(body request: SiteAdopt) -> Result<SiteAdopted, Refusal> { Err(not_supported()) }

@@ -1,19 +1,22 @@
 //! `landfall notify`: delivers the agent's alerts by email or hook program. It runs as a separate process because mail
 //! programs fail in the agent's sandbox.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
 use data_encoding::BASE64;
+use futures_util::future::join_all;
 use hyper::Method;
 use landfall_api::client::Patience;
+use landfall_api::shapes::delivery::{Channel, DeliveryAttempt, DeliveryReport, HeartbeatDue};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::{Class, Refusal};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::codes;
 use crate::session::{EarlyExit, Session};
@@ -24,7 +27,7 @@ use crate::table::printable;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between polls while the agent is unreachable.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
-/// The number of poll intervals to wait after an alert could not be delivered to any recipient.
+/// The number of poll intervals to wait before a failed delivery is retried.
 const RETRY_POLLS: u64 = 10;
 /// The maximum length of a subject, in characters.
 const SUBJECT_MAX: usize = 200;
@@ -40,8 +43,67 @@ pub(crate) struct Notify {
     hook: PathBuf,
 }
 
+/// Where notifications go.
+struct Recipients {
+    mail: Option<String>,
+    hook: Option<PathBuf>,
+}
+
+impl Recipients {
+    /// Returns the channels for alerts that are configured.
+    fn channels(&self) -> Vec<Channel> {
+        let mail = self.mail.as_ref().map(|_| Channel::Mail);
+        mail.into_iter().chain(self.hook.as_ref().map(|_| Channel::Hook)).collect()
+    }
+}
+
+/// A delivery's channel, and its log line or error.
+type Outcome = (Channel, Result<String, Refusal>);
+
+/// The alerts that wait for a retry.
+#[derive(Default)]
+struct Retries {
+    /// For each channel, the alert that only other channels have delivered, and when to retry it. The agent does not
+    /// repeat such an alert. A newer alert replaces it, because every alert lists all open problems.
+    missed: BTreeMap<Channel, (Notice, Instant)>,
+    /// When to retry an alert that no channel has delivered. The agent repeats that one for as long as it applies.
+    paused_until: Option<Instant>,
+}
+
+impl Retries {
+    /// Delivers the `new` alert, or else the missed alerts that are due. Also returns whether `new` has reached anyone.
+    async fn deliver(&mut self, new: Option<Notice>, to: &Recipients, delay: Duration) -> (Vec<Outcome>, bool) {
+        let channels = to.channels();
+        self.missed.retain(|channel, _| channels.contains(channel));
+        let now = Instant::now();
+        let new = new.filter(|_| self.paused_until.is_none_or(|until| until <= now));
+        let due: Vec<(Channel, Notice)> = if let Some(notice) = &new {
+            channels.iter().map(|channel| (*channel, notice.clone())).collect()
+        } else {
+            let missed = self.missed.iter().filter(|(_, (_, retry_at))| *retry_at <= now);
+            missed.map(|(channel, (notice, _))| (*channel, notice.clone())).collect()
+        };
+        let outcomes = join_all(due.iter().map(|(channel, notice)| deliver(*channel, notice, to, None))).await;
+        let retry_at = Instant::now() + delay;
+        if new.is_some() && outcomes.iter().all(|(_, result)| result.is_err()) {
+            self.paused_until = Some(retry_at);
+            return (outcomes, false);
+        }
+        for ((channel, notice), (_, result)) in due.into_iter().zip(&outcomes) {
+            if result.is_ok() {
+                self.missed.remove(&channel);
+            } else {
+                self.missed.insert(channel, (notice, retry_at));
+            }
+        }
+        (outcomes, new.is_some())
+    }
+}
+
 pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let (mut delivered, mut last_failure) = (false, None);
+    let mut retries = Retries::default();
+    let mut attempts = Vec::new();
     loop {
         let hook = std::path::absolute(&args.hook).ok().filter(|hook| hook.exists());
         let poll = NoticePoll { hook: hook.is_some(), delivered, test: args.test };
@@ -60,29 +122,67 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
                 continue;
             }
         };
-        (delivered, last_failure) = (false, None);
-        let Some(notice) = notice.map(with_local_times) else {
-            sleep(Duration::from_secs(again_seconds)).await;
-            continue;
-        };
-        let mut errors = Vec::new();
-        for (channel, outcome) in deliver(&notice, mail.as_deref(), hook.as_deref()).await {
-            delivered |= outcome.is_ok();
-            match outcome {
-                Ok(()) => session.console().write_data(format!("{channel}: {}\n", notice.subject).as_bytes())?,
-                Err(error) => errors.push(error),
-            }
-        }
+        last_failure = None;
+        let to = Recipients { mail, hook };
+        let delay = Duration::from_secs(again_seconds.saturating_mul(RETRY_POLLS));
+        let (outcomes, has_arrived) = Box::pin(retries.deliver(notice.map(with_local_times), &to, delay)).await;
+        delivered = has_arrived;
         if args.test {
-            errors.extend((!delivered && errors.is_empty()).then(|| no_recipient_error(&args.hook)));
-            return if errors.is_empty() { Ok(()) } else { Err(errors.into()) };
+            return Box::pin(finish_test(args, session, outcomes)).await;
         }
-        let priority = if std::env::var_os("JOURNAL_STREAM").is_some() { "<3>" } else { "" };
-        errors.iter().for_each(|error| session.console().message(&format!("{priority}{error}\n")));
+        for outcome in outcomes {
+            attempts.push(log_outcome(session, outcome)?);
+        }
+        let mut report = DeliveryReport::default();
+        report.attempts = std::mem::take(&mut attempts);
+        report.hook = to.hook.is_some();
+        let due = Box::pin(send_report(session, &report)).await;
+        if let Some(notice) = due.notice.map(with_local_times) {
+            let outcome = Box::pin(deliver(Channel::Heartbeat, &notice, &to, due.verdict.as_deref())).await;
+            attempts.push(log_outcome(session, outcome)?);
+        }
         if !delivered {
-            sleep(Duration::from_secs(again_seconds * RETRY_POLLS)).await;
+            sleep(Duration::from_secs(again_seconds)).await;
         }
     }
+}
+
+/// Reports deliveries to the agent. Errors are ignored, because an older agent does not know the request, and a channel
+/// that still fails is reported again at its next attempt.
+async fn send_report(session: &mut Session<'_>, report: &DeliveryReport) -> HeartbeatDue {
+    let answer = session.client().send(Method::POST, "/v1/site/deliveries", Some(report), Patience::Quick).await;
+    answer.and_then(|answer| answer.shape()).unwrap_or_default()
+}
+
+/// Logs a delivery, unless it is a successful heartbeat, and returns it in the form for the agent.
+fn log_outcome(session: &mut Session<'_>, (channel, result): Outcome) -> Result<DeliveryAttempt, EarlyExit> {
+    match &result {
+        Ok(_) if channel == Channel::Heartbeat => {}
+        Ok(line) => session.console().write_data(line.as_bytes())?,
+        Err(error) => {
+            let priority = if std::env::var_os("JOURNAL_STREAM").is_some() { "<3>" } else { "" };
+            session.console().message(&format!("{priority}{error}\n"));
+        }
+    }
+    Ok(DeliveryAttempt::new(channel, result.err().map(|error| error.message.clone())))
+}
+
+/// Prints the results of a test. Only successes are reported to the agent, where they clear an earlier failure: a
+/// failed test may have used another hook than the service does.
+async fn finish_test(args: &Notify, session: &mut Session<'_>, outcomes: Vec<Outcome>) -> Result<(), EarlyExit> {
+    let mut errors: Vec<Refusal> = outcomes.is_empty().then(|| no_recipient_error(&args.hook)).into_iter().collect();
+    let mut report = DeliveryReport::default();
+    report.test = true;
+    for (channel, result) in outcomes {
+        match result {
+            Ok(line) => report.attempts.push(log_outcome(session, (channel, Ok(line)))?),
+            Err(error) => errors.push(error),
+        }
+    }
+    if !report.attempts.is_empty() {
+        send_report(session, &report).await;
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors.into()) }
 }
 
 fn no_recipient_error(hook: &Path) -> Refusal {
@@ -98,24 +198,24 @@ fn with_local_times(notice: Notice) -> Notice {
     Notice { subject, text: style.localize_times(&notice.text), ..notice }
 }
 
-async fn deliver(notice: &Notice, mail: Option<&str>, hook: Option<&Path>) -> Vec<(String, Result<(), Refusal>)> {
-    let mut outcomes = Vec::new();
-    if let Some(to) = mail {
+/// Delivers `notice` through one channel, which must be configured. `verdict` is that of a heartbeat.
+async fn deliver(channel: Channel, notice: &Notice, to: &Recipients, verdict: Option<&str>) -> Outcome {
+    if channel == Channel::Mail {
+        let address = to.mail.as_deref().unwrap_or_default();
         let mut command = Command::new(sendmail().unwrap_or_else(|| "sendmail".into()));
-        let send_result = run_with_input(command.args(["-i", "-t"]), &format_email(to, notice)).await;
-        outcomes.push((format!("mailed to {to}"), send_result.map_err(|error| error.remedy(INSTALL_SENDMAIL))));
+        let result = run_with_input(command.args(["-i", "-t"]), &format_email(address, notice)).await;
+        let line = format!("mailed to {address}: {}\n", notice.subject);
+        return (channel, result.map(|()| line).map_err(|error| error.remedy(INSTALL_SENDMAIL)));
     }
-    if let Some(hook) = hook {
-        let mut command = Command::new(hook);
-        command.arg(&notice.subject).env("LANDFALL_NOTICE", serde_json::to_string(notice).unwrap_or_default());
-        let remedy =
-            "make sure that the hook program is executable and exits with 0, then run `landfall notify --test`";
-        outcomes.push((
-            format!("passed to {}", hook.display()),
-            run_with_input(&mut command, &notice.text).await.map_err(|error| error.remedy(remedy)),
-        ));
-    }
-    outcomes
+    let hook = to.hook.clone().unwrap_or_default();
+    let mut command = Command::new(&hook);
+    command.arg(&notice.subject).env("LANDFALL_NOTICE", serde_json::to_string(notice).unwrap_or_default());
+    command.env("LANDFALL_KIND", if channel == Channel::Heartbeat { "heartbeat" } else { "alert" });
+    command.env("LANDFALL_VERDICT", verdict.unwrap_or_default());
+    let result = run_with_input(&mut command, &notice.text).await;
+    let line = format!("passed to {}: {}\n", hook.display(), notice.subject);
+    let remedy = "make sure that the hook program is executable and exits with 0, then run `landfall notify --test`";
+    (channel, result.map(|()| line).map_err(|error| error.remedy(remedy)))
 }
 
 /// Runs `command` with `input` on its standard input. Standard error is inherited.

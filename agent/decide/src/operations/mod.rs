@@ -2,6 +2,7 @@
 
 pub mod cap_address_findings;
 pub mod causes;
+pub mod delivery;
 pub mod doctor;
 pub mod leftover_findings;
 pub mod notice;

@@ -13,6 +13,9 @@ pub fn normalize(mut changes: BTreeMap<String, Option<String>>) -> BTreeMap<Stri
     if let Some(rewind) = changes.get_mut("rewind") {
         rewind.take_if(|text| text.trim().eq_ignore_ascii_case("off"));
     }
+    if let Some(heartbeat) = changes.get_mut("heartbeat") {
+        heartbeat.take_if(|text| text.trim().eq_ignore_ascii_case("off"));
+    }
     for declaration in DECLARATIONS {
         let Some(Some(text)) = changes.get_mut(declaration.key) else { continue };
         let Some(length) = duration::parse(text) else { continue };
