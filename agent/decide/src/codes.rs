@@ -49,7 +49,7 @@ landfall_proto::declare_codes! {
     COPY_FAULT = "copy_fault", Stays, "A second copy of the replica cannot be created or kept in sync.", Alerts;
     CYCLES_MISSED = "cycles_missed", Stays, "Replication cycles took longer than the replication interval.";
     DECLINED = "declined", Stays, "The other site declined to take over the VM, so the VM stays at this site.";
-    DELIVERY_FAILED = "delivery_failed", Stays, "The host could not deliver an alert or a heartbeat by mail or through the hook.";
+    DELIVERY_FAILED = "delivery_failed", Stays, "The host could not deliver an alert or a heartbeat by mail or through the hook.", Alerts;
     DISK_DAMAGED = "disk_damaged", Stays, "A disk image is missing, corrupt or unreadable. Run `landfall vm restore` to replace it.";
     DISK_RESIZED = "disk_resized", Stays, "A disk has shrunk, so the VM is not being replicated.";
     DRILL_FAILED = "drill_failed", Stays, "The last drill failed.", Alerts;
