@@ -132,3 +132,5 @@ pub const STORAGE_MOVES: Level = Level(9);
 pub const REBUILDS: Level = Level(9);
 /// A site imports the replica folders of another installation.
 pub const STORAGE_IMPORTS: Level = Level(9);
+/// A replica site warns if a VM changes an unusual amount of data, and holds an earlier point.
+pub const UNUSUAL_CHANGE: Level = Level(9);

@@ -42,6 +42,7 @@ pub mod succession;
 pub mod tls;
 mod transport;
 pub mod trust;
+mod unusual_change;
 pub mod verb;
 mod verification_errors;
 

@@ -260,6 +260,12 @@ bugs! {
     UnsentNotKept,
     /// Handing a VM back to its home site reverts the replica to its point from before the failover, as a cancel does.
     HandBackForksBack,
+    /// Trimmed ranges count as changed data.
+    TrimsCounted,
+    /// The batches of a large transfer do not count as changed data.
+    BatchesNotCounted,
+    /// A later warning about an unusual change displaces a held point.
+    HoldDisplaced,
 }
 
 /// Always returns false: this build cannot inject bugs.
@@ -298,6 +304,14 @@ pub fn panic_in(worker: &'static str) {
         started.push(worker);
         assert!(is_restart, "planted in {worker}");
     }
+}
+
+/// Returns the number of bytes in `LANDFALL_CHANGE_FLOOR`, with which a test makes a small change unusual.
+#[doc(hidden)]
+pub fn change_floor() -> Option<u64> {
+    static FLOOR: std::sync::OnceLock<Option<u64>> = std::sync::OnceLock::new();
+    let from_env = || std::env::var("LANDFALL_CHANGE_FLOOR").ok()?.parse::<u64>().ok();
+    if cfg!(feature = "planted") { *FLOOR.get_or_init(from_env) } else { None }
 }
 
 /// The environment variable that selects the bug.

@@ -44,6 +44,12 @@ pub fn check_old_images(old: &mut OldImages, writing: &mut Writing<'_>, progress
     old.check(writing, progress)
 }
 
+/// Returns the tip of the fully staged change set or batch, and how much data it changes, without trimmed ranges and
+/// added disks. Returns `None` during initial replication, and if an earlier process staged it.
+pub fn staged_change(store: &crate::folder::ReplicaStore) -> Option<(landfall_proto::message::data::Tip, u64)> {
+    store.staged_change()
+}
+
 /// Lists the recovery point `from` again as the newest, with the given `number` and time. Idempotent. Performs blocking
 /// I/O.
 pub fn relist(

@@ -55,6 +55,8 @@ pub enum HoldReason {
     Start,
     /// The point was taken during a failover that was cancelled.
     Cancelled,
+    /// The VM changed an unusual amount of data after the point. Level 9. Other sites are told `Kept`.
+    UnusualChange,
 }
 
 impl HoldReason {

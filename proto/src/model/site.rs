@@ -433,4 +433,6 @@ pub enum SiteChange {
     Rebuild(Form<9>, VmId, Epoch),
     /// Imports a replica's folder, or amends an import.
     Import(Form<9>, VmId, crate::internal::ImportStep),
+    /// Records how much a replica's VM changes, or a step of the warning about an unusual amount.
+    Changes(Form<9>, VmId, crate::internal::ChangeStep),
 }

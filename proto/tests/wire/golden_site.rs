@@ -81,7 +81,16 @@ fn disks() -> Vec<DiskSpec> {
 
 fn changes() -> Vec<SiteChange> {
     let imports = golden_import::steps().map(|step| SiteChange::Import(Form, vm(), step));
-    other_changes().into_iter().chain(imports).collect()
+    other_changes().into_iter().chain(imports).chain(unusual_changes()).collect()
+}
+
+fn unusual_changes() -> [SiteChange; 4] {
+    use landfall_proto::internal::{ChangeStep, UnusualChange};
+    let (since, point) = (UnixMillis(33), Some((point_name(), UnixMillis(32))));
+    let change = UnusualChange { since, bytes: 9, previous_maximum: 2, point, until: UnixMillis(34) };
+    let measure = ChangeStep::Measure { since, day: 3, bytes: 2 };
+    [measure, ChangeStep::Warn(change), ChangeStep::Acknowledge, ChangeStep::Release(vec![point_name()])]
+        .map(|step| SiteChange::Changes(Form, vm(), step))
 }
 
 fn other_changes() -> Vec<SiteChange> {
@@ -507,7 +516,7 @@ fn going_back_in_time() {
     let uses = [Newest, RecoveryPoint, Read, Chosen, Test, Failover, Run];
     let others = [Asked, Kept, HoldReason::Label, Undo, Replaced, Branch, Trail, Former];
     let apart = [HoldReason::BeforeFailover, HoldReason::Start, HoldReason::Cancelled];
-    check_all("hold_reason", &[&uses[..], &others, &apart].concat());
+    check_all("hold_reason", &[&uses[..], &others, &apart, &[HoldReason::UnusualChange]].concat());
     let end = FetchAnswer::Part(landfall_proto::message::data::DataRequest::End { extents: 3 });
     check_all("fetch_answer", &[end, FetchAnswer::Working, FetchAnswer::Refused(refusal())]);
 }

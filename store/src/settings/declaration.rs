@@ -72,7 +72,7 @@ impl Declaration {
             "application_points" | "notify_mail" | "notify_after" => Level(3),
             "drill" | "keep_days" | "recovery_target" => Level(4),
             "failover_reserve" | "rewind" => Level(5),
-            "heartbeat" => Level(9),
+            "heartbeat" | "unusual_change" => Level(9),
             _ => Level::FIRST,
         }
     }
@@ -263,6 +263,15 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "How long every change set is kept in the rewind journal, so that `--before` can go back to the \
              state after any of them. The journal needs as much disk space as the VMs send in this time. It is \
              off if no value is set. Set it at the replica site.",
+    },
+    Declaration {
+        key: "unusual_change",
+        kind: Kind::Choice { allowed: &["2", "3", "4", "5", "10", "20", "off"], refused: &[] },
+        default: Some("3"),
+        hyper_v: "",
+        prose: "The factor by which the data that a VM changes in an hour must exceed its maximum of the previous 35 \
+             days to raise the warning unusual_change, which holds an earlier recovery point for 7 days. Changes of \
+             up to 1 GiB never raise it. Set it at the replica site.",
     },
     Declaration {
         key: "failover_reserve",

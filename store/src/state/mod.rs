@@ -75,6 +75,7 @@ mod suspect;
 mod table;
 pub(crate) mod takeover;
 mod ticket;
+pub(crate) mod unusual_change;
 mod vm;
 mod volume_bars;
 

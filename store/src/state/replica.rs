@@ -9,6 +9,7 @@ use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, Vm
 use landfall_proto::{Class, Code, Refusal};
 
 use super::authorization::Permit;
+use super::unusual_change::change_holds;
 use super::vm::{check_points, check_vm};
 use super::{Entry, State};
 use crate::codes;
@@ -260,11 +261,12 @@ impl State {
                 .remedy("manage the VM's replication at that site"));
         }
         self.refuse_promoted(vm)?;
-        // A primary may not delete kept points, labels or the rewind journal. A later `Place` reuses the replica.
+        // A primary may not delete kept or held points, labels or the rewind journal. A later `Place` reuses the replica.
         let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
         let has_label = self.site.labels_of(vm, entry.at).next().is_some();
         let has_kept = self.site.kept_of(vm).next().is_some() || self.has_imported_history(vm, entry.at);
-        if primary.is_some() && (has_journal || has_label || has_kept) {
+        let has_hold = !change_holds(self, vm, entry.at).is_empty();
+        if primary.is_some() && (has_journal || has_label || has_kept || has_hold) {
             self.site.ended.put(vm, entry.at);
             return Ok(Outcome::Done);
         }

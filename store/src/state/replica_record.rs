@@ -8,10 +8,11 @@ use landfall_proto::internal::{
 use landfall_proto::model::{KeptPoint, PointName, Provenance, Replica};
 
 use super::imports::{awaits_start, imported, mapping_rules, rewind_of, site_name};
+use super::unusual_change::change_holds;
 use super::{Fork, State, Stay};
 
 /// The settings that say how replicas are retained and started. Others may name people or are of no use in a recovery.
-const RECORDED_SETTINGS: [&str; 8] = [
+const RECORDED_SETTINGS: [&str; 9] = [
     "copies",
     "point_interval",
     "keep_days",
@@ -20,6 +21,7 @@ const RECORDED_SETTINGS: [&str; 8] = [
     "drill",
     "recovery_target",
     "scrub_interval",
+    "unusual_change",
 ];
 
 /// Returns the record of the replica of `vm`, if this site has one. It changes with each retained point, but not with
@@ -82,6 +84,10 @@ fn points(state: &State, replica: &Replica, now: UnixMillis, day_ms: u64) -> Poi
     for (sequence, since, days) in kept.chain(replaced) {
         let until = expiry.entry(sequence).or_default();
         *until = (*until).max(UnixMillis(since.0.saturating_add(days * day_ms)));
+    }
+    for hold in change_holds(state, vm, now) {
+        let until = expiry.entry(hold.point.sequence).or_default();
+        *until = (*until).max(hold.until);
     }
     let mut dates = site.dates_of(vm).unwrap_or_default().to_vec();
     // The last date may be that of a point which the next cycle replaces.

@@ -26,6 +26,7 @@ use super::rebuild::Rebuild;
 use super::saved_options::FormerOptions;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
 use super::storage_moves::StorageMove;
+use super::unusual_change::ChangeHistory;
 use super::vm::check_points;
 use super::volume_bars::VolumeBar;
 use super::{Debt, Entry, Fork, PlannedRestart, Running, State, Stay, Table};
@@ -151,6 +152,8 @@ site_tables! {
     55, level 9: pub(super) imports: Table<VmId, Imported>,
     /// The storage location to which each replica was last moved. The row outlasts the replica, as its files do.
     58, level 9: pub(super) chosen_locations: Table<VmId, StorageName>,
+    /// How much each replica's VM usually changes, and the points that are held because it changed much more.
+    59, level 9: pub(super) changes: Table<VmId, ChangeHistory>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -216,6 +219,7 @@ impl SiteState {
         self.served_disks.take(&vm);
         self.last_images.take(&vm);
         self.imports.take(&vm);
+        self.changes.take(&vm);
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }
@@ -285,6 +289,7 @@ impl State {
             SiteChange::Storage(_, vm, step) => self.apply_storage_step(*vm, step)?,
             SiteChange::Rebuild(_, vm, epoch) => self.rebuild_replica(entry, *vm, *epoch)?,
             SiteChange::Import(_, vm, step) => self.apply_import_step(entry, *vm, step)?,
+            SiteChange::Changes(_, vm, step) => self.apply_change_step(entry, *vm, step)?,
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, Extent};
+use landfall_proto::planted::{self, Bug};
 
 use super::change_set::{ChangeSetReader, Counts};
 use super::durable::{fault, folder_of};
@@ -55,6 +56,7 @@ pub struct DigestWriter {
     disks: Vec<Range<u64>>,
     counts: Counts,
     data_bytes: u64,
+    disk_data_bytes: Vec<u64>,
 }
 
 impl DigestWriter {
@@ -62,7 +64,14 @@ impl DigestWriter {
     pub fn create(log: &Path) -> Result<Self, Refusal> {
         let folder = folder_of(log).to_owned();
         let file = tempfile::tempfile_in(&folder).map_err(|error| fault("create a file in", &folder, &error))?;
-        Ok(Self { file: BufWriter::new(file), folder, disks: Vec::new(), counts: Counts::default(), data_bytes: 0 })
+        Ok(Self {
+            file: BufWriter::new(file),
+            folder,
+            disks: Vec::new(),
+            counts: Counts::default(),
+            data_bytes: 0,
+            disk_data_bytes: Vec::new(),
+        })
     }
 
     /// Appends the next validated `extent`, whose hashes are in `change`.
@@ -78,14 +87,17 @@ impl DigestWriter {
         self.counts.extents += 1;
         self.counts.bytes += extent::length(extent);
         self.data_bytes += extent::data_length(extent);
+        self.disk_data_bytes.resize(disk + 1, 0);
+        self.disk_data_bytes[disk] +=
+            if planted::is(Bug::TrimsCounted) { extent::length(extent) } else { extent::data_length(extent) };
         Ok(())
     }
 
     /// Flushes the file and returns the finished digest.
     pub fn finish(self) -> Result<Digest, Refusal> {
-        let Self { file, folder, disks, counts, data_bytes } = self;
+        let Self { file, folder, disks, counts, data_bytes, disk_data_bytes } = self;
         let file = file.into_inner().map_err(|error| fault("write a file in", &folder, error.error()))?;
-        Ok(Digest { file, folder, disks, counts, data_bytes })
+        Ok(Digest { file, folder, disks, counts, data_bytes, disk_data_bytes })
     }
 }
 
@@ -100,6 +112,8 @@ pub struct Digest {
     /// The length of the data extents only. This is the size shown to users, so that a trim does not look like
     /// ransomware.
     pub(crate) data_bytes: u64,
+    /// Each disk's share of `data_bytes`, up to the last disk with an extent.
+    pub(crate) disk_data_bytes: Vec<u64>,
 }
 
 impl Digest {

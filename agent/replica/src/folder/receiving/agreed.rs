@@ -34,6 +34,17 @@ impl ReplicaStore {
         Some(StagedLog { set: staging.set.clone(), extents: staging.staged().extents, path })
     }
 
+    /// See [`crate::internal::staged_change`].
+    pub(crate) fn staged_change(&self) -> Option<(Tip, u64)> {
+        let set = &self.staging.as_ref().filter(|staging| staging.is_complete())?.set;
+        let newest = self.manifest.newest()?;
+        let sizes = set.disks.iter().zip(&self.digest.as_ref()?.disk_data_bytes);
+        let of_known_disks = sizes.filter(|((disk, _), _)| {
+            newest.disk(&disk.target).is_some() || self.renamed_disks.contains_key(&disk.target)
+        });
+        Some((set.tip, of_known_disks.map(|(_, bytes)| *bytes).sum()))
+    }
+
     /// Returns the original header of the change set that produces `tip`, if its staging has started.
     pub fn begun(&self, tip: Tip) -> Option<&ChangeSet> {
         self.staging.as_ref().map(|staging| &staging.set).filter(|set| set.tip == tip)

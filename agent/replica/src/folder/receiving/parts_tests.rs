@@ -199,3 +199,23 @@ fn a_point_whose_parts_have_lost_their_record_is_not_listed() {
     assert_eq!(listed(&store), [1, 3]);
     check_points(&store, &primary.history);
 }
+
+#[test]
+fn a_staged_change_counts_neither_trims_nor_new_disks() {
+    let (_folder, mut primary, mut store) = setup(&[1 << 20], 0);
+    primary.replicate(&mut store).unwrap();
+    primary.disks[0].1[..256 << 10].fill(0);
+    primary.disks[0].1[768 << 10..776 << 10].fill(7);
+    let base = store.admit(&epochs(), &primary.specs(), &[]).unwrap().newest;
+    let (set, extents) = primary.next_set(base);
+    stage(&mut store, &set, &extents).unwrap();
+    assert_eq!(store.staged_change(), Some((set.tip, 8 << 10)), "a trim counts");
+    store.commit().unwrap();
+    assert_eq!(store.staged_change(), None);
+
+    primary.disks.push(("vdb".parse().unwrap(), vec![7; 1 << 20]));
+    store.admit(&epochs(), &primary.specs(), &[]).unwrap();
+    let (set, extents) = primary.next_set(Some(set.tip));
+    stage(&mut store, &set, &extents).unwrap();
+    assert_eq!(store.staged_change(), Some((set.tip, 0)));
+}
