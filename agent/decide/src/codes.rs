@@ -163,6 +163,7 @@ landfall_proto::declare_codes! {
     UNKNOWN_STORAGE = "unknown_storage", Stays, "A rule names a storage location that no host has.";
     UNREACHABLE_CONTROL = "unreachable_control", Stays, "One host cannot reach the control port of another.";
     UNREACHABLE_DATA = "unreachable_data", Stays, "One host cannot reach the data port of another.";
+    UNUSUAL_CHANGE = "unusual_change", Stays, "A VM has changed much more data than in any hour of the previous 35 days. An earlier recovery point is held.", AlertsAtOnce;
     VM_CRITICAL = "vm_critical", Stays, "The replication of some VMs is critical.", AlertsLate;
     VM_GONE = "vm_gone", Stays, "The VM is no longer defined at its site.";
     VM_NAMESAKE = "vm_namesake", Stays, "The VM seems to be down, but another VM at its site has its name and may have replaced it.";

@@ -25,6 +25,7 @@ use crate::decide::operations::doctor::{ClusterFact, Facts, LinkFact, NodeFact, 
 use crate::decide::operations::rotation_findings::RotationFact;
 use crate::decide::operations::{stale_tests, unreachable_peer};
 use crate::decide::replica_host::placement::Candidate;
+use crate::decide::replica_host::unusual_change;
 use crate::decide::site;
 use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::gossip::facts::Facts as NodeFacts;
@@ -72,6 +73,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         [vm_notes.unwrap_or_default(), alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
+    facts.vm_service_findings.extend(unusual_change::findings(&state, facts.now));
     let advice =
         [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default()].concat();
     match leftovers {

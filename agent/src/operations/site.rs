@@ -32,6 +32,7 @@ use landfall_api::shapes::site::{
 use landfall_api::shapes::storage::{StoragePurge, StoragePurged};
 use landfall_api::shapes::storage_import::{StorageImport, StorageImported};
 use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
+use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::internal::RunChoices;
@@ -351,6 +352,10 @@ impl SiteOperations for Agent {
 
     async fn storage_import(&self, request: StorageImport) -> Result<StorageImported, Refusal> {
         Box::pin(storage::import(&self.context()?.node, request)).await
+    }
+
+    async fn vm_acknowledge(&self, vm: VmSelector) -> Result<VmAcknowledged, Refusal> {
+        crate::vms::actions::acknowledge::acknowledge(&self.context()?, &vm).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {

@@ -57,6 +57,7 @@ pub mod storage_import;
 pub mod storage_move;
 pub(crate) mod table;
 pub mod token;
+pub mod unusual_change;
 pub mod utc;
 pub mod vm;
 pub mod vm_set;

@@ -32,6 +32,7 @@ use super::storage::{StoragePurge, StoragePurged};
 use super::storage_import::{StorageImport, StorageImported};
 use super::storage_move::{VmStorageMove, VmStorageMoved};
 use super::table::site_operations;
+use super::unusual_change::VmAcknowledged;
 use super::vm::{RecoveryPoints, VmDetail, VmSelector};
 use super::{Caller, Utc};
 

@@ -45,6 +45,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::storage_import::*;
     pub(crate) use crate::shapes::storage_move::*;
     pub(crate) use crate::shapes::token::*;
+    pub(crate) use crate::shapes::unusual_change::*;
     pub(crate) use crate::shapes::vm::*;
     pub(crate) use crate::shapes::vm_set::*;
     pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
@@ -411,6 +412,9 @@ macro_rules! site_operations {
         /// Abandons images that a restore or failback left partly written and cannot complete.
         POST "/v1/vms/{vm}/unbar" => "vm unbar"
         call vm_unbar(path vm: VmSelector, body request: VmUnbar) -> Result<VmUnbarred, Refusal> { Err(not_supported()) }
+        /// Ends the warning that a VM has changed an unusual amount of data. Its held recovery points stay.
+        POST "/v1/vms/{vm}/acknowledge" => "vm acknowledge"
+        call vm_acknowledge(path vm: VmSelector) -> Result<VmAcknowledged, Refusal> { Err(not_supported()) }
         /// Approves a failback action that requires consent at the VM's home site.
         POST "/v1/vms/{vm}/failover/allow" => "failover allow"
         call failback_allow(path vm: VmSelector, body request: FailbackAllow)

@@ -41,6 +41,7 @@ mod storage_rebuild;
 pub(super) mod token;
 mod upgrade;
 pub(super) mod vm;
+mod vm_acknowledge;
 mod vm_behind;
 mod vm_brief;
 mod vm_disks;

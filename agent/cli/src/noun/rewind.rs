@@ -172,6 +172,7 @@ fn describe_hold(hold: &HoldStatus) -> String {
         HoldReason::BeforeFailover => "an unfinished failover",
         HoldReason::Start => "a failover that started from it",
         HoldReason::Cancelled => "a cancelled failover",
+        HoldReason::UnusualChange => "an unusual change after it",
         _ => "another reason",
     };
     hold.until.map_or(words.to_owned(), |until| format!("{words}, until {until}"))

@@ -37,6 +37,12 @@ pub(crate) enum Verb {
     /// saved first, as a recovery point for undo or as a branch. Run at the site where the VM is running, even after a
     /// failover or move.
     Restore(vm_restore::RestoreArgs),
+    /// End the warning that a VM has changed an unusual amount of data. The held recovery point stays until it
+    /// expires. Run at the replica site.
+    Acknowledge {
+        /// VM name, UUID, or first 8 digits of the UUID.
+        vm: VmSelector,
+    },
     /// Abandon images that a restore or failback left partially written. Use only when `doctor` reports that the
     /// operation can never finish.
     Unbar {
@@ -202,6 +208,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::List => session.fetch_and_print::<Vec<VmStatus>>("/v1/vms").await,
         Verb::Show { vm } => rewind::show_vm(&vm, session).await,
         Verb::Restore(args) => vm_restore::restore(args, session).await,
+        Verb::Acknowledge { vm } => super::vm_acknowledge::run(&vm, session).await,
         Verb::Unbar { vm, yes } => vm_restore::unbar(&vm, yes, session).await,
         Verb::Start { vm } => change_power(session, &vm_route(&vm, &["start"]), "starting").await,
         Verb::Stop { vm: Some(vm), .. } => {

@@ -78,7 +78,7 @@ pub fn dates_to_commit(
 }
 
 /// Returns the earliest time by which `point` is known to have been at this site.
-fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
+pub fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
     let site = &state.site;
     let kept = site.kept_as(vm, point).map(|kept| kept.at);
     if let Some(dates) = site.dates_of(vm) {

@@ -4,7 +4,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionState, RunStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
-use landfall_store::internal::{imported_until, restore_pins};
+use landfall_store::internal::{change_holds, imported_until, restore_pins};
 
 use super::take_over;
 
@@ -41,6 +41,8 @@ pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, 
     let days = state.resolved_settings().keep_days + 1;
     let kept_until = state.site.kept(vm, sequence).map(|kept| UnixMillis(kept.at.0.saturating_add(days * day_ms)));
     holds.extend(kept_until.max(imported_until(state, vm, sequence, now)).map(|until| HoldReason::Kept.until(until)));
+    let held = change_holds(state, vm, now).into_iter().filter(|hold| hold.point.sequence == sequence);
+    holds.extend(held.map(|hold| HoldReason::UnusualChange.until(hold.until)));
     for label in state.site.labels_of(vm, now).filter(|label| label.point.sequence == sequence) {
         holds.push(if label.undoes { HoldReason::Undo } else { HoldReason::Label }.until(label.until));
     }

@@ -16,3 +16,4 @@ pub mod rebuild;
 pub mod reported_restores;
 pub mod reserve;
 pub mod take_over;
+pub mod unusual_change;

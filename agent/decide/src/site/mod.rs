@@ -279,7 +279,7 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
         let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
         let message = format!(
             "{primary} disabled the VM's replication at {}; the replica remains because of retention \
-                 (`keep_days`)",
+                 (`keep_days`, `rewind`, a label or a held point)",
             Utc(*at)
         );
         let remedy = format!("if that was intended, run `landfall vm disable {vm}` at this site too");

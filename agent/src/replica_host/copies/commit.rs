@@ -82,6 +82,7 @@ impl Receiver {
     }
 
     fn apply_staged(&self, vm: VmId, store: &mut ReplicaStore) -> Result<Point, Refusal> {
+        self.replicas.count_staged(vm, store);
         let state = self.node.state();
         let settings = || self.node.state().resolved_settings();
         let primary = state.replicas.get(&vm).map(|replica| replica.primary.clone());

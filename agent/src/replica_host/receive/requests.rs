@@ -140,6 +140,7 @@ impl Receiver {
                     return Err(refusal);
                 }
                 store.append(epochs, &extent)?;
+                self.replicas.hear_data(*vm);
                 self.replicas.record_traffic(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
                 forwarder.forward_extent(extent);
                 Ok(None)

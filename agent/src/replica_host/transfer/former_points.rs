@@ -19,11 +19,13 @@ use crate::replica_host::replicas::Replicas;
 /// How many minutes to retry before giving up on the old points. The VM is unprotected meanwhile, which matters more.
 const RETRY_MINUTES: u64 = 3;
 
-/// Returns the kept and labelled points of `vm`, which this site must retain.
+/// Returns the kept, labelled and held points of `vm`, which this site must retain.
 fn retained_points(node: &Node, vm: VmId) -> Vec<PointName> {
     let state = node.state();
     let kept = state.site.kept_of(vm).map(|(sequence, kept)| PointName { sequence, root: kept.root });
-    kept.chain(state.site.labels_of(vm, node.outside.clock.wall()).map(|label| label.point)).collect()
+    let now = node.outside.clock.wall();
+    let held = landfall_store::internal::change_holds(&state, vm, now).into_iter().map(|hold| hold.point);
+    kept.chain(state.site.labels_of(vm, now).map(|label| label.point)).chain(held).collect()
 }
 
 fn contains_point(manifest: &Manifest, point: &PointName) -> bool {

@@ -7,12 +7,14 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::internal::ChangeStep;
 use landfall_proto::level::Form;
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{PointName, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::change_holds;
 
 use crate::codes;
 use crate::decide::replica_host::arrival_times::{had_arrived_by, point_name};
@@ -51,9 +53,11 @@ async fn points_by_host(
     if host_points.is_empty() { Err(no_replica_error(vm)) } else { Ok(host_points) }
 }
 
-/// Returns the `points` that `request` selects. Selection by age spares the newest point and those in use.
+/// Returns the `points` that `request` selects. Selection by age spares the newest point, held points and those
+/// in use.
 fn select_points(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
     let mut needed = points_in_use(state, vm, now);
+    needed.extend(change_holds(state, vm, now).iter().map(|hold| hold.point));
     needed.extend(points.last().map(point_name));
     let cutoff = request.older_than_seconds.map(|age| UnixMillis(now.0.saturating_sub(age.saturating_mul(1000))));
     let is_old = |point: &Point| {
@@ -88,6 +92,7 @@ pub async fn remove(
     let unreachable_hosts = in_sync.filter(|member| host_points.iter().all(|(host, _)| host != *member));
     let is_kept = |number: &u64| {
         state.site.kept(vm, *number).is_some()
+            || change_holds(&state, vm, now).iter().any(|hold| hold.point.sequence == *number)
             || state.site.labels_of(vm, now).any(|label| label.point.sequence == *number)
     };
     let mut removed = PointsRemoved {
@@ -122,6 +127,9 @@ pub(in crate::site) async fn remove_local(
     let state = node.state();
     if state.site.labels_of(vm, node.outside.clock.wall()).any(|label| points.contains(&label.point)) {
         commit(node, SiteChange::Unlabel(Form, vm, points.clone())).await?;
+    }
+    if change_holds(&state, vm, node.outside.clock.wall()).iter().any(|hold| points.contains(&hold.point)) {
+        commit(node, SiteChange::Changes(Form, vm, ChangeStep::Release(points.clone()))).await?;
     }
     let dropped_numbers: Vec<u64> =
         points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();

@@ -55,6 +55,7 @@ pub(in crate::site) fn start_retention_worker(context: &AgentContext) {
 }
 
 async fn apply_retention(context: &AgentContext) {
+    Box::pin(context.replicas.commit_change_steps()).await;
     let node = &context.node;
     let state = node.state();
     let policy = RetentionPolicy { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };

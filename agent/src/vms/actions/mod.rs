@@ -1,5 +1,6 @@
 //! Operator commands for a single VM. Each checks its preconditions, builds a plan and commits the change.
 
+pub(crate) mod acknowledge;
 pub(crate) mod branch_removal;
 pub(crate) mod branches;
 pub(crate) mod cancellation;

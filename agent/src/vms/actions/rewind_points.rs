@@ -12,7 +12,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Command, Label, Primary, SiteChange};
+use landfall_proto::model::{Command, HoldReason, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{behind_report, may_have_journal};
@@ -90,6 +90,15 @@ pub(crate) async fn handle_member_request(
     })
 }
 
+/// Reports a point that is held after an unusual change as a kept point, which every version understands.
+fn with_released_reasons(mut answer: RewindAnswer) -> RewindAnswer {
+    if let RewindAnswer::Holds(_, points) = &mut answer {
+        let holds = points.iter_mut().flat_map(|point| &mut point.holds);
+        holds.filter(|hold| hold.reason == HoldReason::UnusualChange).for_each(|hold| hold.reason = HoldReason::Kept);
+    }
+    answer
+}
+
 /// Handles a rewind request from the site `from`, which may only read, label, pin and describe the points of its own
 /// VMs.
 pub(crate) async fn handle_primary_request(
@@ -144,8 +153,8 @@ pub(crate) async fn handle_primary_request(
             | RestoreRequest::Finished(..)
             | RestoreRequest::Release(_)
             | RestoreRequest::Postpone(_),
-        )
-        | RewindRequest::Holds(_) => send_to_member(context, holder, vm, request).await,
+        ) => send_to_member(context, holder, vm, request).await,
+        RewindRequest::Holds(_) => send_to_member(context, holder, vm, request).await.map(with_released_reasons),
         _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")
             .remedy(Refusal::UPGRADE)),
     }

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::failover_pins::TemporaryPins;
 use super::merge::{MergeQueue, SLICE_BYTES};
+use super::unusual_change::ChangeMeters;
 use crate::decide::replica_host::{holds, reserve};
 use crate::replica_host::replicas::Replicas;
 
@@ -33,6 +34,7 @@ pub(in crate::replica_host::replicas) struct StorePolicy {
     node_started_at: Instant,
     pulse: Pulse,
     pins: TemporaryPins,
+    change_meters: ChangeMeters,
     merge_queue: MergeQueue,
     /// The newest point when the store was opened. Points up to it are retained until the Raft log has caught up.
     pub(in crate::replica_host::replicas) newest_at_open: OnceLock<u64>,
@@ -49,6 +51,7 @@ impl StorePolicy {
             node_started_at: node.started_at,
             pulse: replicas.progress_counter(vm),
             pins: replicas.pins.clone(),
+            change_meters: replicas.change_meters.clone(),
             merge_queue: replicas.merge_queue.clone(),
             newest_at_open: OnceLock::new(),
         }
@@ -57,9 +60,12 @@ impl StorePolicy {
 
 impl Wants for StorePolicy {
     fn holds(&self, sequence: u64) -> Vec<Hold> {
+        // Read before the state, because the pin ends when the state has the hold.
+        let uncommitted = self.change_meters.pin(self.vm, sequence);
         let state = self.consensus.state();
         let now = self.clock.wall();
         let mut holds = holds::committed_holds(&state, self.vm, sequence, now, self.day_ms);
+        holds.extend(uncommitted);
         holds.extend(self.pins.holds(self.vm, sequence, Instant::now(), now));
         if !self.consensus.has_caught_up() {
             let may_be_kept = self.newest_at_open.get().is_none_or(|newest| sequence <= *newest);

@@ -6,3 +6,4 @@ pub(super) mod holds;
 pub(super) mod merge;
 pub mod point_interval;
 pub(super) mod prune;
+pub(crate) mod unusual_change;

@@ -1,0 +1,348 @@
+//! Detects that a VM changes much more data than it used to, and chooses the recovery point to hold.
+//!
+//! Data is counted in *windows*. A window lasts an hour, and then until the next complete point, so a slow link cannot
+//! spread a large change over several. All times come from this site's clock, because a primary can lie about its own.
+
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::feature;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::{ChangeStep, UnusualChange};
+use landfall_proto::model::PointName;
+use landfall_proto::planted::{self, Bug};
+use landfall_store::State;
+use landfall_store::internal::{CHANGE_HISTORY_DAYS, ChangeHistory, ChangeHold, change_history, change_holds};
+use landfall_store::settings::effective;
+
+use super::quota::format_size;
+use crate::codes;
+
+/// For how many days after its first window a VM raises no warning.
+const LEARNING_DAYS: u64 = 7;
+/// For how many days a point is held.
+const HOLD_DAYS: u64 = 7;
+/// The size up to which no window is unusual.
+const FLOOR_BYTES: u64 = 1 << 30;
+
+/// The parameters of the rule.
+#[derive(Clone, Copy, Debug)]
+pub struct ChangeRule {
+    /// The setting `unusual_change`, or `None` if it is `off`.
+    pub factor: Option<u64>,
+    /// The size up to which no window is unusual.
+    pub floor_bytes: u64,
+    /// The length of a day.
+    pub day_ms: u64,
+}
+
+/// The data that has arrived for one VM since some time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Window {
+    since: UnixMillis,
+    /// All of its data.
+    bytes: u64,
+    /// The data of its complete points, each divided by the hours of silence before it.
+    completed: u64,
+    /// The data since the last complete point.
+    backlog: u64,
+    /// The total length of the silences since the last complete point.
+    silent_ms: u64,
+    /// Whether data has arrived since the last complete point.
+    is_receiving: bool,
+    has_warned: bool,
+}
+
+/// Divides the data of one VM into windows.
+#[derive(Clone, Copy, Debug)]
+pub struct ChangeMeter {
+    heard_at: UnixMillis,
+    current: Option<Window>,
+}
+
+impl Window {
+    fn size(&self, hour_ms: u64) -> u64 {
+        let hourly = u128::from(self.backlog) * u128::from(hour_ms) / u128::from(self.silent_ms.max(hour_ms));
+        self.completed.saturating_add(hourly as u64)
+    }
+}
+
+impl ChangeMeter {
+    /// Creates the meter of a VM whose data last arrived at `heard_at`.
+    pub fn new(heard_at: UnixMillis) -> Self {
+        Self { heard_at, current: None }
+    }
+
+    /// Records that data is arriving, so that a slow transfer is not taken for a silence. Returns the window that a
+    /// silence has ended, if any.
+    pub fn hear(&mut self, rule: ChangeRule, now: UnixMillis) -> Option<Window> {
+        let gap = now.0.saturating_sub(std::mem::replace(&mut self.heard_at, now).0);
+        let silent_ms = if gap > rule.hour_ms() { gap } else { 0 };
+        let ended = self.current.take_if(|window| silent_ms > 0 && !window.is_receiving);
+        let window = self.current.get_or_insert(Window { since: now, ..Window::default() });
+        // The clock may have been set back.
+        window.since = window.since.min(now);
+        window.silent_ms = window.silent_ms.saturating_add(silent_ms);
+        window.is_receiving = true;
+        ended
+    }
+
+    /// Counts the `bytes` of a batch or of a complete point, after [`ChangeMeter::hear`]. Returns a warning, still
+    /// without its point, if they make the window unusual. A window raises at most one.
+    pub fn count(
+        &mut self,
+        rule: ChangeRule,
+        history: Option<&ChangeHistory>,
+        (bytes, is_batch): (u64, bool),
+        now: UnixMillis,
+    ) -> Option<UnusualChange> {
+        let window = self.current.as_mut()?;
+        if !(is_batch && planted::is(Bug::BatchesNotCounted)) {
+            window.bytes = window.bytes.saturating_add(bytes);
+            window.backlog = window.backlog.saturating_add(bytes);
+        }
+        let size = window.size(rule.hour_ms());
+        if !is_batch {
+            *window = Window { completed: size, backlog: 0, silent_ms: 0, is_receiving: false, ..*window };
+        }
+        let history = history.filter(|history| rule.learns_until(history) <= now)?;
+        let today = now.0 / rule.day_ms;
+        let recent = history.maxima.range(today.saturating_sub(CHANGE_HISTORY_DAYS)..=today);
+        let previous_maximum = recent.map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        if window.has_warned || size <= previous_maximum.saturating_mul(rule.factor?).max(rule.floor_bytes) {
+            return None;
+        }
+        window.has_warned = true;
+        let until = UnixMillis(now.0.saturating_add(HOLD_DAYS * rule.day_ms));
+        Some(UnusualChange { since: window.since, bytes: window.bytes, previous_maximum, point: None, until })
+    }
+
+    /// Ends and returns the current window, if it has lasted an hour and its last point is complete.
+    pub fn end_window(&mut self, rule: ChangeRule, now: UnixMillis) -> Option<Window> {
+        self.current.take_if(|window| !window.is_receiving && now.0.saturating_sub(window.since.0) >= rule.hour_ms())
+    }
+}
+
+impl ChangeRule {
+    /// Returns the rule of this site, or `None` if some of its hosts do not support it. `floor_bytes` is for tests.
+    pub fn of(state: &State, day_ms: u64, floor_bytes: Option<u64>) -> Option<Self> {
+        let factor = effective(state.settings_values(), "unusual_change").and_then(|text| text.parse().ok());
+        let floor_bytes = floor_bytes.unwrap_or(FLOOR_BYTES);
+        (state.level >= feature::UNUSUAL_CHANGE).then_some(Self { factor, floor_bytes, day_ms })
+    }
+
+    fn hour_ms(self) -> u64 {
+        (self.day_ms / 24).max(1)
+    }
+
+    fn learns_until(self, history: &ChangeHistory) -> UnixMillis {
+        UnixMillis(history.since.0.saturating_add(LEARNING_DAYS * self.day_ms))
+    }
+
+    /// Returns the step that records `window`, which ended at `now`, unless that day has had one as large.
+    pub fn measure(self, history: Option<&ChangeHistory>, window: Window, now: UnixMillis) -> Option<ChangeStep> {
+        let (day, bytes) = (now.0 / self.day_ms, window.size(self.hour_ms()));
+        let maximum = history.and_then(|history| history.maxima.get(&day));
+        maximum.is_none_or(|maximum| bytes > *maximum).then_some(ChangeStep::Measure {
+            since: window.since,
+            day,
+            bytes,
+        })
+    }
+
+    /// Returns the newest of `points` that arrived at least an hour before the window that began at `since`, or else
+    /// the oldest that precedes it. `points` has each point's arrival time, and is sorted oldest first.
+    pub fn point_to_hold(
+        self,
+        points: &[(PointName, UnixMillis)],
+        since: UnixMillis,
+    ) -> Option<(PointName, UnixMillis)> {
+        let well_before = points.iter().rfind(|(_, at)| at.0.saturating_add(self.hour_ms()) <= since.0);
+        well_before.or_else(|| points.iter().find(|(_, at)| *at <= since)).copied()
+    }
+
+    /// Returns the notes of `vm show`: the warning, or else the held points, and whether the VM is still being learned.
+    pub fn notes(self, state: &State, vm: VmId, now: UnixMillis) -> Vec<String> {
+        let mut notes: Vec<String> = match finding(state, vm, now) {
+            Some(finding) => vec![format!("{}; {}", finding.message, finding.remedy)],
+            None => change_holds(state, vm, now).iter().map(describe_hold).collect(),
+        };
+        let until = change_history(state, vm).map(|history| self.learns_until(history));
+        if self.factor.is_some() && state.replicas.contains(&vm) && until.is_none_or(|until| now < until) {
+            let end = until.map_or_else(|| "in its first week".to_owned(), |until| format!("until {}", Utc(until)));
+            notes.push(format!("this site is learning how much the VM changes, and reports no unusual change {end}"));
+        }
+        notes
+    }
+}
+
+fn describe_hold(hold: &ChangeHold) -> String {
+    format!("point {}, from {}, is held until {}", hold.point.sequence, Utc(hold.arrived_at), Utc(hold.until))
+}
+
+/// Returns the warning about `vm`, unless it was acknowledged or has expired.
+pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
+    let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
+    let name = state.replicas.get(&vm)?.vm.name.to_string();
+    let holds = change_holds(state, vm, now);
+    let own_hold = holds.iter().find(|hold| change.point.is_some_and(|(point, _)| point == hold.point));
+    let mut parts = vec![format!(
+        "{name} changed {} since {}; its previous maximum was {}",
+        format_size(change.bytes),
+        Utc(change.since),
+        format_size(change.previous_maximum)
+    )];
+    parts.extend(own_hold.is_none().then(|| "no recovery point could be held for this change".to_owned()));
+    parts.extend(holds.iter().map(describe_hold));
+    let inspect = match own_hold.or(holds.last()) {
+        Some(hold) => {
+            format!("run `landfall failover test {vm} --point {}` to inspect that point", hold.point.sequence)
+        }
+        None => format!("run `landfall failover test {vm}` to inspect the VM"),
+    };
+    Some(Finding {
+        level: Level::Warning,
+        code: codes::UNUSUAL_CHANGE.to_owned(),
+        about: name,
+        message: parts.join("; "),
+        remedy: format!("{inspect}; if the change was expected, run `landfall vm acknowledge {vm}`"),
+    })
+}
+
+/// Returns the warnings about all replicas.
+pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
+    state.replicas.values().filter_map(|replica| finding(state, replica.vm.id, now)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::Root;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+    const MINUTE: u64 = 60_000;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+    const RULE: ChangeRule = ChangeRule { factor: Some(3), floor_bytes: GIB, day_ms: DAY };
+
+    struct Vm {
+        rule: ChangeRule,
+        meter: ChangeMeter,
+        history: ChangeHistory,
+        now: u64,
+        warnings: Vec<UnusualChange>,
+    }
+
+    impl Vm {
+        fn new(rule: ChangeRule) -> Self {
+            let meter = ChangeMeter::new(UnixMillis(0));
+            Self { rule, meter, history: ChangeHistory::default(), now: 0, warnings: Vec::new() }
+        }
+
+        fn record(&mut self, window: Option<Window>) {
+            let step = window.and_then(|window| self.rule.measure(Some(&self.history), window, UnixMillis(self.now)));
+            if let Some(ChangeStep::Measure { day, bytes, .. }) = step {
+                self.history.maxima.insert(day, bytes);
+            }
+        }
+
+        /// Receives data for `minutes`, and then applies it.
+        fn receive(&mut self, minutes: u64, bytes: u64, is_batch: bool) {
+            for _ in 0..minutes {
+                self.now += MINUTE;
+                let ended = self.meter.hear(self.rule, UnixMillis(self.now));
+                self.record(ended);
+            }
+            let now = UnixMillis(self.now);
+            self.warnings.extend(self.meter.count(self.rule, Some(&self.history), (bytes, is_batch), now));
+            let ended = self.meter.end_window(self.rule, now);
+            self.record(ended);
+        }
+
+        /// Writes 240 MiB an hour, and a dump of `dump` each night.
+        fn work(&mut self, days: u64, dump: u64) {
+            for cycle in 0..days * 288 {
+                self.receive(5, if cycle % 288 == 24 { dump } else { 20 * MIB }, false);
+            }
+        }
+
+        /// Receives `gib` over a link that carries 2 GiB an hour.
+        fn backlog(&mut self, gib: u64) {
+            (0..gib).for_each(|_| self.receive(30, GIB, true));
+            self.receive(1, 0, false);
+        }
+    }
+
+    #[test]
+    fn a_month_of_dumps_weekly_jobs_and_pauses_raises_no_warning() {
+        let mut vm = Vm::new(RULE);
+        for _ in 0..5 {
+            vm.work(3, 2 * GIB);
+            vm.work(1, 9 * GIB);
+            vm.work(3, 2 * GIB);
+            // The data of this pause is more than three times the weekly job.
+            vm.now += 5 * DAY;
+            vm.backlog(38);
+        }
+        assert!(vm.warnings.is_empty(), "{:?}", vm.warnings);
+    }
+
+    #[test]
+    fn a_disk_rewritten_over_a_saturated_link_warns_once_even_after_a_smaller_backlog() {
+        let mut vm = Vm::new(RULE);
+        vm.work(8, 2 * GIB);
+        vm.backlog(5);
+        vm.work(1, 2 * GIB);
+        assert!(vm.warnings.is_empty(), "{:?}", vm.warnings);
+        vm.backlog(60);
+        assert_eq!(vm.warnings.len(), 1, "the rewritten disk raised no warning");
+        assert!(vm.warnings[0].bytes < 20 * GIB, "the warning does not wait for the end of the transfer");
+    }
+
+    #[test]
+    fn a_slow_change_set_is_no_silence_and_a_silence_excuses_only_its_own_data() {
+        let mut vm = Vm::new(RULE);
+        vm.work(8, 2 * GIB);
+        vm.receive(600, 20 * GIB, false);
+        assert_eq!(vm.warnings.len(), 1);
+        vm.now += 2 * DAY;
+        vm.receive(1, 100 * GIB, false);
+        assert_eq!(vm.warnings.len(), 1);
+        vm.receive(5, 100 * GIB, false);
+        assert_eq!(vm.warnings.len(), 2);
+    }
+
+    #[test]
+    fn nothing_is_unusual_in_the_first_week_below_the_floor_or_when_switched_off() {
+        let warns = |rule, days, bytes| {
+            let mut vm = Vm::new(rule);
+            vm.work(days, 0);
+            vm.receive(5, bytes, false);
+            !vm.warnings.is_empty()
+        };
+        assert!(warns(RULE, 8, 2 * GIB));
+        assert!(!warns(RULE, 6, 2 * GIB));
+        assert!(!warns(ChangeRule { floor_bytes: 3 * GIB, ..RULE }, 8, 2 * GIB));
+        assert!(!warns(ChangeRule { factor: None, ..RULE }, 8, 2 * GIB));
+    }
+
+    #[test]
+    fn a_window_is_usual_for_35_days() {
+        for (days, warnings) in [(31, 0), (37, 1)] {
+            let mut vm = Vm::new(RULE);
+            vm.work(1, 9 * GIB);
+            vm.work(days, 0);
+            vm.work(1, 9 * GIB);
+            assert_eq!(vm.warnings.len(), warnings, "after {days} days");
+        }
+    }
+
+    #[test]
+    fn the_held_point_is_an_hour_older_than_the_window_or_else_the_oldest_before_it() {
+        let points =
+            [10, 11, 12].map(|hour| (PointName { sequence: hour, root: Root([0; 32]) }, UnixMillis(hour * HOUR)));
+        let held = |since| RULE.point_to_hold(&points, UnixMillis(since)).map(|(point, _)| point.sequence);
+        assert_eq!([12 * HOUR + MINUTE, 10 * HOUR + MINUTE, 9 * HOUR].map(held), [Some(11), Some(10), None]);
+    }
+}

@@ -1,0 +1,164 @@
+//! Counts the data that each replica on this host receives, and holds a recovery point if the amount is unusual.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::{ChangeStep, UnusualChange};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::PointState;
+use landfall_proto::message::data::Tip;
+use landfall_proto::model::{Command, Hold, HoldReason, PointName, Replica, SiteChange};
+use landfall_replica::folder::ReplicaStore;
+use landfall_replica::internal::staged_change;
+use landfall_store::State;
+use landfall_store::internal::change_history;
+use landfall_vm::aside::wait;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::decide::replica_host::arrival_times::{known_arrival, point_name};
+use crate::decide::replica_host::holds::abandoned_filter;
+use crate::decide::replica_host::unusual_change::{ChangeMeter, ChangeRule};
+use crate::node::Node;
+use crate::replica_host::replicas::Replicas;
+
+/// How long a change set waits for its warning to be committed. After that, the point is pinned on this host only.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of uncommitted steps of a VM beyond which no more windows are recorded.
+const UNCOMMITTED_MAX: usize = 64;
+
+/// The current window of each replica, and the steps that are not committed yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ChangeMeters(Arc<Mutex<BTreeMap<VmId, Metered>>>);
+
+#[derive(Debug, Default)]
+struct Metered {
+    meter: Option<ChangeMeter>,
+    /// The last change set that was counted. Its commit may be attempted again.
+    counted: Option<Tip>,
+    /// Oldest first.
+    uncommitted: Vec<ChangeStep>,
+}
+
+impl Metered {
+    fn queue_window(&mut self, step: Option<ChangeStep>) {
+        if self.uncommitted.len() < UNCOMMITTED_MAX {
+            self.uncommitted.extend(step);
+        }
+    }
+}
+
+impl ChangeMeters {
+    /// Returns the hold that an uncommitted warning places on the point `sequence`.
+    pub(in crate::replica_host::replicas) fn pin(&self, vm: VmId, sequence: u64) -> Option<Hold> {
+        let by_vm = self.0.lock();
+        by_vm.get(&vm)?.uncommitted.iter().find_map(|step| match step {
+            ChangeStep::Warn(UnusualChange { point: Some((point, _)), until, .. }) if point.sequence == sequence => {
+                Some(HoldReason::UnusualChange.until(*until))
+            }
+            _ => None,
+        })
+    }
+}
+
+/// Returns the site's rule for unusual changes, if all of its hosts support one.
+pub(crate) fn change_rule(node: &Node, state: &State) -> Option<ChangeRule> {
+    ChangeRule::of(state, node.config.testing.day_ms(), landfall_proto::planted::change_floor())
+}
+
+impl Replicas {
+    /// Records that data of `vm` is arriving.
+    pub(crate) fn hear_data(&self, vm: VmId) {
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let Some(rule) = change_rule(&self.node, &state) else { return };
+        // After a restart, the silence began with the newest point. The committed times bound what its sender claims.
+        let last_heard = || {
+            let dates = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
+            let newest = self.arrival_times.get(vm).last().map(|seen| seen.taken_at);
+            dates.chain(newest).max().unwrap_or(now)
+        };
+        let mut by_vm = self.change_meters.0.lock();
+        let metered = by_vm.entry(vm).or_default();
+        let ended = metered.meter.get_or_insert_with(|| ChangeMeter::new(last_heard())).hear(rule, now);
+        metered.queue_window(ended.and_then(|window| rule.measure(change_history(&state, vm), window, now)));
+    }
+
+    /// Counts the staged change set of `store`. Call this before applying it, because that may prune the point to hold.
+    /// Blocks the thread.
+    pub(crate) fn count_staged(&self, vm: VmId, store: &ReplicaStore) {
+        let Some(rule) = change_rule(&self.node, &self.node.state()) else { return };
+        let Some((tip, bytes)) = staged_change(store) else {
+            // An initial replication is no part of a window.
+            if store.manifest().newest().is_none() {
+                self.change_meters.0.lock().entry(vm).or_default().meter = None;
+            }
+            return;
+        };
+        self.hear_data(vm);
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let history = change_history(&state, vm);
+        let mut by_vm = self.change_meters.0.lock();
+        let metered = by_vm.entry(vm).or_default();
+        let is_new = metered.counted.replace(tip) != Some(tip);
+        let Some(meter) = metered.meter.as_mut() else { return };
+        let change = meter.count(rule, history, (if is_new { bytes } else { 0 }, tip.is_part()), now);
+        let ended = meter.end_window(rule, now);
+        metered.queue_window(ended.and_then(|window| rule.measure(history, window, now)));
+        drop(by_vm);
+        let Some(change) = change else { return };
+        let point = rule.point_to_hold(&self.dated_points(&state, vm, store), change.since);
+        let step = ChangeStep::Warn(UnusualChange { point, ..change });
+        self.change_meters.0.lock().entry(vm).or_default().uncommitted.push(step);
+        wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
+    }
+
+    /// Returns the intact points from which the VM descends, with their arrival times, oldest first.
+    fn dated_points(&self, state: &State, vm: VmId, store: &ReplicaStore) -> Vec<(PointName, UnixMillis)> {
+        let (seen, is_abandoned) = (self.arrival_times.get(vm), abandoned_filter(state, vm, None));
+        let points = store.points().into_iter();
+        let usable = points.filter(|point| point.state == PointState::Listed && !is_abandoned(point.sequence));
+        let dated = usable.filter_map(|point| {
+            let name = point_name(&point);
+            let seen_at = seen.iter().find(|seen| seen.point == name).map(|seen| seen.seen_at);
+            Some((name, known_arrival(state, vm, name, point.taken_at).into_iter().chain(seen_at).min()?))
+        });
+        dated.collect()
+    }
+
+    /// Commits the ended windows and the warnings of all replicas. What fails is retried by the next call.
+    pub(crate) async fn commit_change_steps(&self) {
+        let state = self.node.state();
+        let waiting: Vec<VmId> = {
+            let mut by_vm = self.change_meters.0.lock();
+            by_vm.retain(|vm, metered| {
+                let receives = |replica: &Replica| replica.receiver() == self.node.me;
+                state.replicas.get(vm).is_some_and(|replica| receives(replica) || !metered.uncommitted.is_empty())
+            });
+            by_vm.iter().filter(|(_, metered)| !metered.uncommitted.is_empty()).map(|(vm, _)| *vm).collect()
+        };
+        for vm in waiting {
+            if !self.commit_steps_of(vm).await {
+                return;
+            }
+        }
+    }
+
+    /// Commits the uncommitted steps of `vm`, and returns true if none remains. Every step is idempotent.
+    async fn commit_steps_of(&self, vm: VmId) -> bool {
+        loop {
+            let next = self.change_meters.0.lock().get(&vm).and_then(|metered| metered.uncommitted.first().cloned());
+            let Some(step) = next else { return true };
+            let command = Command::Site(Form, Box::new(SiteChange::Changes(Form, vm, step.clone())));
+            if let Err(refusal) = self.node.proposer.commit(command).await {
+                tracing::debug!(%vm, %refusal, "the amount of changed data could not be recorded yet");
+                return false;
+            }
+            if let Some(metered) = self.change_meters.0.lock().get_mut(&vm) {
+                metered.uncommitted.retain(|other| *other != step);
+            }
+        }
+    }
+}

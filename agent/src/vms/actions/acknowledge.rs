@@ -1,0 +1,32 @@
+//! `vm acknowledge`: ends the warning about an unusual change. Other sites cannot trigger it.
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::unusual_change::VmAcknowledged;
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::internal::ChangeStep;
+use landfall_proto::level::Form;
+use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::{Refusal, feature};
+use landfall_store::internal::change_holds;
+
+use crate::decide::replica_host::unusual_change::finding;
+use crate::node::levels::require_level;
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::resolve;
+
+/// Ends the warning about a VM. Its held points stay.
+pub async fn acknowledge(context: &AgentContext, selector: &VmSelector) -> Result<VmAcknowledged, Refusal> {
+    let node = &context.node;
+    require_level(node, "`vm acknowledge`", feature::UNUSUAL_CHANGE)?;
+    let vm = resolve(node, selector).await?;
+    let (state, now) = (node.state(), node.outside.clock.wall());
+    let Some(warning) = finding(&state, vm, now) else {
+        let remedy =
+            "run `landfall doctor` to list this site's warnings; only the replica site warns of unusual changes";
+        return Err(Refusal::not_found("warning for the VM", &selector.to_string()).field("vm").remedy(remedy));
+    };
+    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Changes(Form, vm, ChangeStep::Acknowledge)))).await?;
+    let message = format!("an operator acknowledged this warning: {}", warning.message);
+    node.events.record(Happening::info("change_acknowledged", message).vm(vm));
+    Ok(VmAcknowledged::new(vm, change_holds(&state, vm, now).iter().map(|hold| hold.point.sequence).collect()))
+}
