@@ -35,4 +35,5 @@ mod stage;
 mod steps;
 mod test;
 mod unplanned;
+mod unusual_change;
 mod unverified;

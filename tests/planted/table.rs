@@ -196,5 +196,8 @@ fn of_failbacks() -> Vec<Found> {
         seeded("3..4", line(LastImagesIgnored, "R22", Simulation, DISASTERS, "ignores the newer images")),
         seeded("1", line(UnsentNotKept, "R15", Simulation, STORY, "are lost")),
         seeded("1", line(HandBackForksBack, "R21", Simulation, STORY, "lacks the outage")),
+        line(TrimsCounted, "R17", Replica, "folder::receiving::parts_tests::a_staged_change_counts_neither_trims_nor_new_disks", "a trim counts"),
+        line(BatchesNotCounted, "R17", Decide, "replica_host::unusual_change::tests::a_disk_rewritten_over_a_saturated_link_warns_once_even_after_a_smaller_backlog", "raised no warning"),
+        line(HoldDisplaced, "R17", Store, "state::unusual_change::tests::a_later_warning_displaces_no_hold", "a hold was displaced"),
     ]
 }

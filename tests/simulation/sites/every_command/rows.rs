@@ -51,6 +51,7 @@ pub const ROWS: &[Row] = &[
     row("vm start", "db", "sending outage detached unprotected"),
     row("vm move", "db --to HOST --wait", "receiving"),
     row("vm restore", "db --before TIME --yes", "sending failed_over completed"),
+    row("vm acknowledge", "db", ""),
     row("vm unbar", "db --yes", ""),
     row("vm set", "db --recovery-points 0", "sending outage"),
     row("vm enable", "db --to PEER --wait", "unprotected"),
@@ -236,6 +237,7 @@ impl History {
                     printed.lines().filter_map(|row| row.split_whitespace().next()?.parse().ok()).collect();
                 listed.iter().eq(points.keys())
             }
+            "vm acknowledge" => printed.contains("Acknowledged"),
             "point export" => named == Some(&written("FOLDER")),
             "point verify" => named.is_some() && printed.contains(": verified at"),
             "point files" => named.is_some_and(|disks| {

@@ -1,0 +1,53 @@
+//! The warning about an unusual change, and the point that it holds.
+
+use std::os::unix::fs::FileExt;
+
+use landfall_kit::process::{Cluster, pair};
+use serde_json::{Value, json};
+
+use crate::site::{spec, until};
+use crate::stage::{LANDFALL, P_CAP, R_CAP, WORK, authorize, enable, points, runs, workload};
+
+const MIB: usize = 1 << 20;
+
+#[test]
+fn the_point_before_an_overwrite_outlasts_retention_an_acknowledgement_and_a_disable() {
+    let mut replica_host = spec("r1", "point_interval_ms = 0\nday_ms = 4000");
+    replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "131072".to_owned()));
+    let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).start();
+    let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", "")).start();
+    pair(&p, &r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    authorize(p.first(), R_CAP);
+    let (r1, p1, show) = (r.first(), p.first(), ["vm", "show", WORK]);
+    let image = workload("").create_in(&p1.vm_path()).unwrap().join("vda.raw");
+    runs(p1);
+    enable(&p, &["--timeout", "55s"]);
+    let notes = |shown: &Value| shown["notes"].to_string();
+    until(r1, &show, "the first week", |shown| notes(shown).contains("is learning"));
+    until(r1, &show, "the end of the first week", |shown| !notes(shown).contains("is learning"));
+    assert!(!r1.call(["doctor", "-o", "json"]).stdout.contains("\"unusual_change\""));
+
+    let original = std::fs::read(&image).unwrap();
+    let file = std::fs::OpenOptions::new().write(true).open(&image).unwrap();
+    file.write_all_at(&vec![0x5a; 8 * MIB], 4 << 20).unwrap();
+    let shown = until(r1, &show, "the warning", |shown| notes(shown).contains("its previous maximum was"));
+    assert!(r1.call(["doctor", "-o", "json"]).stdout.contains("\"unusual_change\""));
+    assert!(p1.try_cli(["vm", "acknowledge", WORK]).is_err(), "the primary site can silence nothing");
+    let held = r1.cli(["vm", "acknowledge", WORK])["held_points"][0].as_u64().unwrap();
+    assert!(notes(&shown).contains(&format!("--point {held}`")), "{shown}");
+    assert!(!r1.call(["doctor", "-o", "json"]).stdout.contains("\"unusual_change\""));
+
+    until(r1, &["point", "list", WORK], "the points around it to expire", |listed| {
+        listed[1]["point"].as_u64() > Some(held + 4)
+    });
+    p1.cli(["vm", "disable", WORK]);
+    let removed = r1.cli(["point", "remove", WORK, "--older-than", "1s", "--yes"]);
+    assert_eq!(points(r1).unwrap()[0], held, "{removed}");
+
+    let (to, number) = (r.folder().join("recovered"), held.to_string());
+    r1.cli(["point", "export", WORK, "--point", &number, &to.display().to_string()]);
+    assert!(std::fs::read(to.join("vda.raw")).unwrap()[5 * MIB..] == original[5 * MIB..], "the point is overwritten");
+    assert_eq!(r1.cli(["point", "remove", WORK, "--point", &number, "--yes"])["points"], json!([held]));
+    assert!(!notes(&r1.cli(show)).contains("is held"));
+}
