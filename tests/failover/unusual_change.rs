@@ -31,6 +31,8 @@ fn the_point_before_an_overwrite_outlasts_retention_an_acknowledgement_and_a_dis
     let original = std::fs::read(&image).unwrap();
     let file = std::fs::OpenOptions::new().write(true).open(&image).unwrap();
     file.write_all_at(&vec![0x5a; 8 * MIB], 4 << 20).unwrap();
+    // An image that another process has open for writing is not replicated.
+    drop(file);
     let shown = until(r1, &show, "the warning", |shown| notes(shown).contains("its previous maximum was"));
     assert!(r1.call(["doctor", "-o", "json"]).stdout.contains("\"unusual_change\""));
     assert!(p1.try_cli(["vm", "acknowledge", WORK]).is_err(), "the primary site can silence nothing");

@@ -184,6 +184,7 @@ mod tests {
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
         Site.Diverged any    Site.ImageReplaced itself  Site.ImageFollowed itself
         Site.FollowExclusions sender  Site.Behind any  Site.Storage any  Site.Rebuild any  Site.Import any
+        Site.Changes any
     ";
 
     /// The messages of a file of golden bytes.
