@@ -44,6 +44,7 @@ fn the_point_before_an_overwrite_outlasts_retention_an_acknowledgement_and_a_dis
         listed[1]["point"].as_u64() > Some(held + 4)
     });
     p1.cli(["vm", "disable", WORK]);
+    assert_eq!(r1.try_cli(["vm", "disable", WORK]).unwrap_err().code, "unusual_change");
     let removed = r1.cli(["point", "remove", WORK, "--older-than", "1s", "--yes"]);
     assert_eq!(points(r1).unwrap()[0], held, "{removed}");
 

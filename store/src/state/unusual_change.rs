@@ -53,6 +53,10 @@ pub fn change_holds(state: &State, vm: VmId, now: UnixMillis) -> Vec<ChangeHold>
 }
 
 impl ChangeHistory {
+    pub(super) fn holds_nothing(&self) -> bool {
+        self.held.is_empty()
+    }
+
     fn measure(&mut self, day: u64, bytes: u64) {
         let maximum = self.maxima.entry(day).or_default();
         *maximum = bytes.max(*maximum);
@@ -155,6 +159,14 @@ mod tests {
         assert_eq!(held(&bench, UnixMillis(0)), [3]);
         let record = replica_record(&bench.state, vm(1).id, UnixMillis(0), 1000).unwrap();
         assert_eq!(record.points.expiry.get(&3), Some(&UNTIL));
+    }
+
+    #[test]
+    fn a_hold_outlasts_the_removal_of_its_replica() {
+        let mut bench = with_replica();
+        warn(&mut bench, 3);
+        bench.ok(Command::RemoveReplica { vm: vm(1).id, primary: None });
+        assert_eq!(held(&bench, UnixMillis(0)), [3]);
     }
 
     #[test]

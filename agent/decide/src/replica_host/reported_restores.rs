@@ -9,7 +9,9 @@ use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::model::{Label, PointName};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{behind_report, is_relisting, pinned_points, reported_restore, restore_pins};
+use landfall_store::internal::{
+    behind_report, change_holds, is_relisting, pinned_points, reported_restore, restore_pins,
+};
 
 use super::arrival_times::point_name;
 use crate::codes;
@@ -108,8 +110,16 @@ fn restore_note(state: &State, vm: VmId, site: &Fqdn, point: PointName) -> Optio
     Some(note)
 }
 
-/// Fails while a restore may be writing the disks of `vm`, because the replica is then the only complete copy.
+/// Fails while a restore may be writing the disks of `vm`, because the replica is then the only complete copy, and
+/// while a point is held after an unusual change.
 pub fn refuse_removal(state: &State, vm: VmId, now: UnixMillis, day_ms: u64) -> Result<(), Refusal> {
+    if let Some(point) = change_holds(state, vm, now).first().map(|hold| hold.point.sequence) {
+        let message = format!("recovery point {point} of VM {vm} is held, because an unusual change followed it");
+        return Err(Refusal::new(Class::Refused, codes::UNUSUAL_CHANGE, message).field("vm").remedy(format!(
+            "inspect it with `landfall failover test {vm} --point {point}`; if you do not need it, run `landfall \
+             point remove {vm} --point {point}`, and repeat the command"
+        )));
+    }
     let finished = reported_restore(state, vm).filter(|restore| restore.finished_at.is_some());
     // A restore that has ended leaves its pin for a week at most.
     let is_in_use = |pin: &&Label| {

@@ -182,7 +182,8 @@ fn describe_hold(hold: &ChangeHold) -> String {
 /// Returns the warning about `vm`, unless it was acknowledged or has expired.
 pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
-    let name = state.replicas.get(&vm)?.vm.name.to_string();
+    // The primary site can cause a reversal, which must not end the warning.
+    let name = state.vm(vm).spec()?.name.to_string();
     let holds = change_holds(state, vm, now);
     let own_hold = holds.iter().find(|hold| change.point.is_some_and(|(point, _)| point == hold.point));
     let mut parts = vec![format!(
@@ -194,6 +195,9 @@ pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     parts.extend(own_hold.is_none().then(|| "no recovery point could be held for this change".to_owned()));
     parts.extend(holds.iter().map(describe_hold));
     let inspect = match own_hold.or(holds.last()) {
+        Some(hold) if !state.replicas.contains(&vm) => {
+            format!("run `landfall point export {vm} DIR --point {}` to inspect that point", hold.point.sequence)
+        }
         Some(hold) => {
             format!("run `landfall failover test {vm} --point {}` to inspect that point", hold.point.sequence)
         }
@@ -208,9 +212,9 @@ pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     })
 }
 
-/// Returns the warnings about all replicas.
+/// Returns the warnings about all VMs.
 pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
-    state.replicas.values().filter_map(|replica| finding(state, replica.vm.id, now)).collect()
+    state.replicas.keys().chain(state.primaries.keys()).filter_map(|vm| finding(state, *vm, now)).collect()
 }
 
 #[cfg(test)]
