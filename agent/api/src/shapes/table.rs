@@ -19,7 +19,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::cluster::*;
     pub(crate) use crate::shapes::connection::*;
     pub(crate) use crate::shapes::consent::*;
-    pub(crate) use crate::shapes::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
+    pub(crate) use crate::shapes::delivery::*;
     pub(crate) use crate::shapes::disabled::*;
     pub(crate) use crate::shapes::disks::*;
     pub(crate) use crate::shapes::doctor::*;
@@ -45,6 +45,7 @@ pub(crate) mod names {
     pub(crate) use crate::shapes::storage_import::*;
     pub(crate) use crate::shapes::storage_move::*;
     pub(crate) use crate::shapes::token::*;
+    #[cfg_attr(not(feature = "schema"), allow(unused_imports, reason = "only the schema names a response"))]
     pub(crate) use crate::shapes::unusual_change::*;
     pub(crate) use crate::shapes::vm::*;
     pub(crate) use crate::shapes::vm_set::*;
