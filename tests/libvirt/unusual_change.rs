@@ -1,0 +1,47 @@
+//! The point that is held after an unusual change, on real libvirt.
+
+use std::fs;
+
+use landfall_kit::process::{Cluster, pair};
+use serde_json::Value;
+
+use crate::machine::{Machine, path};
+use crate::site;
+use crate::stage::{LANDFALL, MAIL, P_CAP, R_CAP, listed, node};
+use crate::whole_site::until;
+
+const MIB: usize = 1 << 20;
+
+#[test]
+fn overwritten_data_is_recovered_after_its_points_expire_and_replication_is_disabled() {
+    let Some(site) = site("an unusual change", &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let testing: toml::Table = "interval_ms = 500\npoint_interval_ms = 0\nday_ms = 4000".parse().unwrap();
+    let [r, p] = [("Away", R_CAP, away), ("Home", P_CAP, home)].map(|(name, cap, host)| {
+        let mut spec = node(&site, host);
+        spec.config.insert("testing".to_owned(), testing.clone().into());
+        spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), MIB.to_string()));
+        Cluster::of(LANDFALL, name, cap).spec(spec).start()
+    });
+    pair(&p, &r);
+    let (r1, p1, show) = (r.first(), p.first(), format!("vm show {MAIL}"));
+    r1.cli(["settings", "set", "replication_enabled=true"]);
+    let machine = Machine::running(&site, home, MAIL, &["vda"]);
+    machine.write("vda", 1, "0 4M");
+    listed(p1);
+    p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4"]);
+    let says = |shown: &Value, text: &str| shown["notes"].to_string().contains(text);
+    until(r1, &show, |shown| says(shown, "is learning"));
+    until(r1, &show, |shown| !says(shown, "is learning"));
+
+    machine.write("vda", 2, "0 4M");
+    until(r1, &show, |shown| says(shown, "its previous maximum was"));
+    let held = r1.cli(["vm", "acknowledge", MAIL])["held_points"][0].as_u64().unwrap();
+    until(r1, &format!("point list {MAIL}"), |points| points[1]["point"].as_u64() > Some(held + 4));
+    p1.cli(["vm", "disable", MAIL]);
+
+    let recovered = r.folder().join("recovered");
+    r1.cli(["point", "export", MAIL, "--point", &held.to_string(), path(&recovered)]);
+    let disk = fs::read(recovered.join("vda.raw")).unwrap();
+    assert!(disk[..4 * MIB].iter().all(|byte| *byte == 1), "the held point is overwritten");
+}
