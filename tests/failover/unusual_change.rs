@@ -9,18 +9,22 @@ use crate::site::{spec, until};
 use crate::stage::{LANDFALL, P_CAP, R_CAP, WORK, authorize, enable, points, runs, workload};
 
 const MIB: usize = 1 << 20;
+/// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours of silence, which divide
+/// the data after them. With this floor the overwrite stays unusual after a pause of minutes.
+const FLOOR_BYTES: usize = 1024;
 
 #[test]
 fn the_point_before_an_overwrite_outlasts_retention_an_acknowledgement_and_a_disable() {
     let mut replica_host = spec("r1", "point_interval_ms = 0\nday_ms = 4000");
-    replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "131072".to_owned()));
+    replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), FLOOR_BYTES.to_string()));
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", "")).start();
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true"]);
     authorize(p.first(), R_CAP);
     let (r1, p1, show) = (r.first(), p.first(), ["vm", "show", WORK]);
-    let image = workload("").create_in(&p1.vm_path()).unwrap().join("vda.raw");
+    // A guest that writes would raise the limit by an amount that depends on the load of this machine.
+    let image = workload("exec sleep infinity").create_in(&p1.vm_path()).unwrap().join("vda.raw");
     runs(p1);
     enable(&p, &["--timeout", "55s"]);
     let notes = |shown: &Value| shown["notes"].to_string();

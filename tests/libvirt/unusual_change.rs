@@ -11,6 +11,9 @@ use crate::stage::{LANDFALL, MAIL, P_CAP, R_CAP, listed, node};
 use crate::whole_site::until;
 
 const MIB: usize = 1 << 20;
+/// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours of silence, which divide
+/// the data after them. With this floor the overwrite stays unusual after a pause of minutes.
+const FLOOR_BYTES: usize = 1024;
 
 #[test]
 fn overwritten_data_is_recovered_after_its_points_expire_and_replication_is_disabled() {
@@ -20,7 +23,7 @@ fn overwritten_data_is_recovered_after_its_points_expire_and_replication_is_disa
     let [r, p] = [("Away", R_CAP, away), ("Home", P_CAP, home)].map(|(name, cap, host)| {
         let mut spec = node(&site, host);
         spec.config.insert("testing".to_owned(), testing.clone().into());
-        spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), MIB.to_string()));
+        spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), FLOOR_BYTES.to_string()));
         Cluster::of(LANDFALL, name, cap).spec(spec).start()
     });
     pair(&p, &r);
