@@ -1,7 +1,9 @@
 //! Imports the record of one site into the state of another.
 
 use landfall_proto::codec;
-use landfall_proto::internal::{FailoverRecord, FolderImport, LineageRecord, PointsRecord, ReplicaRecord};
+use landfall_proto::internal::{
+    ChangeStep, FailoverRecord, FolderImport, LineageRecord, PointsRecord, ReplicaRecord, UnusualChange,
+};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Amendment, Boot, Command, Dating, FailoverStep, Found, Goal, HistoryStep, Label,
@@ -14,6 +16,7 @@ use crate::limits;
 use crate::state::fixture::{Bench, HOUR, R1, cap, entry, founding, name, peer, vm};
 use crate::state::replica_record::replica_record;
 use crate::state::reversal_tests::{POINT, VM, id, it};
+use crate::state::unusual_change::{change_history, change_holds};
 
 const DAY: u64 = 24 * HOUR;
 const BOOT: Boot = Boot { order: 2, port: Some(5432) };
@@ -80,6 +83,15 @@ fn failed_over_record() -> ReplicaRecord {
     site.ok(history(HistoryStep::Recover(Box::new(promote))));
     site.ok(history(HistoryStep::Stay(Form, StayStep::Fork { epoch, run: Some(id(1)), from: point(4), number: 8 })));
     record_of(&site)
+}
+
+/// Returns [`lost_site`] after an unusual change, which holds point `sequence` for a week.
+fn site_with_hold(sequence: u64) -> Bench {
+    let mut site = lost_site();
+    let (since, until) = (UnixMillis(site.at), UnixMillis(site.at + 7 * DAY));
+    let warning = UnusualChange { since, bytes: 9, previous_maximum: 1, point: Some((point(sequence), since)), until };
+    site.ok(change(SiteChange::Changes(Form, it(), ChangeStep::Warn(warning))));
+    site
 }
 
 fn record_of(site: &Bench) -> ReplicaRecord {
@@ -149,6 +161,17 @@ fn an_import_restores_the_marks_plan_addresses_and_lineage() {
     let again = record_of(&site);
     assert_eq!((again.installation, &again.start, &again.lineage), (Some(10), &record.start, &record.lineage));
     assert_eq!(PointsRecord { dates: record.points.dates.clone(), ..again.points }, record.points);
+}
+
+#[test]
+fn a_held_point_is_still_held_after_an_import_but_raises_no_warning() {
+    let lost = site_with_hold(4);
+    let site = site_after_import(&record_of(&lost), None);
+    let now = UnixMillis(site.at);
+    let holds = change_holds(&site.state, it(), now);
+    assert_eq!(Vec::from_iter(holds.iter().map(|hold| hold.point)), [point(4)]);
+    assert_eq!(holds, change_holds(&lost.state, it(), now));
+    assert_eq!(change_history(&site.state, it()).unwrap().warning, None);
 }
 
 #[test]
