@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterName, DiskTarget, Epoch, Fqdn, MemberId, Position, StorageName, UnixMillis, VmId, VmName};
-use crate::internal::{BehindReport, Divergence, ReportedRestore};
+use crate::internal::{BehindReport, ChangeHold, Divergence, ReportedRestore};
 use crate::model::{
     Addresses, Frequency, GuestNetwork, KnownDisk, Label, PointName, Promotion, PromotionId, Provenance, RuleServers,
     Subnet, VmPlan, VmSpec,
@@ -92,7 +92,7 @@ pub struct MappingRule {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PointsRecord {
-    /// Until when each point is retained, apart from its labels.
+    /// Until when each point is retained, apart from its labels and holds.
     pub expiry: BTreeMap<u64, UnixMillis>,
     /// The daily and weekly points.
     pub kept: Vec<KeptRecord>,
@@ -116,6 +116,8 @@ pub struct PointsRecord {
     pub restore: Option<ReportedRestore>,
     /// The home site's report that its disks are older than the replica.
     pub behind: Option<BehindReport>,
+    /// The points that are held because an unusual change followed them.
+    pub held: Vec<ChangeHold>,
 }
 
 /// A daily or weekly point.

@@ -20,6 +20,17 @@ pub struct UnusualChange {
     pub until: UnixMillis,
 }
 
+/// A recovery point that is held because an unusual change followed it. It is also part of a replica's record file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeHold {
+    /// The point.
+    pub point: PointName,
+    /// When it arrived at this site.
+    pub arrived_at: UnixMillis,
+    /// When the hold expires.
+    pub until: UnixMillis,
+}
+
 /// An update of what a replica site knows about a VM's changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeStep {

@@ -28,7 +28,7 @@ pub use crate::state::takeover::{
     awaits_choice, choice_remedy, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home,
     takeover_here, takeovers,
 };
-pub use crate::state::unusual_change::{CHANGE_HISTORY_DAYS, ChangeHistory, ChangeHold, change_history, change_holds};
+pub use crate::state::unusual_change::{CHANGE_HISTORY_DAYS, ChangeHistory, change_history, change_holds};
 
 /// Returns the interval of heartbeats (the `heartbeat` setting), if enabled.
 pub fn heartbeat_interval(values: &crate::settings::Values) -> Option<std::time::Duration> {

@@ -2,9 +2,9 @@
 
 use landfall_proto::id::{MemberId, Position, UnixMillis};
 use landfall_proto::internal::{
-    BehindReport, Divergence, FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders, ImportReport,
-    ImportRequest, ImportStep, KeptRecord, LastImagesRecord, LineageRecord, MappingRule, PointsRecord, ReplicaRecord,
-    ReportedRestore, Resumption, SecondVersion, Standing, StartRecord, StayRecord,
+    BehindReport, ChangeHold, Divergence, FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders,
+    ImportReport, ImportRequest, ImportStep, KeptRecord, LastImagesRecord, LineageRecord, MappingRule, PointsRecord,
+    ReplicaRecord, ReportedRestore, Resumption, SecondVersion, Standing, StartRecord, StayRecord,
 };
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Attachment, Boot, DiskId, DiskSpec, FailoverKind, Frequency, GuestAdapter,
@@ -81,6 +81,7 @@ fn points() -> PointsRecord {
         }),
         restore: Some(ReportedRestore { target: point, replaced: point, finished_at: Some(UnixMillis(38)) }),
         behind: Some(BehindReport { point: 7, newest: 8 }),
+        held: vec![ChangeHold { point, arrived_at: UnixMillis(33), until: UnixMillis(39) }],
     }
 }
 

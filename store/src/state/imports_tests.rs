@@ -175,6 +175,23 @@ fn a_held_point_is_still_held_after_an_import_but_raises_no_warning() {
 }
 
 #[test]
+fn an_import_over_a_removed_replica_keeps_both_holds_and_restarts_the_learning() {
+    let mut site = site_with_hold(3);
+    let measure = |since| {
+        change(SiteChange::Changes(Form, it(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
+    };
+    site.ok(measure(1));
+    site.ok(Command::RemoveReplica { vm: it(), primary: None });
+    site.ok(import(&record_of(&site_with_hold(4)), None));
+    assert_eq!(Vec::from_iter(record_of(&site).points.held.iter().map(|hold| hold.point.sequence)), [3, 4]);
+    let history = change_history(&site.state, it()).unwrap();
+    assert_eq!((history.since, history.maxima.len()), (None, 0));
+    site.ok(measure(7));
+    site.ok(measure(8));
+    assert_eq!(change_history(&site.state, it()).unwrap().since, Some(UnixMillis(7)));
+}
+
+#[test]
 fn an_import_continues_a_running_failover_under_its_id() {
     let record = failed_over_record();
     let site = site_after_import(&record, Some(Resumption::Running));
@@ -202,7 +219,8 @@ fn imported_points_and_journals_keep_their_expiry_although_keep_days_is_zero() {
 
 #[test]
 fn the_retention_that_a_record_asks_for_is_limited_to_366_days() {
-    let mut record = record_of(&lost_site());
+    let mut record = record_of(&site_with_hold(4));
+    record.points.held[0].until = UnixMillis(u64::MAX);
     record.points.expiry.insert(3, UnixMillis(u64::MAX));
     record.points.labels[0].until = UnixMillis(u64::MAX);
     record.points.rewind_seconds = Some(u64::MAX);
@@ -211,6 +229,7 @@ fn the_retention_that_a_record_asks_for_is_limited_to_366_days() {
     assert!(site.state.has_imported_history(it(), UnixMillis(end - 1)));
     assert!(!site.state.has_imported_history(it(), UnixMillis(end)));
     assert_eq!(site.state.site.labels_of(it(), UnixMillis(end)).count(), 0);
+    assert!(change_holds(&site.state, it(), UnixMillis(end)).is_empty());
 }
 
 #[test]
@@ -287,6 +306,8 @@ fn a_record_that_exceeds_a_limit_or_names_another_vm_is_refused() {
     assert_eq!(refused_field(&|record| record.points.dates = vec![points.dates[0]; limits::DATES + 1]), "dates");
     assert_eq!(refused_field(&|record| record.points.stays = vec![points.stays[0]; limits::STAYS + 1]), "stays");
     assert_eq!(refused_field(&|record| record.start.rules = vec![rule.clone(); limits::NETWORK_RULES + 1]), "rules");
+    let hold = record_of(&site_with_hold(4)).points.held[0];
+    assert_eq!(refused_field(&|record| record.points.held = vec![hold; 3]), "held");
     let expiry = BTreeMap::from_iter((0..=limits::DATES as u64).map(|sequence| (sequence, UnixMillis(1))));
     assert_eq!(refused_field(&|record| record.points.expiry.clone_from(&expiry)), "expiry");
 }

@@ -85,10 +85,6 @@ fn points(state: &State, replica: &Replica, now: UnixMillis, day_ms: u64) -> Poi
         let until = expiry.entry(sequence).or_default();
         *until = (*until).max(UnixMillis(since.0.saturating_add(days * day_ms)));
     }
-    for hold in change_holds(state, vm, now) {
-        let until = expiry.entry(hold.point.sequence).or_default();
-        *until = (*until).max(hold.until);
-    }
     let mut dates = site.dates_of(vm).unwrap_or_default().to_vec();
     // The last date may be that of a point which the next cycle replaces.
     dates.pop();
@@ -123,6 +119,7 @@ fn points(state: &State, replica: &Replica, now: UnixMillis, day_ms: u64) -> Poi
         }),
         restore: site.reported_restores.get(&vm).copied(),
         behind: site.behind.get(&vm).copied(),
+        held: change_holds(state, vm, now),
     }
 }
 

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeStep, UnusualChange};
-use landfall_proto::model::PointName;
+use landfall_proto::internal::{ChangeHold, ChangeStep, UnusualChange};
 use landfall_proto::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
@@ -15,13 +14,13 @@ use super::{Entry, State};
 pub const CHANGE_HISTORY_DAYS: u64 = 35;
 
 /// The maximum number of held points per VM.
-const HELD_POINTS_MAX: usize = 2;
+pub(super) const HELD_POINTS_MAX: usize = 2;
 
 /// What this site knows about the changes of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeHistory {
-    /// When the first window began.
-    pub since: UnixMillis,
+    /// When the first window began. `None` after an import, until a window has ended.
+    pub since: Option<UnixMillis>,
     /// The size of each day's largest window, by the number of the day.
     pub maxima: BTreeMap<u64, u64>,
     /// The latest warning, until it is acknowledged.
@@ -30,18 +29,8 @@ pub struct ChangeHistory {
     held: Vec<ChangeHold>,
 }
 
-/// A recovery point that is held because an unusual change followed it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangeHold {
-    /// The point.
-    pub point: PointName,
-    /// When it arrived at this site.
-    pub arrived_at: UnixMillis,
-    /// When the hold expires.
-    pub until: UnixMillis,
-}
-
-/// Returns what this site knows about the changes of `vm`, once its first window has ended.
+/// Returns what this site knows about the changes of `vm`, once its first window has ended or a hold
+/// was imported.
 pub fn change_history(state: &State, vm: VmId) -> Option<&ChangeHistory> {
     state.site.changes.get(&vm)
 }
@@ -68,26 +57,41 @@ impl ChangeHistory {
 
     fn warn(&mut self, change: UnusualChange, now: UnixMillis) {
         self.warning = Some(change);
+        if let Some((point, arrived_at)) = change.point {
+            self.hold(ChangeHold { point, arrived_at, until: change.until }, now);
+        }
+    }
+
+    /// Adds `new`, unless too many other points are held.
+    fn hold(&mut self, new: ChangeHold, now: UnixMillis) {
         self.held.retain(|hold| now < hold.until);
-        let Some((point, arrived_at)) = change.point else { return };
         if planted::is(Bug::HoldDisplaced) && self.held.len() == HELD_POINTS_MAX {
             self.held.remove(0);
         }
-        if let Some(hold) = self.held.iter_mut().find(|hold| hold.point == point) {
-            hold.until = hold.until.max(change.until);
+        if let Some(hold) = self.held.iter_mut().find(|hold| hold.point == new.point) {
+            hold.until = hold.until.max(new.until);
         } else if self.held.len() < HELD_POINTS_MAX {
-            self.held.push(ChangeHold { point, arrived_at, until: change.until });
+            self.held.push(new);
         }
     }
 }
 
 impl State {
+    /// Adds the holds of an imported folder to those that `vm` still has here. The folder does not say how much the VM
+    /// usually changes, so the VM learns that again.
+    pub(super) fn import_holds(&mut self, entry: Entry, vm: VmId, holds: impl Iterator<Item = ChangeHold>) {
+        let mut history = ChangeHistory { held: change_holds(self, vm, entry.at), ..ChangeHistory::default() };
+        holds.for_each(|hold| history.hold(hold, entry.at));
+        if !history.holds_nothing() {
+            self.site.changes.put(vm, history);
+        }
+    }
+
     pub(super) fn apply_change_step(&mut self, entry: Entry, vm: VmId, step: &ChangeStep) -> Result<(), Refusal> {
         if let ChangeStep::Measure { since, .. } | ChangeStep::Warn(UnusualChange { since, .. }) = step {
             self.require_replica(vm)?;
-            if !self.site.changes.contains(&vm) {
-                self.site.changes.put(vm, ChangeHistory { since: *since, ..ChangeHistory::default() });
-            }
+            let history = change_history(self, vm).cloned().unwrap_or_default();
+            self.site.changes.put(vm, ChangeHistory { since: history.since.or(Some(*since)), ..history });
         }
         if let Some(history) = self.site.changes.edit(&vm) {
             match step {
@@ -105,7 +109,7 @@ impl State {
 mod tests {
     use landfall_proto::id::Root;
     use landfall_proto::level::{Form, Level};
-    use landfall_proto::model::{Command, SiteChange};
+    use landfall_proto::model::{Command, PointName, SiteChange};
 
     use super::super::fixture::{Bench, vm};
     use super::super::replica_record::replica_record;
@@ -158,7 +162,7 @@ mod tests {
         assert_eq!(change_history(&bench.state, vm(1).id).unwrap().warning, None);
         assert_eq!(held(&bench, UnixMillis(0)), [3]);
         let record = replica_record(&bench.state, vm(1).id, UnixMillis(0), 1000).unwrap();
-        assert_eq!(record.points.expiry.get(&3), Some(&UNTIL));
+        assert_eq!(record.points.held, [ChangeHold { point: point(3), arrived_at: UnixMillis(5), until: UNTIL }]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use landfall_store::internal::UNKNOWN_HOME;
 use landfall_store::limits::PROPOSAL_BYTES;
 use landfall_vm::launching::{MACHINE_DISK, Starter, is_disk_of_guest, launch};
 
+use super::unusual_change::HOLD_DAYS;
 use crate::codes;
 
 /// For how many days the points of a folder are retained if it does not say, or is stale.
@@ -286,11 +287,18 @@ fn match_points(points: &mut PointsRecord, manifest: &Manifest, now: UnixMillis,
     let is_listed = |name: &PointName| manifest.point(name.sequence).is_some_and(|point| point.root == name.root);
     points.kept.retain(|kept| is_listed(&kept.point));
     points.labels.retain(|label| is_listed(&label.point));
+    points.held.retain(|hold| is_listed(&hold.point));
     points.expiry.retain(|sequence, _| manifest.point(*sequence).is_some());
     // The lost site kept expired points until new ones came, and the new host's clock may be wrong.
     let tomorrow = UnixMillis(now.0.saturating_add(day_ms));
     points.expiry.values_mut().for_each(|until| *until = tomorrow.max(*until));
     points.labels.iter_mut().for_each(|label| label.until = tomorrow.max(label.until));
+    // A hold blocks `vm disable`, so a folder cannot ask for a longer one than a warning places.
+    let latest = UnixMillis(now.0.saturating_add(HOLD_DAYS * day_ms));
+    for hold in &mut points.held {
+        hold.until = hold.until.max(tomorrow).min(latest);
+        hold.arrived_at = hold.arrived_at.min(now);
+    }
     let mut previous = UnixMillis(0);
     let date = |point: &PointEntry| {
         let name = PointName { sequence: point.sequence, root: point.root };

@@ -1,7 +1,7 @@
 //! Plans the import of folders with and without a record.
 
 use landfall_proto::id::Root;
-use landfall_proto::internal::{ForkRecord, ImportStep, KeptRecord, StayRecord};
+use landfall_proto::internal::{ChangeHold, ForkRecord, ImportStep, KeptRecord, StayRecord};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::point::Consistency;
 use landfall_proto::model::{Command, FailoverStep, Found, Label, SiteChange};
@@ -115,6 +115,21 @@ fn the_store_accepts_the_defaults_of_a_folder_without_a_record() {
     commit(&mut away, Command::Site(Form, Box::new(SiteChange::Import(Form, VM, step)))).unwrap();
     assert_eq!(imported_until(&away, VM, 4, UnixMillis(NOW)), Some(UnixMillis(NOW + 35 * DAY)));
     assert_eq!(away.runs_from(VM), Some(POINT));
+}
+
+#[test]
+fn only_points_of_the_folder_are_held_and_for_one_to_seven_days() {
+    let hold = |point, at, until| ChangeHold { point, arrived_at: UnixMillis(at), until: UnixMillis(until) };
+    let other_content = PointName { root: Root([1; 32]), ..point(5) };
+    let mut record = record(false);
+    record.points.held = vec![
+        hold(point(2), 1, NOW + DAY),
+        hold(other_content, 1, NOW + DAY),
+        hold(point(3), 1, 2),
+        hold(point(4), u64::MAX, u64::MAX),
+    ];
+    let (import, _) = plan(&folder(Some(record), &[]));
+    assert_eq!(import.record.points.held, [hold(point(3), 1, NOW + DAY), hold(point(4), NOW, NOW + 7 * DAY)]);
 }
 
 #[test]

@@ -7,11 +7,11 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeStep, UnusualChange};
+use landfall_proto::internal::{ChangeHold, ChangeStep, UnusualChange};
 use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
-use landfall_store::internal::{CHANGE_HISTORY_DAYS, ChangeHistory, ChangeHold, change_history, change_holds};
+use landfall_store::internal::{CHANGE_HISTORY_DAYS, ChangeHistory, change_history, change_holds};
 use landfall_store::settings::effective;
 
 use super::quota::format_size;
@@ -20,7 +20,7 @@ use crate::codes;
 /// For how many days after its first window a VM raises no warning.
 const LEARNING_DAYS: u64 = 7;
 /// For how many days a point is held.
-const HOLD_DAYS: u64 = 7;
+pub(super) const HOLD_DAYS: u64 = 7;
 /// The size up to which no window is unusual.
 const FLOOR_BYTES: u64 = 1 << 30;
 
@@ -104,7 +104,7 @@ impl ChangeMeter {
         if !is_batch {
             *window = Window { completed: size, backlog: 0, silent_ms: 0, is_receiving: false, ..*window };
         }
-        let history = history.filter(|history| rule.learns_until(history) <= now)?;
+        let history = history.filter(|history| rule.learns_until(history).is_some_and(|until| until <= now))?;
         let today = now.0 / rule.day_ms;
         let recent = history.maxima.range(today.saturating_sub(CHANGE_HISTORY_DAYS)..=today);
         let previous_maximum = recent.map(|(_, bytes)| *bytes).max().unwrap_or(0);
@@ -134,8 +134,8 @@ impl ChangeRule {
         (self.day_ms / 24).max(1)
     }
 
-    fn learns_until(self, history: &ChangeHistory) -> UnixMillis {
-        UnixMillis(history.since.0.saturating_add(LEARNING_DAYS * self.day_ms))
+    fn learns_until(self, history: &ChangeHistory) -> Option<UnixMillis> {
+        history.since.map(|since| UnixMillis(since.0.saturating_add(LEARNING_DAYS * self.day_ms)))
     }
 
     /// Returns the step that records `window`, which ended at `now`, unless that day has had one as large.
@@ -166,7 +166,7 @@ impl ChangeRule {
             Some(finding) => vec![format!("{}; {}", finding.message, finding.remedy)],
             None => change_holds(state, vm, now).iter().map(describe_hold).collect(),
         };
-        let until = change_history(state, vm).map(|history| self.learns_until(history));
+        let until = change_history(state, vm).and_then(|history| self.learns_until(history));
         if self.factor.is_some() && state.replicas.contains(&vm) && until.is_none_or(|until| now < until) {
             let end = until.map_or_else(|| "in its first week".to_owned(), |until| format!("until {}", Utc(until)));
             notes.push(format!("this site is learning how much the VM changes, and reports no unusual change {end}"));
@@ -246,7 +246,8 @@ mod tests {
 
         fn record(&mut self, window: Option<Window>) {
             let step = window.and_then(|window| self.rule.measure(Some(&self.history), window, UnixMillis(self.now)));
-            if let Some(ChangeStep::Measure { day, bytes, .. }) = step {
+            if let Some(ChangeStep::Measure { since, day, bytes }) = step {
+                self.history.since.get_or_insert(since);
                 self.history.maxima.insert(day, bytes);
             }
         }
@@ -329,6 +330,16 @@ mod tests {
         assert!(!warns(RULE, 6, 2 * GIB));
         assert!(!warns(ChangeRule { floor_bytes: 3 * GIB, ..RULE }, 8, 2 * GIB));
         assert!(!warns(ChangeRule { factor: None, ..RULE }, 8, 2 * GIB));
+    }
+
+    #[test]
+    fn an_imported_vm_learns_for_a_week_from_its_first_window() {
+        for (days, warnings) in [(0, 0), (6, 0), (8, 1)] {
+            let mut vm = Vm { now: 100 * DAY, meter: ChangeMeter::new(UnixMillis(100 * DAY)), ..Vm::new(RULE) };
+            vm.work(days, 0);
+            vm.receive(5, 9 * GIB, false);
+            assert_eq!(vm.warnings.len(), warnings, "after {days} days");
+        }
     }
 
     #[test]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{
-    FailoverRecord, FolderImport, ForkRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord, Resumption,
-    StartRecord, StayRecord,
+    ChangeHold, FailoverRecord, FolderImport, ForkRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord,
+    Resumption, StartRecord, StayRecord,
 };
 use landfall_proto::model::{DiskId, KeptPoint, Label, Promotion, Provenance, VmPlan, VmSpec};
 use landfall_proto::{Class, Refusal};
@@ -14,6 +14,7 @@ use super::{Imported, is_live};
 use crate::state::forks::CancelledPoints;
 use crate::state::last_images::LastImages;
 use crate::state::replica::new_replica;
+use crate::state::unusual_change::HELD_POINTS_MAX;
 use crate::state::vm::{check_points, check_vm};
 use crate::state::{Entry, Fork, Permit, Running, State, Stay};
 use crate::{codes, limits};
@@ -40,6 +41,7 @@ fn check_record(vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
         ("expiry", points.expiry.len(), limits::DATES),
         ("kept", points.kept.len(), limits::RECOVERY_POINTS.into()),
         ("labels", points.labels.len(), LABELS_MAX),
+        ("held", points.held.len(), HELD_POINTS_MAX),
         ("dates", points.dates.len(), limits::DATES),
         ("stays", points.stays.len(), limits::STAYS),
         ("cancelled", points.cancelled.len(), limits::CANCELLED_FAILOVERS),
@@ -84,6 +86,8 @@ impl State {
             self.import_failover(entry, import, failover, resumption)?;
         }
         let latest = |until: UnixMillis| until.min(UnixMillis(entry.at.0.saturating_add(RETENTION_MAX_MS)));
+        let holds = record.points.held.iter().map(|hold| ChangeHold { until: latest(hold.until), ..*hold });
+        self.import_holds(entry, vm, holds);
         let journal_seconds = record.points.rewind_seconds.map(|seconds| seconds.min(RETENTION_MAX_MS / 1000));
         let was_stopped = record.failover.as_ref().is_some_and(|failover| failover.stays_off);
         let row = Imported {
