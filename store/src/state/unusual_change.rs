@@ -174,6 +174,31 @@ mod tests {
     }
 
     #[test]
+    fn the_row_of_a_removed_vm_is_deleted_once_its_holds_have_ended() {
+        let (mut bench, [r1, ..]) = Bench::ready();
+        bench.ok(Command::Raise(Form, Level::OWN));
+        [1, 2].into_iter().for_each(|number| _ = bench.acknowledged(number, r1, &[]));
+        warn(&mut bench, 3);
+        let remove = |number| Command::RemoveReplica { vm: vm(number).id, primary: None };
+        let changes = |number, step| Command::Site(Form, Box::new(SiteChange::Changes(Form, vm(number).id, step)));
+        let measure = changes(2, ChangeStep::Measure { since: UnixMillis(9), day: 0, bytes: 1 });
+        let has_row_after = |mut bench: Bench, at: u64, command: Command| {
+            bench.at = at;
+            bench.ok(command);
+            change_history(&bench.state, vm(1).id).is_some()
+        };
+        assert!(has_row_after(bench.clone(), UNTIL.0, measure.clone()), "a replicated VM keeps its history");
+        assert!(!has_row_after(bench.clone(), UNTIL.0, remove(1)));
+
+        bench.ok(remove(1));
+        for command in [measure, remove(2)] {
+            assert!(has_row_after(bench.clone(), UNTIL.0 - 1, command.clone()));
+            assert!(!has_row_after(bench.clone(), UNTIL.0, command));
+        }
+        assert!(!has_row_after(bench, UNTIL.0 - 1, changes(1, ChangeStep::Release(vec![point(3)]))));
+    }
+
+    #[test]
     fn the_history_keeps_the_largest_window_of_each_recent_day() {
         let mut history = ChangeHistory::default();
         for day in 0..100 {
