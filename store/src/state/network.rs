@@ -11,7 +11,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal};
 
-use super::State;
+use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
@@ -167,7 +167,7 @@ impl State {
     }
 
     /// Deletes the failover addresses and other per-VM records if `vm` is no longer a primary or replica here.
-    pub(super) fn clean_up_unreplicated(&mut self, vm: VmId) {
+    pub(super) fn clean_up_unreplicated(&mut self, entry: Entry, vm: VmId) {
         if self.replicated(vm).is_some() {
             return;
         }
@@ -177,6 +177,7 @@ impl State {
         }
         self.forget_retained_records(vm);
         self.site.forget_vm(vm);
+        self.forget_unreplicated_changes(entry.at);
     }
 
     fn add_network_rule(&mut self, rule: &NetworkRule) -> Answer {

@@ -183,7 +183,7 @@ impl State {
                 self.site.add_exemption(vm);
             }
         }
-        self.clean_up_unreplicated(vm);
+        self.clean_up_unreplicated(entry, vm);
         self.forget_lineage(vm);
         Ok(Outcome::Done)
     }

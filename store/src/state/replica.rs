@@ -274,7 +274,7 @@ impl State {
         self.retain_records(vm);
         self.replicas.take(&vm);
         self.forget_forks(vm);
-        self.clean_up_unreplicated(vm);
+        self.clean_up_unreplicated(entry, vm);
         self.forget_lineage(vm);
         Ok(Outcome::Done)
     }

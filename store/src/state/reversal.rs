@@ -187,7 +187,7 @@ impl State {
         self.remove_failed_over(vm);
         self.forget_lineage(vm);
         self.lineages.put(vm, id);
-        self.clean_up_unreplicated(vm);
+        self.clean_up_unreplicated(entry, vm);
         Ok(Outcome::Done)
     }
 

@@ -219,10 +219,6 @@ impl SiteState {
         self.served_disks.take(&vm);
         self.last_images.take(&vm);
         self.imports.take(&vm);
-        // The files outlast the replication, and a held point must stay held in them.
-        if self.changes.get(&vm).is_some_and(ChangeHistory::holds_nothing) {
-            self.changes.take(&vm);
-        }
         let kept: Vec<u64> = self.kept_of(vm).map(|(sequence, _)| sequence).collect();
         kept.into_iter().for_each(|sequence| drop(self.kept.take(&(vm, sequence))));
     }

@@ -42,10 +42,6 @@ pub fn change_holds(state: &State, vm: VmId, now: UnixMillis) -> Vec<ChangeHold>
 }
 
 impl ChangeHistory {
-    pub(super) fn holds_nothing(&self) -> bool {
-        self.held.is_empty()
-    }
-
     fn measure(&mut self, day: u64, bytes: u64) {
         let maximum = self.maxima.entry(day).or_default();
         *maximum = bytes.max(*maximum);
@@ -82,7 +78,7 @@ impl State {
     pub(super) fn import_holds(&mut self, entry: Entry, vm: VmId, holds: impl Iterator<Item = ChangeHold>) {
         let mut history = ChangeHistory { held: change_holds(self, vm, entry.at), ..ChangeHistory::default() };
         holds.for_each(|hold| history.hold(hold, entry.at));
-        if !history.holds_nothing() {
+        if !history.held.is_empty() {
             self.site.changes.put(vm, history);
         }
     }
@@ -101,7 +97,18 @@ impl State {
                 ChangeStep::Release(points) => history.held.retain(|hold| !points.contains(&hold.point)),
             }
         }
+        self.forget_unreplicated_changes(entry.at);
         Ok(())
+    }
+
+    /// Deletes the rows of VMs that are no longer replicated and have no unexpired hold. A replica's files outlast its
+    /// replication, and a held point must stay held in them.
+    pub(super) fn forget_unreplicated_changes(&mut self, now: UnixMillis) {
+        let is_unused = |vm: &VmId| self.replicated(*vm).is_none() && change_holds(self, *vm, now).is_empty();
+        let unused: Vec<VmId> = self.site.changes.keys().copied().filter(is_unused).collect();
+        for vm in unused {
+            self.site.changes.take(&vm);
+        }
     }
 }
 

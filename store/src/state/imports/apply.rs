@@ -70,7 +70,7 @@ impl State {
         let FolderImport { host, record, .. } = import;
         check_record(vm, record)?;
         self.require_host(*host)?;
-        self.make_room_for_import(vm, record)?;
+        self.make_room_for_import(entry, vm, record)?;
         let trust_group = self.present_entry(&record.home.as_str().parse()?)?.trust_group;
         let permit = Permit { storage: import.storage.clone(), trust_group };
         let schedule = (record.frequency, record.recovery_points);
@@ -108,7 +108,7 @@ impl State {
     }
 
     /// Removes a replica of `vm` that has no data. Fails if this site has any other use for the VM's ID.
-    fn make_room_for_import(&mut self, vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
+    fn make_room_for_import(&mut self, entry: Entry, vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
         let name = &record.vm.name;
         let refuse = |code, message: String, remedy: String| {
             Err(Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy))
@@ -131,7 +131,7 @@ impl State {
         Self::check_limit(self.replicas.len(), limits::REPLICAS, "replicas")?;
         self.forget_forks(vm);
         self.forget_lineage(vm);
-        self.clean_up_unreplicated(vm);
+        self.clean_up_unreplicated(entry, vm);
         let old_rows: Vec<u64> = self.site.disk_rows(vm).map(|row| row.first).collect();
         old_rows.into_iter().for_each(|first| _ = self.site.disks.take(&(vm, first)));
         self.site.stays.take(&vm);
