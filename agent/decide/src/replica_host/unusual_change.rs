@@ -220,8 +220,12 @@ pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
+    use landfall_proto::level::Form;
+    use landfall_proto::model::{Command, FailoverStep, HoldReason, Loss, PromotionId, SiteChange};
 
     use super::*;
+    use crate::replica_host::holds::committed_holds;
+    use crate::vms::two_sites_tests::{POINT, Sites, VM, commit};
 
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
@@ -351,6 +355,37 @@ mod tests {
             vm.work(1, 9 * GIB);
             assert_eq!(vm.warnings.len(), warnings, "after {days} days");
         }
+    }
+
+    #[test]
+    fn the_warning_and_its_hold_survive_a_reversal() {
+        let [_, mut away] = Sites::new().states;
+        away.level = feature::UNUSUAL_CHANGE;
+        let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), PromotionId(1));
+        let held = PointName { sequence: POINT.sequence - 1, ..POINT };
+        let change =
+            UnusualChange { since: now, bytes: 9 * GIB, previous_maximum: GIB, point: Some((held, now)), until };
+        let warn = SiteChange::Changes(Form, VM, ChangeStep::Warn(change));
+        commit(&mut away, Command::Site(Form, Box::new(warn))).unwrap();
+        let before = finding(&away, VM, now).unwrap();
+        assert!(before.remedy.contains(&format!("failover test {VM} --point 2`")), "{before:?}");
+
+        let epoch = away.vm(VM).replica.unwrap().epoch;
+        for step in [
+            FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() },
+            FailoverStep::Complete { id },
+            FailoverStep::Reverse { id },
+            FailoverStep::Reversed { id },
+        ] {
+            commit(&mut away, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
+        }
+        assert!(away.primaries.contains(&VM) && !away.replicas.contains(&VM));
+        assert_eq!(change_history(&away, VM).unwrap().warning, Some(change));
+        assert!(committed_holds(&away, VM, held.sequence, now, DAY).contains(&HoldReason::UnusualChange.until(until)));
+        let after = finding(&away, VM, now).unwrap();
+        assert_eq!(after.message, before.message);
+        assert!(after.remedy.contains(&format!("point export {VM} DIR --point 2`")), "{after:?}");
+        assert_eq!(findings(&away, now), [after]);
     }
 
     #[test]
