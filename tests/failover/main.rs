@@ -12,6 +12,7 @@ mod difference;
 mod evidence;
 mod formats;
 mod gone;
+mod held_points;
 mod history;
 mod homes;
 mod imports;

@@ -174,6 +174,45 @@ fn the_points_of_an_outage_give_way_to_the_guest_and_resume_with_room() {
 }
 
 #[test]
+fn low_disk_space_does_not_prune_a_point_that_is_held_after_an_unusual_change() {
+    let p = cluster("P", &["p1"]).create();
+    let r = cluster("R", &["r1"]).each(|spec| {
+        let testing: toml::Table = "interval_ms = 300\npoint_interval_ms = 0\nday_ms = 10000".parse().unwrap();
+        spec.config.insert("testing".to_owned(), testing.into());
+        // Data that follows a gap is divided by the gap's hours, so the floor is far below the 12 MiB of `write`.
+        spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "12288".to_owned()));
+    });
+    let r = r.create();
+    let (r1, storage_path) = (r.first(), r.first().storage_path());
+    let Some(storage) = small(&storage_path) else { return };
+    protect(&p, &r, ["work"]);
+    p.first().cli(["vm", "set", "work", "--recovery-points", "8"]);
+    eventually(LONG, "the new retention", || r1.cli(["vm", "show", "work"])["recovery_points"] == 8);
+    p.first().lose();
+    let disk = fail_over(r1, "work");
+    let first_own = newest(r1) + 1;
+    let notes = || r1.cli(["vm", "show", "work"])["notes"].to_string();
+    let mut writes = 0_u64;
+    eventually(4 * LONG, "the end of the first week", || {
+        writes += 1;
+        File::options().write(true).open(&disk).unwrap().write_all_at(&writes.to_le_bytes(), 0).unwrap();
+        arrives(r1, "work", &fs::read(&disk).unwrap());
+        writes > 8 && !notes().contains("is learning")
+    });
+    assert!(!notes().contains("is held"), "{}", notes());
+    let original = fs::read(&disk).unwrap();
+    arrives(r1, "work", &write(&disk, 2));
+    let held = eventually(LONG, "the warning", || r1.try_cli(["vm", "acknowledge", "work"]))["held_points"][0].clone();
+    assert!(held.as_u64().unwrap() >= first_own, "point {held} precedes the failover, so it is spared anyway");
+
+    storage.leave(0);
+    eventually(LONG, "the pruning", || format!("{:?}", r1.events()).contains("points_gave_way"));
+    let to = tempfile::tempdir().unwrap();
+    r1.cli(["point", "export", "work", "--point", &held.to_string(), &to.path().to_string_lossy()]);
+    assert!(fs::read(to.path().join("vda.raw")).unwrap()[8..] == original[8..], "the held point is overwritten");
+}
+
+#[test]
 fn a_failback_that_does_not_fit_is_announced_by_day_and_refused_before_it_changes_anything() {
     let [p, r] = sites();
     let [p1, r1] = [p.first(), r.first()];
