@@ -75,6 +75,8 @@ pub struct World {
     pub net: SimNet,
     /// The length of a day for the agents, if it is shortened.
     pub day: Option<Duration>,
+    /// The length of a minute for the agents.
+    pub minute: Duration,
     seed: u64,
 }
 
@@ -113,7 +115,7 @@ impl World {
             ground.add_storage(&host.root.join("data"));
         }
         let net = SimNet::new(seed, Weather::CALM);
-        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, day: None, seed }
+        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, day: None, minute: MINUTE, seed }
     }
 
     pub fn sites(&self) -> std::ops::Range<usize> {
@@ -151,7 +153,7 @@ impl World {
         let (agent_life, config) = {
             let own = &mut self.hypervisors.lock().hosts[host];
             own.agent_life += 1;
-            (own.agent_life, node_file(node, own, self.day))
+            (own.agent_life, node_file(node, own, self.minute, self.day))
         };
         std::fs::create_dir_all(&config.data_dir).unwrap();
         let random = SeededRandom::named(self.seed, &format!("{} life {agent_life}", node.name));
@@ -252,7 +254,7 @@ impl World {
     }
 }
 
-fn node_file(node: &Node, host: &Host, day: Option<Duration>) -> NodeConfig {
+fn node_file(node: &Node, host: &Host, minute: Duration, day: Option<Duration>) -> NodeConfig {
     let kind = VmServiceKind::Libvirt(LibvirtConfig { uri: String::new(), networks: [].into() });
     NodeConfig {
         data_dir: host.root.join("data"),
@@ -261,7 +263,7 @@ fn node_file(node: &Node, host: &Host, day: Option<Duration>) -> NodeConfig {
         testing: Testing {
             interval: Some(INTERVAL),
             point_interval: Some(4 * INTERVAL),
-            minute: Some(MINUTE),
+            minute: Some(minute),
             day,
             ..Testing::default()
         },

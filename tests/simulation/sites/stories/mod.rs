@@ -1,5 +1,6 @@
 //! Fixed histories, for what a random one does not ask or seldom meets: which host, which images, which words.
 
+mod alerts;
 mod exclusions;
 mod going_back;
 mod half_written;

@@ -1,0 +1,128 @@
+//! The alerts that each site hands to its notifier, with the default `notify_after` and minutes of real length.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hyper::Method;
+use landfall_api::client::{Client, Patience};
+use landfall_api::shapes::notice::{Notice, NoticeDue, NoticePoll};
+
+use super::{ONE_HOST, tell};
+use crate::sites::{History, live};
+
+const HOME: usize = 0;
+const AWAY: usize = 1;
+const REAL_MINUTE: Duration = Duration::from_secs(60);
+/// How often `landfall notify` polls with the default `notify_after`.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The alerts of each site.
+type Inboxes = [Vec<Notice>; 2];
+
+/// Polls as `landfall notify` does with a hook that works. An agent that is still starting returns an error.
+async fn poll(client: Client) -> Option<Notice> {
+    let request = NoticePoll { hook: true, delivered: true, test: false };
+    let answer = client.send(Method::POST, "/v1/notices", Some(&request), Patience::Quick).await.ok()?;
+    let due: NoticeDue = answer.shape().ok()?;
+    assert_eq!(due.again_seconds, POLL_INTERVAL.as_secs());
+    due.notice
+}
+
+fn has_alert(inbox: &[Notice], code: &str) -> bool {
+    inbox.iter().flat_map(|notice| &notice.findings).any(|finding| finding.code == code)
+}
+
+fn two_sites(seed: u64) -> History {
+    let mut history = History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]);
+    history.world.minute = REAL_MINUTE;
+    history
+}
+
+impl History {
+    /// Lets `time` pass while a notifier runs beside every agent, and returns the alerts.
+    async fn alerts_during(&mut self, time: Duration) -> Inboxes {
+        let mut inboxes = Inboxes::default();
+        let until = self.now() + time;
+        while self.now() < until {
+            let running = self.world.nodes.iter().filter_map(|node| Some((node.site, node.life.as_ref()?)));
+            let (sites, polls): (Vec<_>, Vec<_>) =
+                running.map(|(site, life)| (site, Box::pin(poll(life.client.clone())))).unzip();
+            let pause = POLL_INTERVAL.min(until - self.now());
+            let (notices, ()) = tokio::join!(join_all(polls), Box::pin(self.pass(pause)));
+            for (site, notice) in sites.into_iter().zip(notices) {
+                inboxes[site].extend(notice);
+            }
+        }
+        inboxes
+    }
+
+    async fn expect_no_alert(&mut self, time: Duration) {
+        let inboxes = self.alerts_during(time).await;
+        assert!(inboxes.iter().all(Vec::is_empty), "a healthy site has sent an alert: {inboxes:#?}");
+    }
+
+    /// Breaks the link for most of `notify_after`. The rest is for the senders, which back off for up to 30 s.
+    async fn break_link_briefly(&mut self) {
+        self.cut_link(HOME, AWAY);
+        self.expect_no_alert(Duration::from_secs(210)).await;
+        for host in [HOME, AWAY] {
+            let peers = self.world.read(host, "peer list").await;
+            assert!(peers[0]["silent_since"].is_string(), "the break went unnoticed: {peers}");
+        }
+        self.world.cut_lines.clear();
+        self.world.rewire();
+        self.expect_no_alert(2 * REAL_MINUTE).await;
+    }
+
+    async fn reboot_without_alert(&mut self, host: usize) {
+        self.record(&format!("{} reboots", self.world.nodes[host].name));
+        self.world.power_off(&[host]).await;
+        self.expect_no_alert(2 * REAL_MINUTE).await;
+        self.world.power_on(host).await;
+        self.expect_no_alert(2 * REAL_MINUTE).await;
+    }
+
+    /// Creates a VM, which `site protect` picks up after ten minutes. The link breaks meanwhile.
+    async fn night_with_new_vm(&mut self, name: &str) {
+        self.record(&format!("the VM {name} is created"));
+        let vm = self.hypervisors().create(HOME, name, &["vda"], true);
+        self.hypervisors().start(HOME, vm).unwrap();
+        self.break_link_briefly().await;
+        self.expect_no_alert(7 * REAL_MINUTE).await;
+        let state = self.world.state(AWAY).unwrap();
+        assert!(state.replicas.get(&vm).is_some_and(|replica| replica.acknowledged), "{name} has no recovery point");
+    }
+}
+
+/// Every night has a link break. Once a week a VM is created, and both hosts reboot. The uneventful hours between the
+/// nights are left out, because they would take days to simulate.
+async fn healthy_nights(seed: u64, nights: usize) -> String {
+    live(two_sites(seed), async |history| {
+        for night in 0..nights {
+            history.record(&format!("night {night}"));
+            match night % 7 {
+                0 => history.night_with_new_vm(&format!("new{night}")).await,
+                _ => history.break_link_briefly().await,
+            }
+            if night % 7 == 1 {
+                history.reboot_without_alert(HOME).await;
+                history.reboot_without_alert(AWAY).await;
+            }
+        }
+        history.cut_link(HOME, AWAY);
+        for inbox in history.alerts_during(8 * REAL_MINUTE).await {
+            assert!(has_alert(&inbox, "peer_silent"), "a long break was not reported: {inbox:#?}");
+        }
+    })
+    .await
+}
+
+#[test]
+fn two_healthy_nights_send_no_alert_but_a_long_break_does() {
+    tell(1, |seed| healthy_nights(seed, 2));
+}
+
+#[test]
+fn thirty_healthy_nights_send_no_alert_but_a_long_break_does() {
+    tell(1, |seed| healthy_nights(seed, 30));
+}
