@@ -1,4 +1,4 @@
-//! The alerts that each site hands to its notifier, with the default `notify_after` and minutes of real length.
+//! The alerts that each site hands to its notifier, with the default `notify_after`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use hyper::Method;
 use landfall_api::client::{Client, Patience};
 use landfall_api::shapes::notice::{Notice, NoticeDue, NoticePoll};
 
-use super::{ONE_HOST, tell};
+use super::{A_WHILE, ONE_HOST, tell};
 use crate::sites::{History, live};
 
 const HOME: usize = 0;
@@ -32,6 +32,7 @@ fn has_alert(inbox: &[Notice], code: &str) -> bool {
     inbox.iter().flat_map(|notice| &notice.findings).any(|finding| finding.code == code)
 }
 
+/// Returns two sites of one host each, whose minutes are as long as those of `notify_after`.
 fn two_sites(seed: u64) -> History {
     let mut history = History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]);
     history.world.minute = REAL_MINUTE;
@@ -59,6 +60,16 @@ impl History {
     async fn expect_no_alert(&mut self, time: Duration) {
         let inboxes = self.alerts_during(time).await;
         assert!(inboxes.iter().all(Vec::is_empty), "a healthy site has sent an alert: {inboxes:#?}");
+    }
+
+    /// Checks whether both sites have the finding that causes the alert `vm_unprotected`.
+    async fn expect_unprotected_finding(&mut self, is_expected: bool) {
+        self.pass(A_WHILE).await;
+        for host in [HOME, AWAY] {
+            let report = self.world.read(host, "doctor").await;
+            let is_found = report["findings"].as_array().unwrap().iter().any(|found| found["code"] == "vm_unprotected");
+            assert_eq!(is_found, is_expected, "{report}");
+        }
     }
 
     /// Breaks the link for most of `notify_after`. The rest is for the senders, which back off for up to 30 s.
@@ -125,4 +136,25 @@ fn two_healthy_nights_send_no_alert_but_a_long_break_does() {
 #[test]
 fn thirty_healthy_nights_send_no_alert_but_a_long_break_does() {
     tell(1, |seed| healthy_nights(seed, 30));
+}
+
+#[test]
+fn a_disabled_vm_is_not_reported_as_unprotected_without_a_protection_rule() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+            history.expect(HOME, "site protect --off", 0).await;
+            history.hypervisors().create(HOME, "scratch", &["vda"], false);
+            history.expect_unprotected_finding(true).await;
+
+            history.expect(HOME, "vm disable scratch", 0).await;
+            history.expect_unprotected_finding(false).await;
+            history.expect(HOME, "vm disable web", 0).await;
+            history.expect_unprotected_finding(false).await;
+
+            assert!(history.world.state(HOME).unwrap().site.protection.is_none(), "new VMs would be protected");
+            history.hypervisors().create(HOME, "mail", &["vda"], false);
+            history.expect_unprotected_finding(true).await;
+        })
+        .await
+    });
 }
