@@ -212,7 +212,8 @@ impl ReadinessInputs<'_> {
         let (count, site) =
             if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
         if count > 0 {
-            let remedy = format!("run `landfall site protect` at {site}, with --except for VMs that need no replica");
+            let remedy =
+                format!("run `landfall site protect` at {site}, or `vm disable` for each VM that needs no replica");
             problems.add(
                 Level::Critical,
                 codes::VM_UNPROTECTED,

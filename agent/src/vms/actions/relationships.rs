@@ -12,7 +12,7 @@ use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::{FormerOptions, check_start};
 use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
@@ -295,7 +295,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     } else if state.replicas.contains(&id) {
         refuse_removal(&state, id, node.outside.clock.wall(), node.config.testing.day_ms())?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
-    } else if state.site.protection.is_some() || state.guests().next().is_some() {
+    } else if is_replica_expected(&state) {
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
         vm_name = vm.to_string();
     } else {
@@ -305,6 +305,12 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     }
     node.events.record(Happening::info("replication_disabled", format!("{vm_name} is no longer replicated")).vm(id));
     Ok(VmDisabled { uuid: id, name: vm_name, replica_left, ends_by_itself })
+}
+
+/// Returns true if this site protects or reports a VM without a replica, unless that VM is exempt.
+fn is_replica_expected(state: &State) -> bool {
+    let has_verdict = !state.primaries.is_empty() && state.level >= feature::RUNS;
+    has_verdict || state.site.protection.is_some() || state.guests().next().is_some()
 }
 
 /// Returns the replica of the VM `id`, which the operator called `vm`. Fails if this cluster has none.
