@@ -266,6 +266,8 @@ bugs! {
     BatchesNotCounted,
     /// A later warning about an unusual change displaces a held point.
     HoldDisplaced,
+    /// Text from another host keeps its control characters and its length.
+    TextNotCleaned,
 }
 
 /// Always returns false: this build cannot inject bugs.

@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Deserializer};
 
+use crate::planted::{self, Bug};
+
 /// The maximum length of one text in bytes. Far above any ordinary message, and far below the 128 KiB that Linux
 /// allows for an environment variable.
 const TEXT_MAX: usize = 4096;
@@ -65,8 +67,8 @@ impl Text for (crate::id::UnixMillis, String) {
 
 /// Deserializes a field, and cleans it if it comes in the binary format that hosts exchange. JSON comes from this host.
 pub(crate) fn clean<'de, D: Deserializer<'de>, T: Deserialize<'de> + Text>(deserializer: D) -> Result<T, D::Error> {
-    let is_local = deserializer.is_human_readable();
-    T::deserialize(deserializer).map(|value| if is_local { value } else { value.cleaned() })
+    let is_trusted = deserializer.is_human_readable() || planted::is(Bug::TextNotCleaned);
+    T::deserialize(deserializer).map(|value| if is_trusted { value } else { value.cleaned() })
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ pub enum Suite {
     Agent,
     Simulation,
     Views,
+    Hostile,
 }
 
 impl Suite {
@@ -33,10 +34,11 @@ impl Suite {
             Self::Agent => "landfall_agent",
             Self::Simulation => "simulation",
             Self::Views => "views",
+            Self::Hostile => "hostile",
         }
     }
 
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Proto,
         Self::Wire,
         Self::Store,
@@ -46,6 +48,7 @@ impl Suite {
         Self::Agent,
         Self::Simulation,
         Self::Views,
+        Self::Hostile,
     ];
 }
 
@@ -69,7 +72,7 @@ impl Suites {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.current_dir(env!("CARGO_MANIFEST_DIR")).arg("test");
         cargo.args(["--workspace", "--locked", "--no-run", "--message-format=json", "--lib"]);
-        cargo.args(["--test", "wire", "--test", "simulation", "--test", "views"]);
+        cargo.args(["--test", "wire", "--test", "simulation", "--test", "views", "--test", "hostile"]);
         cargo.arg("--target-dir").arg(profile.parent().unwrap());
         if profile.ends_with("release") {
             cargo.arg("--release");

@@ -199,5 +199,6 @@ fn of_failbacks() -> Vec<Found> {
         line(TrimsCounted, "R17", Replica, "folder::receiving::parts_tests::a_staged_change_counts_neither_trims_nor_new_disks", "a trim counts"),
         line(BatchesNotCounted, "R17", Decide, "replica_host::unusual_change::tests::a_disk_rewritten_over_a_saturated_link_warns_once_even_after_a_smaller_backlog", "raised no warning"),
         line(HoldDisplaced, "R17", Store, "state::unusual_change::tests::a_later_warning_displaces_no_hold", "a hold was displaced"),
+        line(TextNotCleaned, "R14", Hostile, "text::only_the_harmless_part_of_a_peers_text_reaches_commands_and_the_hook", "control characters in"),
     ]
 }
