@@ -77,6 +77,13 @@ impl Site {
         let peer = &self.status.peers[0];
         let mut others = crate::site::findings(&self.state, &self.status, self.now);
         others.extend(self.low_space.iter().cloned());
+        others.extend(self.notes.iter().filter(|note| note.is_finding()).map(|note| Finding {
+            level: Level::Warning,
+            code: note.code.clone(),
+            about: self.vm.name.clone(),
+            message: note.message.clone(),
+            remedy: note.remedy.clone(),
+        }));
         others.extend(peer.silent_since.map(|since| unreachable_peer_finding(&self.state, &peer.cap, since.0)));
         let mut findings = doctor::findings(&Facts {
             cluster: ClusterFact { cap: String::new(), has_leader: true, quorate: true, voters: 1, live_voters: 1 },
