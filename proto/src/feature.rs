@@ -126,8 +126,6 @@ pub const EXCLUDED_IMAGES: Level = Level(9);
 pub const REPORTED_RESTORES: Level = Level(9);
 /// A replica that a reversal makes from half-restored disks cannot be started until its first change set has arrived.
 pub const TORN_IMPORTS: Level = Level(9);
-/// Disabling a VM's replication exempts the VM even if the site has no protection rule.
-pub const EXEMPTIONS_WITHOUT_RULE: Level = Level(9);
 /// A replica can move to another storage location of its hosts.
 pub const STORAGE_MOVES: Level = Level(9);
 /// A replica whose storage is lost can restart its initial replication, and keeps its kept points and labels.

@@ -179,7 +179,7 @@ impl State {
         }
         if let Some(primary) = self.primaries.take(&vm) {
             self.queue_disable_notice(entry, &primary);
-            if self.site.protection.is_some() || self.level >= feature::EXEMPTIONS_WITHOUT_RULE {
+            if self.site.protection.is_some() {
                 self.site.add_exemption(vm);
             }
         }

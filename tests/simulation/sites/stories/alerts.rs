@@ -139,7 +139,7 @@ fn thirty_healthy_nights_send_no_alert_but_a_long_break_does() {
 }
 
 #[test]
-fn a_disabled_vm_is_not_reported_as_unprotected_without_a_protection_rule() {
+fn disabling_an_unprotected_vm_ends_its_alert_without_a_protection_rule() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             history.expect(HOME, "site protect --off", 0).await;
@@ -148,6 +148,9 @@ fn a_disabled_vm_is_not_reported_as_unprotected_without_a_protection_rule() {
 
             history.expect(HOME, "vm disable scratch", 0).await;
             history.expect_unprotected_finding(false).await;
+            // Ending a replication exempts nothing here, because a later `site protect` must still take the VM.
+            history.expect(HOME, "vm disable web", 0).await;
+            history.expect_unprotected_finding(true).await;
             history.expect(HOME, "vm disable web", 0).await;
             history.expect_unprotected_finding(false).await;
 
