@@ -134,3 +134,5 @@ pub const REBUILDS: Level = Level(9);
 pub const STORAGE_IMPORTS: Level = Level(9);
 /// A replica site warns if a VM changes an unusual amount of data, and holds an earlier point.
 pub const UNUSUAL_CHANGE: Level = Level(9);
+/// Both sites recognize the temporary VM of a self-test, and keep it apart from the real ones.
+pub const SELFTESTS: Level = Level(9);

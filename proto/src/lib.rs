@@ -38,6 +38,7 @@ mod replica_record;
 mod resolver;
 pub mod routes;
 pub mod seam;
+mod selftest;
 pub mod succession;
 pub mod tls;
 mod transport;
