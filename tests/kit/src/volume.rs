@@ -1,6 +1,7 @@
 //! A block device, as a logical volume is one.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
 
 use tempfile::NamedTempFile;
@@ -28,6 +29,24 @@ impl Volume {
         let device = String::from_utf8_lossy(&made.stdout).trim().to_owned();
         let open = File::open(&device).expect("the new device");
         Command::new("losetup").args(["--detach", &device]).status().expect("losetup");
+        reset_owner(&device);
         Some(Self { device, storage: file, _open: open })
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        reset_owner(&self.device);
+    }
+}
+
+/// Undoes libvirt's change of owner. The device node outlives a test, whose libvirtd is killed before it can restore the
+/// owner, and libvirt's reference count in the node's attributes would then affect the next test.
+fn reset_owner(device: &str) {
+    for name in ["dac", "ref_dac", "timestamp_dac"] {
+        _ = rustix::fs::removexattr(device, format!("trusted.libvirt.security.{name}").as_str());
+    }
+    if let Ok(control) = fs::metadata("/dev/loop-control") {
+        _ = chown(device, Some(control.uid()), Some(control.gid()));
     }
 }
