@@ -7,10 +7,10 @@ use landfall_kit::process::{Node, eventually};
 use serde_json::json;
 
 use crate::machine::{Disk, Machine, path, xml};
-use crate::site::{Host, Users};
+use crate::site;
+use crate::site::Host;
 use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, replicated, shows};
 use crate::whole_site::{typed, until};
-use crate::{site, site_with};
 
 /// Defines the VM with one disk and these `devices`, after some replacements in its XML.
 fn define(machine: &Machine<'_>, devices: &str, replacements: &[(&str, &str)]) {
@@ -39,7 +39,7 @@ fn runs(host: &Host) -> bool {
 
 #[test]
 fn a_move_needs_a_storage_that_qemu_can_enter_and_enough_memory() {
-    let Some(site) = site_with("a move is admitted", &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("a move is admitted", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);
     // Only a qcow2 disk takes this.
@@ -48,12 +48,14 @@ fn a_move_needs_a_storage_that_qemu_can_enter_and_enough_memory() {
     machine.start();
     let (r, p) = clusters(&site);
     let storage = r.first().storage_path();
+    // The mode comes first: the VM service admits QEMU to a location with mode 0710 and another group.
     fs::set_permissions(&storage, Permissions::from_mode(0o750)).unwrap();
+    std::os::unix::fs::chown(&storage, None, Some(0)).unwrap();
     replicated(&r, &p);
     allow_return(&p);
     let moves = ["failover planned mail --yes", "site failover Cluster-P --yes"];
 
-    says(r.first(), "doctor", "setfacl -m u:65534:x");
+    says(r.first(), "doctor", &format!("setfacl -m u:{}:x", away.qemu_uid()));
     for line in moves {
         says(p.first(), &format!("{line} --overcommit"), "trial_failed");
     }

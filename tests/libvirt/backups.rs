@@ -74,7 +74,9 @@ fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
 
 #[test]
 fn a_commit_into_the_points_below_a_failover_is_refused_or_else_noticed() {
-    let Some(site) = site("a commit into the points below a failover", &["p1", "r1"]) else { return };
+    // Only a QEMU that runs as root can write to a recovery point, which is read-only.
+    let test = "a commit into the points below a failover";
+    let Some(site) = crate::site_with(test, &["p1", "r1"], site::Users::Root) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let r1 = r.first();

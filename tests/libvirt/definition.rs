@@ -7,8 +7,8 @@ use landfall_kit::process::{Node, eventually};
 use landfall_vm::libvirt::replicas::definition::tree::Element;
 
 use crate::machine::{Disk, Machine, path, xml};
-use crate::site::{Host, Users};
-use crate::site_with;
+use crate::site;
+use crate::site::Host;
 use crate::stage::{LONG, MAC, MAIL, P_CAP, allow_return, clusters, goes_on, is, replicated, shows};
 
 /// The VM's definition at `host`, without what Landfall notes in it and without the files of its disks and TPM.
@@ -74,7 +74,7 @@ fn define(machine: &Machine<'_>) {
 #[test]
 fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
     let test = "a VM arrives with its boot files and comes home as it was";
-    let Some(site) = site_with(test, &["p1", "p2", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
     let [home, other, away] = site.hosts() else { panic!("three hosts") };
     for host in [home, other] {
         host.run("ip", &["link", "add", "office", "up", "type", "bridge"]);

@@ -7,8 +7,7 @@ use landfall_kit::process::{as_soon_as, eventually};
 
 use crate::guest::System;
 use crate::machine::{Disk, Machine, path, xml};
-use crate::site::Users;
-use crate::site_with;
+use crate::site;
 use crate::stage::{
     DISK_BYTES, HOME, LONG, MAC, MAIL, allow_return, clusters, console_says, exported, goes_on, is, mail, number_after,
     reading, replicated, sent, shows,
@@ -22,7 +21,7 @@ const AWAY: &str = "10.77.0.60";
 fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
     let test = "a guest is tried, failed over under a new address and comes home by delta";
     let Some(system) = System::made(test) else { return };
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let (r1, p1) = (r.first(), p.first());
@@ -106,7 +105,7 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
 fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
     let test = "a guest with the most recovery points is tried and failed over";
     let Some(system) = System::made(test) else { return };
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let (r1, p1) = (r.first(), p.first());
@@ -147,7 +146,7 @@ fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
 #[test]
 fn the_uefi_variables_that_libvirt_has_made_arrive_at_the_other_site() {
     let test = "UEFI variables arrive at the other site";
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     if !home.virsh(&["domcapabilities"]).contains("<value>efi</value>") {
         return landfall_kit::say_skipped(test, "it needs ovmf");

@@ -6,8 +6,8 @@ use landfall_kit::process::eventually;
 
 use crate::life::small_vm;
 use crate::machine::{image, path, uuid};
-use crate::site;
-use crate::site::Host;
+use crate::site::{Host, Users};
+use crate::site_with;
 use crate::stage::{LONG, MAIL, clusters, goes_on, paused, replicated, shows};
 
 /// An attribute of the VM's newest mark. Each job gives it another `checkpoint`.
@@ -19,7 +19,10 @@ fn newest_mark(host: &Host, attribute: &str) -> String {
 
 #[test]
 fn idle_cycles_start_no_job_and_lose_no_write() {
-    let Some(site) = site("idle cycles start no job and lose no write", &["p1", "r1"]) else { return };
+    // Some sites run QEMU as root, so one ordinary replication and failover does too.
+    let Some(site) = site_with("idle cycles start no job and lose no write", &["p1", "r1"], Users::Root) else {
+        return;
+    };
     let [host, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());

@@ -6,8 +6,7 @@ use std::path::Path;
 
 use crate::job::Job;
 use crate::machine::{Disk, Machine, image, path, xml};
-use crate::site::Users;
-use crate::{site, site_with};
+use crate::site;
 
 #[test]
 fn a_raw_disk_is_tracked_behind_a_qcow2_file() {
@@ -34,6 +33,7 @@ fn a_raw_disk_is_tracked_behind_a_qcow2_file() {
     create(&none);
     image(&["amend", "-f", "qcow2", "-o", &behind(&raw), path(&front)]);
     assert!(fs::read(&raw).unwrap() == content, "nothing of the disk was touched");
+    host.give_data_file_to_qemu(&raw);
     machine.define(&[Disk::of("vda", &front)], "");
     machine.start();
     machine.mark(&["vda"], "m1");
@@ -58,10 +58,10 @@ fn a_raw_disk_is_tracked_behind_a_qcow2_file() {
 #[test]
 fn qemus_own_user_needs_the_vms_folder_for_a_socket() {
     let test = "QEMU's own user needs the VM's folder for a socket";
-    let Some(site) = site_with(test, &["h1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "a-name-of-more-than-twenty-characters", &["vda"]);
-    let said = machine.try_begin(&Job::of(&["vda"]).mark("m1")).unwrap_err();
+    let said = machine.try_begin(&Job::of(&["vda"]).mark("m1").socket(machine.folder.join("nbd"))).unwrap_err();
     assert!(said.contains("Permission denied"), "{said}");
 
     // The folder has the VM's number at this host, and no more than twenty characters of its name.
@@ -85,7 +85,7 @@ fn qemus_own_user_needs_the_vms_folder_for_a_socket() {
 #[test]
 fn the_files_below_a_vms_disk_are_left_alone_where_its_definition_says_so() {
     let test = "the files below a VM's disk are left alone where its definition says so";
-    let Some(site) = site_with(test, &["h1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::at(&site, host, "run");
     let base = machine.image("base", "64M");
@@ -94,7 +94,7 @@ fn the_files_below_a_vms_disk_are_left_alone_where_its_definition_says_so() {
         image(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", path(below), path(file)]);
         fs::set_permissions(below, Permissions::from_mode(0o444)).unwrap();
     }
-    std::os::unix::fs::chown(&above, Some(65534), None).unwrap();
+    host.give_to_qemu(&above);
     // The definition names neither, and they take the label of the file above them.
     let state = || {
         [&base, &point]

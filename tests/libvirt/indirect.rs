@@ -13,9 +13,9 @@ use crate::clustering::{Ceph, Encrypted, has, iscsi};
 use crate::machine::{Machine, path, uuid, xml};
 use crate::oracle::{MIB, Oracle};
 use crate::restoring::restore;
-use crate::site::{Host, Site, Users};
+use crate::site;
+use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
-use crate::site_with;
 use crate::stage::{LONG, MAIL, R_CAP, goes_on, listed, reading, shows};
 use crate::trap::{Trap, Victim};
 use crate::whole_site::{are_sent, sites, typed, until};
@@ -73,7 +73,7 @@ fn helpers(host: &Host) -> Vec<String> {
 
 #[test]
 fn a_helper_that_libvirt_starts_too_late_is_ended() {
-    let Some(site) = site_with("a late helper", &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("a late helper", &["p1", "r1"]) else { return };
     let (host, (_r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     // Once a VM is listed, the VM service has ended what it found at its start.
     let machine = Machine::running(&site, host, MAIL, &["vda"]);
@@ -104,7 +104,7 @@ enum Step {
 #[test]
 fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays() {
     let test = "any history of indirect disks";
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody).filter(|_| has(test, &Ceph::PACKAGES)) else {
+    let Some(site) = site(test, &["p1", "r1"]).filter(|_| has(test, &Ceph::PACKAGES)) else {
         return;
     };
     let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000\npoint_interval_ms = 0"));
@@ -177,7 +177,7 @@ fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays()
 #[test]
 fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
     let test = "indirect disks come home";
-    let Some(site) = site_with(test, &["p1", "p2", "r1"], Users::Nobody).filter(|_| has(test, &Ceph::PACKAGES)) else {
+    let Some(site) = site(test, &["p1", "p2", "r1"]).filter(|_| has(test, &Ceph::PACKAGES)) else {
         return;
     };
     let [home, other, away] = site.hosts() else { panic!("three hosts") };
@@ -236,7 +236,7 @@ fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
 fn a_vm_comes_home_to_iscsi_and_is_tracked_there() {
     let test = "iSCSI by URL";
     let is_possible = has(test, &["tgt", "qemu-block-extra"]);
-    let Some(site) = is_possible.then(|| site_with(test, &["p1", "r1"], Users::Nobody)).flatten() else { return };
+    let Some(site) = is_possible.then(|| site(test, &["p1", "r1"])).flatten() else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
     let machine = Machine::at(&site, home, MAIL);

@@ -13,6 +13,9 @@ use serde_json::Value;
 use crate::machine::{Machine, image, path};
 use crate::site::{Host, outcome};
 
+/// The folder beside a VM's images in which QEMU may create a job's socket.
+const SOCKET_FOLDER: &str = "job";
+
 /// What a job is to be.
 #[derive(Clone, Debug)]
 pub struct Job<'a> {
@@ -48,7 +51,7 @@ impl<'a> Job<'a> {
         Self { mark: Some(mark), ..self }
     }
 
-    /// Has its server at another socket than `nbd` beside the images.
+    /// Has its server at another socket than [`Machine::socket`].
     pub fn socket(self, socket: PathBuf) -> Self {
         Self { socket: Some(socket), ..self }
     }
@@ -106,6 +109,10 @@ impl Machine<'_> {
         let scratch = job.scratch.clone().unwrap_or_else(|| self.folder.join("scratch"));
         fs::create_dir_all(&scratch).expect("a folder of this test");
         let socket = job.socket.clone().unwrap_or_else(|| self.socket());
+        // QEMU creates the socket itself.
+        let sockets = self.folder.join(SOCKET_FOLDER);
+        fs::create_dir_all(&sockets).expect("a folder of this test");
+        host.give_to_qemu(&sockets);
         let xml = self.file("backup.xml", &job.xml(&socket, &scratch));
         let checkpoint = job.checkpoint().map(|xml| self.file("checkpoint.xml", &xml));
         let arguments = ["backup-begin", &self.name, path(&xml)];
@@ -152,7 +159,7 @@ impl Machine<'_> {
 
     /// Where the jobs' server is.
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("nbd")
+        self.folder.join(SOCKET_FOLDER).join("nbd")
     }
 
     /// Whether a disk has `pattern` at `place` at the job's instant.

@@ -37,7 +37,7 @@ fn whatever_dies_in_a_cycle_every_point_is_right_and_nothing_stays_open() {
         oracle.arrives(&r, &format!("the death of {victim:?} after {step}"));
     }
     p.first().cli(["vm", "pause", MAIL]);
-    let scratch = site.shared("vms-p1").join(".landfall/scratch");
+    let scratch = site.vm_service_path(host).join(".landfall/scratch");
     eventually(LONG, "no job and no scratch file", || {
         host.virsh(&["domjobinfo", MAIL]).contains("None") && scratch.read_dir().unwrap().count() == 0
     });

@@ -88,12 +88,12 @@ fn can_run(test: &str) -> bool {
     false
 }
 
-/// Hosts for `test`, whose QEMU processes are root's; none where it cannot run.
+/// Hosts for `test`, on which QEMU runs as its own user; none where it cannot run.
 fn site(test: &str, hosts: &[&str]) -> Option<Site> {
-    site_with(test, hosts, Users::Root)
+    site_with(test, hosts, Users::Qemu)
 }
 
-/// Hosts for `test`; none where it cannot run.
+/// As [`site`], with a choice of QEMU's user. A test that chooses root says why.
 fn site_with(test: &str, hosts: &[&str], users: Users) -> Option<Site> {
     let site = can_run(test).then(|| Site::of(hosts, users))?;
     site.hosts().iter().for_each(trap::Trap::install);

@@ -200,7 +200,7 @@ fn the_plan_names_the_rest_of_a_group_and_a_volume_is_closed_before_pacemaker_st
 
     typed(p1, "vm stop files");
     typed(p1, "vm pause files");
-    let service = Remote::new(service_socket(&site.shared("vms-p1")));
+    let service = Remote::new(service_socket(&site.vm_service_path(host)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let vm = uuid("files").parse().unwrap();
     let instant = eventually(LONG, "an instant", || runtime.block_on(service.instant(vm, HOLD_MAX, &Asked::default())));

@@ -9,8 +9,7 @@ use std::process::Command;
 use landfall_kit::process::eventually;
 
 use crate::machine::{Disk, Machine, uuid};
-use crate::site::Users;
-use crate::site_with;
+use crate::site;
 use crate::stage::{LONG, MAIL, clusters, replicated};
 use crate::whole_site::typed;
 
@@ -22,7 +21,7 @@ fn nobody_reads(file: &Path) -> bool {
 
 #[test]
 fn qemu_runs_a_replica_that_no_other_user_can_read() {
-    let Some(site) = site_with("private replicas", &["p1", "r1"], Users::Qemu) else { return };
+    let Some(site) = site("private replicas", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);
     machine.define(&[Disk::of("vda", &machine.image("vda", "8M"))], "");

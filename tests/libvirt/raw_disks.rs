@@ -305,8 +305,9 @@ fn a_planned_failover_loses_nothing_if_the_scratch_folder_fills_up_during_the_sh
     let Some(volume) = Volume::new(test, 4 << 20) else { return };
     let host = &site.hosts()[0];
     let (r, p) = clusters(&site);
-    let scratch = site.shared("vms-p1/.landfall/scratch");
-    host.run("mount", &["-t", "tmpfs", "-o", "size=3G,mode=711", "tmpfs", path(&scratch)]);
+    landfall_kit::process::wait_for_vm_services(&p);
+    let scratch = site.vm_service_path(host).join(".landfall/scratch");
+    host.mount_over(&scratch, &["-t", "tmpfs", "-o", "size=3G", "tmpfs"]);
     let (machine, mut oracle) = mixed(&site, host, &volume, 4);
     replicated(&r, &p);
     allow_return(&p);

@@ -37,10 +37,6 @@ struct Real<'a> {
     services: [Service; 2],
 }
 
-fn vm_path(site: &Site, host: &Host) -> PathBuf {
-    site.shared(&format!("vms-{}", host.name()))
-}
-
 impl<'a> Real<'a> {
     /// `cluster` has the files of the nodes.
     fn new(site: &'a Site, cluster: &Cluster) -> Self {
@@ -49,7 +45,7 @@ impl<'a> Real<'a> {
             let mut command = host.command(LANDFALL);
             command.args(["vm-service", "--config"]).arg(cluster.node(host.name()).config_file());
             let process = command.stderr(File::create(&log).unwrap()).spawn().unwrap();
-            Service { process, remote: Remote::new(service_socket(&vm_path(site, host))), log }
+            Service { process, remote: Remote::new(service_socket(&site.vm_service_path(host))), log }
         };
         Self { site, services: [FIRST, SECOND].map(|host| start(&site.hosts()[host])) }
     }
@@ -73,7 +69,7 @@ impl Hosts for Real<'_> {
     }
 
     fn vm_path(&self, host: usize) -> PathBuf {
-        vm_path(self.site, self.host(host))
+        self.site.vm_service_path(self.host(host))
     }
 
     fn folder(&self, name: &str) -> PathBuf {
@@ -125,7 +121,7 @@ fn the_libvirt_service_keeps_the_contract() {
     if !crate::can_run("the libvirt service keeps the contract") {
         return;
     }
-    let site = Site::of(&["h1", "h2"], Users::Root);
+    let site = Site::of(&["h1", "h2"], Users::Qemu);
     let nodes = site.hosts().iter().map(|host| node(&site, host));
     let cluster = nodes.fold(Cluster::of(LANDFALL, "Home", P_CAP), |cluster, node| cluster.spec(node)).create();
     let hosts = Real::new(&site, &cluster);

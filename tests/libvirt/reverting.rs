@@ -186,7 +186,7 @@ fn a_definition_that_a_migration_has_left_behind_says_nothing_of_snapshots() {
     sent_by(p.first(), "p2");
     snapshot(&machine, "first");
 
-    let socket = landfall_vm::attach::service_socket(&site.shared("vms-p1"));
+    let socket = landfall_vm::attach::service_socket(&site.vm_service_path(former));
     eventually(LONG, "the former host to see the snapshot", || {
         let notes = former.run("curl", &["-sS", "--unix-socket", path(&socket), "http://localhost/v1/notes"]);
         notes.contains("has internal snapshots")

@@ -13,8 +13,8 @@ use serde_json::json;
 use crate::debian::{self, Purpose};
 use crate::guest::{PACKAGES, System};
 use crate::machine::{Disk, Machine, path, uuid};
-use crate::site::{Host, Site, Users, outcome};
-use crate::site_with;
+use crate::site;
+use crate::site::{Host, Site, outcome};
 use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP};
 use crate::whole_site::{AGENT, adapter, are_sent, sites, typed, until};
 
@@ -191,14 +191,14 @@ fn only_qemus_user_gets_the_cable(site: &Site) {
         let ended = host.command("setpriv").args([&user, "timeout", seconds, "bash", "-c", &listen]).status();
         ended.unwrap().code() == Some(124)
     };
-    assert!(!holds("1234", "100") && holds("65534", "2"));
+    assert!(!holds("1234", "100") && holds(&host.qemu_uid().to_string(), "2"));
 }
 
 #[test]
 fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_another_subnet() {
     let test = "the service is back";
     let Some(system) = System::made(test).filter(|system| system.has_agent() && can_run(test)) else { return };
-    let Some(site) = site_with(test, &["p1", "r1", "r2"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };
     let story = Story::new(&site, "minute_ms = 15000");
     let web = Machine::at(&site, &site.hosts()[0], "web");
     let words =
@@ -222,7 +222,7 @@ fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_
         "web",
         r#"{"execute":"guest-exec","arguments":{"path":"sh","arg":["-c","sleep 1; killall -STOP qemu-ga"]}}"#,
     ]);
-    let socket = landfall_vm::attach::service_socket(&site.shared("vms-p1"));
+    let socket = landfall_vm::attach::service_socket(&site.vm_service_path(home));
     let route = format!("http://localhost/v1/vms/{}/network", uuid("web"));
     eventually(LONG, "the agent to be given up", || {
         home.run("curl", &["-sS", "-m", "100", "--unix-socket", path(&socket), &route]).contains("NoAgent")
@@ -233,7 +233,7 @@ fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_
 fn a_guest_that_boots_between_its_cycles_keeps_its_agent() {
     let test = "a guest that boots keeps its agent";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
     let (home, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 100"));
     let web = Machine::at(&site, home, "web");
     web.boot(&system, &[Disk::of("vda", &web.image("vda", "8M"))], AGENT, "");
@@ -247,7 +247,7 @@ fn a_guest_that_boots_between_its_cycles_keeps_its_agent() {
 fn guests_that_cannot_be_given_their_addresses_are_named_on_a_quiet_day() {
     let test = "guests that cannot be given their addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
     let (home, (r, p)) = (&site.hosts()[0], sites(&site, "minute_ms = 1500"));
     let [old, strict] = ["old", "strict"].map(|name| Machine::at(&site, home, name));
     old.define(&[Disk::of("vda", &old.image("vda", "8M"))], &adapter("52:54:00:aa:bb:02"));
@@ -278,7 +278,7 @@ fn guests_that_cannot_be_given_their_addresses_are_named_on_a_quiet_day() {
 #[test]
 fn debian_gets_its_addresses_under_each_manager_and_its_disk_stays_as_it_is() {
     let test = "Debian gets its addresses under each manager";
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody).filter(|_| can_run(test)) else { return };
+    let Some(site) = site(test, &["p1", "r1"]).filter(|_| can_run(test)) else { return };
     let story = Story::new(&site, "minute_ms = 30000");
     let (home, r1) = (&site.hosts()[0], story.r.first());
     let adapters: String = (1..=4).map(|number| adapter(&format!("52:54:00:aa:bb:0{number}"))).collect();

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -22,12 +22,10 @@ const START_MAX: Duration = Duration::from_secs(90);
 /// Whose QEMU processes are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Users {
-    /// Root's, and no file changes its owner: what a test can look into most easily.
-    Root,
-    /// Those of a user without rights, to whom libvirt gives the files of each VM, as on a plain installation.
-    Nobody,
-    /// Like `Nobody`, but those of `libvirt-qemu`, so that `nobody` can play another local user.
+    /// Those of `libvirt-qemu`, to whom libvirt gives the files of each running VM, as on a stock installation.
     Qemu,
+    /// Root's, and no file changes its owner. This hides every fault in owners and modes.
+    Root,
 }
 
 /// The hosts of a test, in one network and with one folder that all of them see.
@@ -83,6 +81,12 @@ impl Site {
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o711)).expect("a folder of this test");
         folder
     }
+
+    /// The `vm_service.path` of `host`, which the VM service creates. Its parent has the owner and mode of the package's
+    /// `/var/lib/landfall`.
+    pub fn vm_service_path(&self, host: &Host) -> PathBuf {
+        self.folder.path().join(format!("vms-{}", host.name()))
+    }
 }
 
 impl Drop for Site {
@@ -114,9 +118,8 @@ impl Host {
         command.args(["--mount", "--uts", "--net", "/bin/sh", HOST]).arg(site);
         command.args([name, &number.to_string(), &lan.to_string()]).arg(capabilities);
         command.arg(match users {
-            Users::Root => "root",
-            Users::Nobody => "+65534",
             Users::Qemu => "libvirt-qemu",
+            Users::Root => "root",
         });
         let log = log(&folder.join("host.log"));
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
@@ -154,6 +157,34 @@ impl Host {
     /// The path by which the files of its mount namespace are reached from outside.
     pub fn root(&self) -> PathBuf {
         format!("/proc/{}/root", self.holder.id()).into()
+    }
+
+    /// The UID of its QEMU processes. libvirtd gives this folder to that user when it starts.
+    pub fn qemu_uid(&self) -> u32 {
+        fs::metadata(self.folder.join("lib/qemu")).expect("libvirtd has started").uid()
+    }
+
+    /// Makes QEMU's user the owner of something that libvirt does not give to it, such as the folder for a socket.
+    pub fn give_to_qemu(&self, path: &Path) {
+        chown(path, Some(self.qemu_uid()), None).expect("a file of this test");
+    }
+
+    /// Does the same for the external data file of a qcow2 image, if libvirt is too old to know of such files.
+    pub fn give_data_file_to_qemu(&self, path: &Path) {
+        let schema = fs::read_to_string("/usr/share/libvirt/schemas/domaincommon.rng").unwrap_or_default();
+        if !schema.contains("dataStore") {
+            self.give_to_qemu(path);
+        }
+    }
+
+    /// Runs `mount` with `arguments` on `folder`, and gives the new file system the folder's owner and mode.
+    #[track_caller]
+    pub fn mount_over(&self, folder: &Path, arguments: &[&str]) {
+        let covered = fs::metadata(folder).expect("a folder of this test");
+        let folder = folder.to_str().expect("a path of this test");
+        self.run("mount", &[arguments, &[folder]].concat());
+        self.run("chown", &[&format!("{}:{}", covered.uid(), covered.gid()), folder]);
+        self.run("chmod", &[&format!("{:o}", covered.mode() & 0o777), folder]);
     }
 
     /// A command that runs in this host's namespaces.

@@ -34,7 +34,8 @@ pub fn node(site: &Site, host: &Host) -> NodeSpec {
     // With the umask of the package's unit.
     let entrance = ["/bin/sh", "-c", "umask 066; exec nsenter \"$@\"", "sh"].map(str::to_owned);
     spec.within = [&entrance[..], &host.entrance()].concat();
-    let vms = site.shared(&format!("vms-{}", host.name()));
+    spec.has_installed_storage = true;
+    let vms = site.vm_service_path(host);
     let mut service = toml::Table::new();
     service.insert("kind".to_owned(), "libvirt".into());
     service.insert("path".to_owned(), path(&vms).into());

@@ -10,14 +10,14 @@ use landfall_kit::volume::Volume;
 use crate::clustering::Encrypted;
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::oracle::{MIB, Oracle};
-use crate::site::{Host, Site, Users};
+use crate::site;
+use crate::site::{Host, Site};
 use crate::stage::{
     LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, cluster, clusters, goes_on, listed, node, paused, reading,
     replicated, sent_by, shows,
 };
 use crate::trap::Trap;
 use crate::whole_site::sites;
-use crate::{site, site_with};
 
 /// `volume` as the disk vda.
 pub fn block(volume: &Volume, format: &str) -> String {
@@ -35,6 +35,7 @@ fn front_of(volume: &Volume, machine: &Machine<'_>) -> PathBuf {
     let options = format!("data_file={}.none,data_file_raw=on", front.display());
     image(&["create", "-f", "qcow2", "-o", &options, path(&front), "4M"]);
     image(&["amend", "-f", "qcow2", "-o", &format!("data_file={}", volume.device), path(&front)]);
+    machine.host.give_data_file_to_qemu(volume.device.as_ref());
     front
 }
 
@@ -214,7 +215,7 @@ fn a_host_where_the_vm_is_off_does_not_write_its_qcow2_volume_when_replication_e
 
 #[test]
 fn an_encrypted_vm_that_is_restored_while_paused_gets_points_and_can_be_resumed() {
-    let Some(site) = site_with("a paused encrypted VM", &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("a paused encrypted VM", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = encrypted(&site, &site.hosts()[..1], &r, &p);
     p.first().stop_agent();
@@ -234,7 +235,7 @@ fn an_encrypted_vm_that_is_restored_while_paused_gets_points_and_can_be_resumed(
 
 #[test]
 fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it() {
-    let Some(site) = site_with("a start beside a helper", &["p1", "p2", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("a start beside a helper", &["p1", "p2", "r1"]) else { return };
     let [home, other, _] = site.hosts() else { panic!("three hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\npoint_interval_ms = 0");
     let (machine, mut oracle) = encrypted(&site, &site.hosts()[..2], &r, &p);
@@ -257,7 +258,7 @@ fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it
 
 #[test]
 fn an_encrypted_disk_comes_home_in_plain_text_only_with_consent() {
-    let Some(site) = site_with("consent to plain text", &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("consent to plain text", &["p1", "r1"]) else { return };
     let ([home, away], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
     let (machine, _) = encrypted(&site, &site.hosts()[..1], &r, &p);
     let stop = |host: &Host| eventually(LONG, "the stop", || host.try_virsh(&["destroy", MAIL, "--graceful"]));
@@ -293,7 +294,7 @@ fn encrypted<'a>(site: &Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> (M
 
 #[test]
 fn without_the_monitor_a_large_raw_disk_is_refused_with_its_remedies_and_taken_on_request() {
-    let Some(site) = site_with("a large raw disk", &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("a large raw disk", &["p1", "r1"]) else { return };
     let host = &site.hosts()[0];
     let mut spec = node(&site, host);
     spec.config.insert("qemu_monitor".to_owned(), false.into());

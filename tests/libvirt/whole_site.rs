@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::guest::System;
 use crate::machine::{Disk, Machine, image, path, xml};
-use crate::site::{Host, Site, Users};
-use crate::site_with;
+use crate::site;
+use crate::site::{Host, Site};
 use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP, allow_return, node};
 
 pub const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
@@ -123,7 +123,7 @@ fn traces(host: &Host) -> String {
 fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot() {
     let test = "a scheduled drill on two hosts";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
-    let Some(site) = site_with(test, &["p1", "r1", "r2"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };
     let [home, first, second] = site.hosts() else { panic!("three hosts") };
     let is_debian = std::env::var_os("LANDFALL_DEBIAN").is_some();
     let (r, p) = sites(&site, if is_debian { "minute_ms = 12000" } else { "minute_ms = 6000" });
@@ -211,7 +211,7 @@ fn each_branch_is_named_once(home: &Node, vms: &[&str]) {
 fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
     let test = "a lost site of libvirt VMs comes home";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
-    let Some(site) = site_with(test, &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 8 << 20) else { return };
     let (home, (r, p)) = (&site.hosts()[0], sites(&site, "minute_ms = 30000"));
     let (r1, p1) = (r.first(), p.first());

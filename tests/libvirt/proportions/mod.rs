@@ -8,8 +8,6 @@ mod guests;
 mod huge;
 mod requests;
 
-use std::fs;
-
 use costs::{Metered, Spent};
 use guests::Guest;
 use landfall_kit::process::{Cluster, eventually, pair};
@@ -57,8 +55,7 @@ pub fn one_host(site: &Site, host: &Host, cap: &str, sizes: [u64; 2]) -> Cluster
     let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
     let cluster = Cluster::of(program, host.name(), cap).spec(node(site, host)).create();
     for (folder, size) in [cluster.first().data_dir(), cluster.first().storage_path()].iter().zip(sizes) {
-        fs::create_dir_all(folder).unwrap();
-        host.run("mount", &["-t", "tmpfs", "-o", &format!("size={size},mode=700"), "none", path(folder)]);
+        host.mount_over(folder, &["-t", "tmpfs", "-o", &format!("size={size}"), "none"]);
     }
     cluster.start_agents();
     cluster.form();

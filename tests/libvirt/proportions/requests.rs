@@ -47,9 +47,8 @@ fn a_cycle_takes_few_write_requests_and_syncs_at_the_replica_host() {
         Cluster::of(program.clone(), host.name(), cap).spec(spec).create()
     });
     let storage = r.first().storage_path();
-    fs::create_dir_all(&storage).unwrap();
     away.run("mkfs.ext4", &["-q", "-E", "lazy_journal_init=1,nodiscard", &volume.device]);
-    away.run("mount", &["-o", "noinit_itable", &volume.device, path(&storage)]);
+    away.mount_over(&storage, &["-o", "noinit_itable", &volume.device]);
     for cluster in [&p, &r] {
         cluster.start_agents();
         cluster.form();

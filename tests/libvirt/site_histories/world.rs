@@ -82,7 +82,7 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
 impl World {
     /// A spare host belongs to neither site, and has no number.
     pub fn of(names: &[&str], has_spare: bool) -> Self {
-        let site = Site::of(&[names, has_spare.then_some("s1").as_slice()].concat(), Users::Root);
+        let site = Site::of(&[names, has_spare.then_some("s1").as_slice()].concat(), Users::Qemu);
         let testing: toml::Table = "interval_ms = 1500\nminute_ms = 3000".parse().unwrap();
         let clusters = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")].map(|(name, cap, prefix)| {
             let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
@@ -92,7 +92,7 @@ impl World {
         let world = Self { clusters, site };
         for number in 0..names.len() {
             let (host, storage) = (world.host(number), world.node(number).storage_path());
-            host.run("mount", &["-t", "tmpfs", "-o", ROOM, "-o", "mode=755", "tmpfs", path(&storage)]);
+            host.mount_over(&storage, &["-t", "tmpfs", "-o", ROOM, "tmpfs"]);
             fs::create_dir_all(world.within(number, Path::new(IMAGES))).unwrap();
         }
         std::thread::scope(|scope| {
@@ -162,7 +162,7 @@ impl World {
         for domain in &host.domains(&["--all", "--uuid"]) {
             host.virsh(&["undefine", domain, "--checkpoints-metadata"]);
         }
-        let vms = self.site.shared(&format!("vms-{}", host.name()));
+        let vms = self.site.vm_service_path(host);
         for folder in [node.data_dir(), node.storage_path(), vms, IMAGES.into()] {
             host.run("find", &[path(&folder), "-mindepth", "1", "-delete"]);
         }

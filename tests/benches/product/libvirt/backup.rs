@@ -134,7 +134,10 @@ struct Backups<'a> {
 
 impl<'a> Backups<'a> {
     fn new(sites: &'a Sites) -> Self {
-        Self { sites, folder: sites.site.shared("backups"), work: sites.site.shared("work") }
+        let work = sites.site.shared("work");
+        // QEMU creates the socket of each backup there.
+        sites.home().give_to_qemu(&work);
+        Self { sites, folder: sites.site.shared("backups"), work }
     }
 
     fn bytes(&self) -> u64 {

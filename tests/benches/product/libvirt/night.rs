@@ -17,7 +17,7 @@ const VMS: usize = 50;
 /// The time of `site protect` and of `site failover`.
 pub fn rows() -> Vec<Row> {
     let Some(_) = System::made("the rows of libvirt") else { return Vec::new() };
-    let site = Site::of(&["p1", "r1", "r2"], Users::Root);
+    let site = Site::of(&["p1", "r1", "r2"], Users::Qemu);
     let [p, r] =
         [("Home", P_CAP, &site.hosts()[..1]), ("Away", R_CAP, &site.hosts()[1..])].map(|(name, cap, hosts)| {
             let cluster = hosts.iter().fold(Cluster::of(LANDFALL, name, cap), |all, host| all.spec(node(&site, host)));

@@ -36,7 +36,7 @@ impl Sites {
     /// Likewise, at any `interval`.
     pub fn every(interval: Option<Duration>, zeroes: Option<&Path>) -> Option<Self> {
         let system = System::made("the rows of libvirt")?;
-        let site = Site::of(&["p1", "r1"], Users::Root);
+        let site = Site::of(&["p1", "r1"], Users::Qemu);
         let [p, r] = [(0, P_CAP), (1, R_CAP)].map(|(host, cap)| {
             let mut spec = node(&site, &site.hosts()[host]);
             let testing = interval.map(|interval| toml::toml! { interval_ms = (interval.as_millis() as i64) });

@@ -38,6 +38,8 @@ pub struct NodeSpec {
     pub environment: Vec<(String, String)>,
     /// The command that starts its agent, in front of the program: `ip netns exec NAME`.
     pub within: Vec<String>,
+    /// Whether `config new` creates its storage location, with the owner and mode that an installed host has.
+    pub has_installed_storage: bool,
 }
 
 impl NodeSpec {
@@ -49,6 +51,7 @@ impl NodeSpec {
             config: Table::new(),
             environment: Vec::new(),
             within: Vec::new(),
+            has_installed_storage: false,
         }
     }
 
@@ -82,14 +85,27 @@ impl Node {
     pub(super) fn create(binary: &Path, folder: &Path, mark: &str, spec: NodeSpec) -> Self {
         let folder = folder.join(&spec.name);
         let ports = PortPair::take().expect("two free UDP ports");
-        for part in ["data", "vms", "replicas"] {
+        for part in ["data", "vms"] {
             fs::create_dir_all(folder.join(part)).expect("a temporary folder can be written");
         }
         let family = Family::new(&format!("{mark}/{}", spec.name), &folder);
         let running = Mutex::new(Running { agent: None, ports });
         let node = Self { spec, binary: Mutex::new(binary.to_owned()), folder, family, running };
         fs::write(node.config_file(), node.config().to_string()).expect("a temporary folder can be written");
+        node.create_storage();
         node
+    }
+
+    fn create_storage(&self) {
+        if !self.spec.has_installed_storage {
+            return fs::create_dir_all(self.storage_path()).expect("a temporary folder can be written");
+        }
+        // The file that it writes is not used, because it has the paths of an installed host.
+        let mut command = self.command_within();
+        command.args(["config", "new", "--node", self.name(), "--address", "192.0.2.1", "--kind", "libvirt"]);
+        command.arg("--storage").arg(self.storage_path()).arg(self.folder.join("unused.toml"));
+        let answer = Answer::of(command, CALL_MAX);
+        assert_eq!(answer.code, Some(0), "{answer}");
     }
 
     fn config(&self) -> Table {
@@ -202,9 +218,8 @@ impl Node {
         }
         running.ports.release();
         let binary = self.program();
-        let mut words = self.spec.within.iter().map(AsRef::<OsStr>::as_ref).chain([binary.as_os_str()]);
-        let mut command = self.command_of(words.next().unwrap_or_default());
-        command.args(words).arg("agent").arg("--config").arg(self.config_file());
+        let mut command = self.command_within();
+        command.arg("agent").arg("--config").arg(self.config_file());
         command.envs(self.spec.environment.iter().map(|(name, value)| (name, value)));
         let log = self.open_log();
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
@@ -372,6 +387,15 @@ impl Node {
 
     fn command(&self) -> Command {
         self.command_of(self.program().as_os_str())
+    }
+
+    /// The program, started through [`NodeSpec::within`].
+    fn command_within(&self) -> Command {
+        let binary = self.program();
+        let mut words = self.spec.within.iter().map(AsRef::<OsStr>::as_ref).chain([binary.as_os_str()]);
+        let mut command = self.command_of(words.next().unwrap_or_default());
+        command.args(words);
+        command
     }
 
     fn command_of(&self, program: &OsStr) -> Command {
