@@ -9,9 +9,10 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::qemu::{self, QEMU_NBD};
 use rustix::fs::{Access, access};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 use tokio::process::Command;
 
+use super::daemon::kind::Daemon;
 use super::daemon::virsh::Virsh;
 use super::host::{Host, output_field};
 use crate::codes;
@@ -44,15 +45,10 @@ fn check_hooks() -> Result<(), Refusal> {
 
 /// Sends SIGHUP to the libvirt daemon, so that it reloads its hooks. Running VMs are not affected.
 pub(super) fn reload_daemon() {
-    for name in ["libvirtd", "virtqemud"] {
-        let pid = fs::read_to_string(format!("/run/{name}.pid")).ok().and_then(|pid| pid.trim().parse::<i32>().ok());
-        let is_daemon = |pid: &i32| {
-            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|process_name| process_name.trim() == name)
-        };
-        if let Some(pid) = pid.filter(is_daemon).and_then(Pid::from_raw) {
-            tracing::info!("reloading {name} so that it picks up Landfall's hook");
-            _ = kill_process(pid, Signal::HUP);
-        }
+    let daemon = Daemon::of_host();
+    if let Some(pid) = daemon.pid(Path::new("/")) {
+        tracing::info!("reloading {daemon} so that it picks up Landfall's hook");
+        _ = kill_process(pid, Signal::HUP);
     }
 }
 

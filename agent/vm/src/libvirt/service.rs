@@ -18,7 +18,7 @@ use super::capture::instants::Instants;
 use super::capture::scratch::Scratch;
 use super::catalog::{Catalog, POLL_INTERVAL};
 use super::daemon::guard::Guard;
-use super::daemon::virsh::Virsh;
+use super::daemon::{kind::Daemon, virsh::Virsh};
 use super::disks::{counters, disk_server::OpenImages, uses::scan_file_uses};
 use super::guests::addressing::{self, AddressAssigner};
 use super::guests::frame_relay::Cables;
@@ -214,7 +214,7 @@ impl VmService for Libvirt {
                     codes::LIBVIRT_SILENT,
                     "the VM service is still waiting for libvirt to list this host's VMs",
                 )
-                .remedy("try again in a moment; if it persists, check libvirt's log with `journalctl -u libvirtd`")
+                .remedy(format!("try again in a moment; if it persists, run `{}`", Daemon::of_host().log_command()))
             };
             return Err(self.inner.host_error.lock().clone().unwrap_or_else(unknown));
         }

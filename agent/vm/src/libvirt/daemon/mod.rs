@@ -2,6 +2,7 @@
 
 pub(super) mod diagnosis;
 pub(super) mod guard;
+pub(super) mod kind;
 mod leases;
 pub(super) mod monitor;
 pub(super) mod phrases;

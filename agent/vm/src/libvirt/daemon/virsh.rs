@@ -17,6 +17,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::diagnosis;
+use super::kind::Daemon;
 use super::phrases::Phrase;
 use super::shells::ShellPool;
 use crate::codes;
@@ -133,42 +134,45 @@ impl fmt::Display for Failure {
 
 impl From<Failure> for Refusal {
     fn from(Failure { trouble, said }: Failure) -> Self {
+        let log_remedy = || format!("check libvirt's log with `{}`", Daemon::of_host().log_command());
         let (class, code, remedy) = match trouble {
             Trouble::Missing => (
                 Class::Failed,
                 codes::VIRSH_MISSING,
                 "install virsh with `apt install libvirt-clients` on Debian and Ubuntu, or `dnf install \
-                 libvirt-client` on RHEL",
+                 libvirt-client` on RHEL"
+                    .to_owned(),
             ),
             Trouble::NoDaemon => (
                 Class::Unreachable,
                 codes::LIBVIRT_UNREACHABLE,
-                "start libvirt on this host with `systemctl start libvirtd` (or `virtqemud`)",
+                format!("start libvirt on this host with `systemctl start {}`", Daemon::of_host()),
             ),
             Trouble::Denied => (
                 Class::Refused,
                 codes::LIBVIRT_DENIED,
-                "run the VM service as root, or add its user to the group `libvirt` and restart it",
+                "run the VM service as root, or add its user to the group `libvirt` and restart it".to_owned(),
             ),
             Trouble::Busy => (
                 Class::Failed,
                 codes::VM_BUSY,
-                "Landfall retries when the other job has ended; run `virsh domjobinfo VM` to see the job",
+                "Landfall retries when the other job has ended; run `virsh domjobinfo VM` to see the job".to_owned(),
             ),
             Trouble::NoDomain => {
-                (Class::NotFound, codes::NOT_FOUND, "run `virsh list --all` to list the VMs on this host")
+                (Class::NotFound, codes::NOT_FOUND, "run `virsh list --all` to list the VMs on this host".to_owned())
             }
-            Trouble::Silent => {
-                (Class::Unreachable, codes::LIBVIRT_SILENT, "check libvirt's log with `journalctl -u libvirtd`")
-            }
+            Trouble::Silent => (Class::Unreachable, codes::LIBVIRT_SILENT, log_remedy()),
             // After a crash, libvirt restores a half-started backup job that it cannot abort.
             _ if Phrase::JobHalfBegun.is_in(&said) => (
                 Class::Failed,
                 codes::LIBVIRT,
-                "if this persists, libvirt has crashed while starting a backup job. Shut the VM down, run \
-                 `systemctl restart libvirtd` (or `virtqemud`), and start the VM",
+                format!(
+                    "if this persists, libvirt has crashed while starting a backup job. Shut the VM down, run \
+                     `systemctl restart {}`, and start the VM",
+                    Daemon::of_host()
+                ),
             ),
-            _ => (Class::Failed, codes::LIBVIRT, "check libvirt's log with `journalctl -u libvirtd`"),
+            _ => (Class::Failed, codes::LIBVIRT, log_remedy()),
         };
         Self::new(class, code, said).remedy(remedy)
     }

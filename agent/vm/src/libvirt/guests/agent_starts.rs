@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::codes;
 use crate::instant::Note;
+use crate::libvirt::daemon::kind::Daemon;
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::daemon::virsh::ASK;
 use crate::libvirt::domain::AGENT_CHANNEL;
@@ -108,9 +109,10 @@ impl AgentStarts {
             message: "the VM's guest agent started while a recovery point was being created, so libvirt has not \
                  noticed it"
                 .to_owned(),
-            remedy: "restart qemu-guest-agent in the guest, or run `systemctl restart libvirtd` on the host (VMs \
-                 keep running)"
-                .to_owned(),
+            remedy: format!(
+                "restart qemu-guest-agent in the guest, or run `systemctl restart {}` on the host (VMs keep running)",
+                Daemon::of_host()
+            ),
         };
         self.0.lock().iter().filter(|(_, agent)| agent.is_lost).map(|(vm, _)| note(vm)).collect()
     }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::host::Host;
 use crate::aside::blocking;
 use crate::codes;
+use crate::libvirt::daemon::kind::Daemon;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
 use crate::site::{Bars, HALF_WRITTEN_MESSAGE};
@@ -155,10 +156,11 @@ impl Hook {
             remove(&path)
         })
         .await?;
+        let daemon = Daemon::of_host();
         let unverified = |why: String| {
             Refusal::new(Class::Refused, codes::LOCK_WITHOUT_EFFECT, why)
                 .field("vm_service.kind")
-                .remedy("run `systemctl reload libvirtd` (or `virtqemud`) on this host; running VMs are not affected")
+                .remedy(format!("run `systemctl reload {daemon}` on this host; running VMs are not affected"))
         };
         match started {
             Err(failure) if failure.said.contains(BLOCKED_MESSAGE) => Ok(()),
@@ -177,10 +179,10 @@ impl Hook {
             }
             Err(failure) => {
                 let why = format!("cannot verify that libvirt runs Landfall's hook {}: {failure}", self.file.display());
-                Err(unverified(why).remedy(
-                    "run `journalctl -u libvirtd` (or `virtqemud`) to see why the empty VM that tests the hook \
-                     does not start",
-                ))
+                Err(unverified(why).remedy(format!(
+                    "run `{}` to see why the empty VM that tests the hook does not start",
+                    daemon.log_command()
+                )))
             }
             Ok(_) if is_selinux_enforcing() => {
                 let why = format!(
@@ -188,10 +190,10 @@ impl Hook {
                     self.file.display(),
                     self.locks.display()
                 );
-                Err(unverified(why).remedy(
+                Err(unverified(why).remedy(format!(
                     "run `/usr/share/landfall/label` to set the SELinux labels on Landfall's files, then \
-                     `systemctl reload libvirtd` (or `virtqemud`)",
-                ))
+                     `systemctl reload {daemon}`"
+                )))
             }
             Ok(_) => Err(unverified(format!(
                 "libvirt has not loaded Landfall's hook {} yet, so a VM that is running at another site could \
