@@ -36,7 +36,7 @@ landfall_proto::declare_codes! {
     GUESTFISH_FAILED = "guestfish_failed", Stays, "guestfish does not start.";
     GUESTFISH_MISSING = "guestfish_missing", Stays, "guestfish is not installed.";
     HOOK_FORBIDDEN = "hook_forbidden", Stays, "libvirt is not permitted to run Landfall's hook, so the hook was removed.";
-    HUGE_PAGES = "huge_pages", Stays, "The VM uses normal memory pages, because this host has no huge pages.";
+    HUGE_PAGES = "huge_pages", Stays, "The VM uses normal memory pages, because this host lacks huge pages or their hugetlbfs mount.";
     IMAGE_RESERVED = "image_reserved", Stays, "The VM cannot start, because its images are half written.";
     IMAGE_TOO_OLD = "image_too_old", Stays, "The image is qcow2 version 2, which cannot store dirty bitmaps.";
     INTERNAL = "internal", Stays, "The agent failed unexpectedly. The request may have been carried out.";

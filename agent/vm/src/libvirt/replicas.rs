@@ -20,6 +20,7 @@ pub(super) mod domains;
 mod guest_state;
 pub(super) mod hook;
 pub mod host;
+mod huge_page_mounts;
 mod huge_pages;
 mod image_reservation;
 pub mod machine_disk;

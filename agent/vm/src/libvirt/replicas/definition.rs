@@ -41,7 +41,6 @@ pub(super) use self::portable::remove_landfall_elements;
 use self::tree::Element;
 use super::host::{Host, HostExtras};
 use super::machine_disk::Machine;
-use super::offers::FALLBACK_HUGE_PAGE_KIB;
 use super::role::Role;
 use crate::codes;
 use crate::instant::Note;
@@ -142,8 +141,7 @@ pub fn derive(
     host: &Host,
     size: FileSize<'_>,
 ) -> Result<Derived, Refusal> {
-    let extras = HostExtras { default_page_kib: FALLBACK_HUGE_PAGE_KIB, inactive_networks: BTreeSet::new() };
-    derive_with_extras(machine, terms, wanted, host, size, &extras)
+    derive_with_extras(machine, terms, wanted, host, size, &HostExtras::default())
 }
 
 /// Like [`derive()`], with further facts about the host.

@@ -8,9 +8,10 @@ use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
 use super::definition::tree::Element;
+use super::huge_page_mounts::HugePageMounts;
 use super::machine_disk::under_root;
 use super::networks::Network;
-use super::offers::{Offers, time_zone};
+use super::offers::{FALLBACK_HUGE_PAGE_KIB, Offers, time_zone};
 use crate::codes;
 use crate::libvirt::daemon::virsh::{ASK, Virsh};
 use crate::libvirt::health;
@@ -85,6 +86,14 @@ pub(super) struct HostExtras {
     pub(super) default_page_kib: u64,
     /// The libvirt networks that are defined, but not started.
     pub(super) inactive_networks: BTreeSet<String>,
+    /// The hugetlbfs mounts, if they are known.
+    pub(super) huge_page_mounts: Option<HugePageMounts>,
+}
+
+impl Default for HostExtras {
+    fn default() -> Self {
+        Self { default_page_kib: FALLBACK_HUGE_PAGE_KIB, inactive_networks: BTreeSet::new(), huge_page_mounts: None }
+    }
 }
 
 /// Lists the inactive networks, if `domain` has an adapter. They only improve a message, so a failed query counts as

@@ -14,6 +14,7 @@ use super::definition::{Derived, Wanted, derive_with_extras};
 use super::domains::Domain;
 use super::guest_state;
 use super::host::{Host, HostExtras, list_inactive_networks};
+use super::huge_page_mounts::HugePageMounts;
 use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
 use super::{Replicas, run_files};
@@ -125,7 +126,8 @@ impl Replicas {
         }
         let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
         let inactive_networks = list_inactive_networks(&self.domains.virsh, &domain).await;
-        Ok((host, HostExtras { default_page_kib: self.default_page_kib, inactive_networks }))
+        let huge_page_mounts = HugePageMounts::read(&self.root);
+        Ok((host, HostExtras { default_page_kib: self.default_page_kib, inactive_networks, huge_page_mounts }))
     }
 
     pub(super) async fn derive_on(

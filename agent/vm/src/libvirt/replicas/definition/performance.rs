@@ -1,5 +1,7 @@
 //! Removes performance features that this host lacks, because a slower VM is better than one that does not start.
 
+use std::collections::BTreeSet;
+
 use landfall_proto::refusal::quoted;
 
 use super::tree::Element;
@@ -15,6 +17,9 @@ const TLB_OPTIONS_SINCE: (u32, u32) = (11, 0);
 /// The first libvirt version that accepts the panic device `pvpanic`.
 const PVPANIC_SINCE: (u32, u32) = (9, 1);
 
+/// The size of a normal page on x86. libvirt accepts it within `<hugepages>`, for NUMA nodes without huge pages.
+const NORMAL_PAGE_KIB: u64 = 4;
+
 /// Converts a size in any of libvirt's units to KiB.
 fn parse_kib(number: &str, unit: Option<&str>) -> Option<u64> {
     let unit = unit.unwrap_or("KiB").to_ascii_lowercase();
@@ -23,13 +28,17 @@ fn parse_kib(number: &str, unit: Option<&str>) -> Option<u64> {
     Some(number.trim().parse::<u64>().ok()?.checked_mul(base.pow(power))?.div_ceil(1024))
 }
 
+/// Returns the huge page sizes in KiB that `domain` names. Each NUMA node of the guest may have its own.
+fn named_page_sizes(domain: &Element) -> Vec<u64> {
+    let pages = domain.all("memoryBacking/hugepages/page").into_iter();
+    pages.filter_map(|page| parse_kib(page.get("size")?, page.get("unit"))).filter(|size| *size > 0).collect()
+}
+
 /// Returns the memory size and huge page size that `domain` needs. Huge pages without a size get the host's default.
 pub(in crate::libvirt::replicas) fn memory_demand(domain: &Element, default_page_kib: u64) -> Demand {
     let memory = domain.child("memory").and_then(|memory| parse_kib(&memory.text, memory.get("unit"))).unwrap_or(0);
-    let page_kib = domain.all("memoryBacking/hugepages").first().map(|pages| {
-        let size = pages.all("page").into_iter().find_map(|page| parse_kib(page.get("size")?, page.get("unit")));
-        size.filter(|size| *size > 0).unwrap_or(default_page_kib)
-    });
+    let has_huge_pages = !domain.all("memoryBacking/hugepages").is_empty();
+    let page_kib = has_huge_pages.then(|| named_page_sizes(domain).first().copied().unwrap_or(default_page_kib));
     Demand { bytes: memory.saturating_mul(1024), page_kib }
 }
 
@@ -120,22 +129,46 @@ impl Derivation<'_> {
         let Demand { bytes, page_kib: Some(size) } = memory_demand(domain, self.extras.default_page_kib) else {
             return;
         };
+        let shortage = self.huge_page_shortage(bytes, size);
+        let (reasons, remedies): (Vec<String>, Vec<String>) =
+            shortage.into_iter().chain(self.missing_huge_page_mounts(domain)).unzip();
+        if reasons.is_empty() {
+            return;
+        }
+        domain.ensure("memoryBacking").remove(&["hugepages"]);
+        let message = format!("{}, so the VM uses normal pages", reasons.join(", and "));
+        self.add_note(codes::HUGE_PAGES, message, &format!("on this host, {}", remedies.join("; ")));
+    }
+
+    /// Returns the reason and the remedy if this host has too few free pages of `size` KiB for `bytes` of memory.
+    fn huge_page_shortage(&self, bytes: u64, size: u64) -> Option<(String, String)> {
         let needed = (bytes >> 10).div_ceil(size);
         let all_free = &self.host.offers.free_huge_pages;
         let free = all_free.get(&size).copied().unwrap_or(0);
         if self.host.huge_pages && (free >= needed || all_free.is_empty() || self.is_persistent) {
-            return;
+            return None;
         }
-        domain.ensure("memoryBacking").remove(&["hugepages"]);
-        let message = format!(
-            "the VM needs {needed} huge pages of {size} KiB, but this host has {free} free, so the VM uses \
-             normal pages"
+        let reason = format!("the VM needs {needed} huge pages of {size} KiB, but this host has {free} free");
+        let remedy = format!(
+            "run `virsh allocpages {size} {needed} --add`, and reserve the pages at boot with the kernel parameters \
+             `hugepagesz={size}K hugepages=COUNT`, where COUNT covers all VMs"
         );
-        self.add_note(
-            codes::HUGE_PAGES,
-            message,
-            &format!("run `virsh allocpages {size} {needed} --add` on this host to reserve huge pages"),
-        );
+        Some((reason, remedy))
+    }
+
+    /// Returns the reason and the remedy for each page size of `domain` that lacks a hugetlbfs mount.
+    fn missing_huge_page_mounts(&self, domain: &Element) -> Vec<(String, String)> {
+        let Some(mounts) = &self.extras.huge_page_mounts else { return Vec::new() };
+        let mut sizes = BTreeSet::from_iter(named_page_sizes(domain));
+        if sizes.is_empty() {
+            // libvirt takes the default size from a mount, so this does not depend on the source.
+            sizes.insert(self.extras.default_page_kib);
+        } else if domain.all("memoryBacking/source").iter().any(|source| source.is("type", &["memfd"])) {
+            return Vec::new();
+        }
+        let reason = |size: u64| format!("libvirt has no hugetlbfs mount for huge pages of {size} KiB");
+        sizes.remove(&NORMAL_PAGE_KIB);
+        sizes.into_iter().filter_map(|size| Some((reason(size), mounts.remedy(size)?))).collect()
     }
 
     fn adapt_panic_devices(&mut self, devices: &mut Element) {
@@ -157,3 +190,7 @@ impl Derivation<'_> {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "performance_tests.rs"]
+mod tests;
