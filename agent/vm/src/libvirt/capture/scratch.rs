@@ -103,7 +103,8 @@ mod tests {
         fs::set_permissions(&closed, Permissions::from_mode(0o700)).unwrap();
         let qemu = (64055, 64055);
         let refusal = scratch.check_reachable(qemu).unwrap_err();
-        assert_eq!(refusal.remedy, Some(format!("run `chmod o+x {}`", closed.display())));
+        let remedy = refusal.remedy.unwrap();
+        assert!(remedy.contains(&format!("`setfacl -m u:64055:x '{}'`", closed.display())), "{remedy}");
         assert_eq!(scratch.check_reachable((0, 0)), Ok(()));
         fs::set_permissions(&closed, Permissions::from_mode(0o701)).unwrap();
         assert_eq!(scratch.check_reachable(qemu), Ok(()));

@@ -70,3 +70,29 @@ pub(super) fn access_remedy(folder: &Path, user: u32) -> String {
         quoted(&folder.to_string_lossy())
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::Class;
+
+    use super::*;
+    use crate::codes;
+
+    fn remedy_for(message: &str, blocked_dir: Option<&str>) -> String {
+        let error = Refusal::new(Class::Failed, codes::LIBVIRT, message).remedy("update libtpms");
+        with_access_remedy(error, blocked_dir.map(Path::new), 107).remedy.unwrap()
+    }
+
+    #[test]
+    fn a_closed_directory_does_not_hide_the_remedy_for_another_error() {
+        let remedy = remedy_for("TPM result for CMD_INIT: 0x101", Some("/srv"));
+        assert!(remedy.starts_with("update libtpms") && remedy.contains("setfacl -m u:107:x '/srv'"), "{remedy}");
+    }
+
+    #[test]
+    fn a_permission_error_is_blamed_on_a_directory_only_if_one_is_closed() {
+        let message = "Could not open '/srv/vda.qcow2': Permission denied";
+        assert_eq!(remedy_for(message, Some("/srv")), access_remedy(Path::new("/srv"), 107));
+        assert_eq!(remedy_for(message, None), "update libtpms");
+    }
+}
