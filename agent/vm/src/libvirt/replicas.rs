@@ -28,7 +28,7 @@ pub mod networks;
 pub mod offers;
 pub(super) mod origin;
 mod preflight;
-mod qemu_access;
+pub(super) mod qemu_access;
 mod replica_xml;
 pub mod role;
 mod run;
@@ -57,7 +57,7 @@ use self::hook::{Conditions, Hook};
 use self::host::Host;
 use self::origin::Origin;
 use self::preflight::CachedPreflight;
-use self::qemu_access::{access_remedy, inaccessible_dir};
+use self::qemu_access::{inaccessible_dir, with_access_remedy};
 use self::role::ROLE;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
@@ -230,10 +230,7 @@ impl Replicas {
         }
         let (refusal, user) = (Refusal::from(failure).field("vm"), self.cached_host().await?.user);
         let blocked_dir = domain.role.and_then(|role| inaccessible_dir(&self.root, Path::new(&role.folder), user));
-        Err(match blocked_dir {
-            Some(folder) => refusal.remedy(access_remedy(&folder, user)),
-            None => refusal,
-        })
+        Err(with_access_remedy(refusal, blocked_dir.as_deref(), user))
     }
 
     /// Stops a test or failed-over VM. A test is forced off. A failed-over VM first gets time to shut down, and its

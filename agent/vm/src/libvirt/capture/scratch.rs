@@ -12,6 +12,7 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
+use crate::libvirt::replicas::qemu_access::access_remedy;
 use crate::vm_path::access::Account;
 use crate::vm_path::owner::PRIVATE_FOLDER;
 use crate::vm_path::{access_error, durable};
@@ -86,7 +87,7 @@ impl Scratch {
         );
         Err(Refusal::new(Class::Refused, codes::SCRATCH_UNREACHABLE, message)
             .field("vm_service.path")
-            .remedy(format!("run `chmod o+x {}`", closed.display())))
+            .remedy(access_remedy(&closed, user.0)))
     }
 }
 

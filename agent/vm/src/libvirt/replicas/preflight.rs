@@ -150,16 +150,19 @@ impl Replicas {
             return Ok(verdict);
         }
         let trial = self.prepare_trial(&domain, (&host, extras), machine, candidate, wanted).await?;
-        let remedy = trial.inaccessible_dir.as_ref().map(|folder| qemu_access::access_remedy(folder, host.user));
-        let remedy = remedy.or_else(|| (!trial.tpm.is_empty()).then(|| tpm_remedy(vm)));
+        let blocked_dir = trial.inaccessible_dir.clone();
+        let remedy = if trial.tpm.is_empty() { general_remedy(vm) } else { tpm_remedy(vm) };
         // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
         let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
         match self.trials.outcome(trial, &host, candidate.freshness).await {
             Some(Outcome::Starts) => {}
-            Some(Outcome::Fails(message)) => verdict.obstacle = Some(start_failed_error(vm, &message, remedy)),
+            Some(Outcome::Fails(message)) => {
+                let error = start_failed_error(&message, &remedy);
+                verdict.obstacle = Some(qemu_access::with_access_remedy(error, blocked_dir.as_deref(), host.user));
+            }
             Some(Outcome::Short(message)) if counts_shortage => {
-                let remedy = "free up memory or disk space on this host, depending on the error".to_owned();
-                verdict.obstacle = Some(start_failed_error(vm, &message, Some(remedy)));
+                let remedy = "free up memory or disk space on this host, depending on the error";
+                verdict.obstacle = Some(start_failed_error(&message, remedy));
             }
             Some(Outcome::Unanswered(why)) if candidate.freshness == Freshness::Now => {
                 verdict.pending = Some(shorten_message(&why))
@@ -231,7 +234,7 @@ fn shorten_message(message: &str) -> String {
     }
 }
 
-fn start_failed_error(vm: VmId, message: &str, remedy: Option<String>) -> Refusal {
+fn start_failed_error(message: &str, remedy: &str) -> Refusal {
     let message = shorten_message(message);
     Refusal::new(
         Class::Refused,
@@ -239,7 +242,7 @@ fn start_failed_error(vm: VmId, message: &str, remedy: Option<String>) -> Refusa
         format!("the preflight check found that the VM does not start on this host: {message}"),
     )
     .field("vm")
-    .remedy(remedy.unwrap_or_else(|| general_remedy(vm)))
+    .remedy(remedy)
 }
 
 fn general_remedy(vm: VmId) -> String {

@@ -9,6 +9,7 @@ use landfall_proto::refusal::quoted;
 
 use super::Replicas;
 use crate::aside::{aside, blocking};
+use crate::libvirt::daemon::phrases::Phrase;
 use crate::vm_path::access::Account;
 use crate::vm_path::privacy::{self, Readers};
 
@@ -62,8 +63,19 @@ pub(super) fn inaccessible_dir(root: &Path, path: &Path, user: u32) -> Option<Pa
     Account::read(root, user, find_readers(root, user).group).inaccessible_dir(path)
 }
 
-/// Returns the remedy for a directory found by [`inaccessible_dir`]. It admits no other user.
-pub(super) fn access_remedy(folder: &Path, user: u32) -> String {
+/// Adds the remedy for `blocked_dir` to the `error` of a failed start. The start may have failed for another reason, so
+/// the error's own remedy is dropped only if its message is about permissions.
+pub(super) fn with_access_remedy(error: Refusal, blocked_dir: Option<&Path>, user: u32) -> Refusal {
+    let Some(folder) = blocked_dir else { return error };
+    let access = access_remedy(folder, user);
+    match error.remedy.clone().filter(|_| !Phrase::PermissionDenied.is_in(&error.message)) {
+        Some(remedy) => error.remedy(format!("{remedy}; also {access}")),
+        None => error.remedy(access),
+    }
+}
+
+/// Returns the remedy for a directory that QEMU's `user` cannot enter. It admits no other user.
+pub(in crate::libvirt) fn access_remedy(folder: &Path, user: u32) -> String {
     format!(
         "give the QEMU user (uid {user}) access to the directory with `setfacl -m u:{user}:x {}`. On a file system \
          without ACLs, give the directory to QEMU's group, with execute permission",
