@@ -276,6 +276,28 @@ fn an_encrypted_disk_comes_home_in_plain_text_only_with_consent() {
     assert_eq!(done.code, Some(0), "{done}");
 }
 
+#[test]
+fn a_failback_plan_asks_to_wait_for_an_encrypted_disk_that_has_not_been_opened_yet() {
+    let Some(site) = site_with("a plan before a measurement", &["p1", "r1"], Users::Nobody) else { return };
+    let ([home, _], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
+    encrypted(&site, &site.hosts()[..1], &r, &p);
+    eventually(LONG, "the stop", || home.try_virsh(&["destroy", MAIL, "--graceful"]));
+    eventually(LONG, "the failover", || p.first().try_cli(["failover", "planned", MAIL, "--yes", "--wait"]));
+    let plan_says = |text: &str| {
+        let plan = r.first().call(["site", "failback", "--dry-run"]).to_string();
+        assert!(!plan.contains("--unencrypted"), "{plan}");
+        plan.split_whitespace().collect::<Vec<_>>().join(" ").contains(text)
+    };
+
+    // A new VM service knows no sizes, and the trap holds the helper domain that would measure the first disk.
+    let trap = Trap::set(home, "create");
+    assert!(p.first().kill_with_argument("vm-service") > 0);
+    let trap = trap.sprung();
+    eventually(LONG, "the plan to ask for a wait", || plan_says("has not read the VM's old images yet"));
+    drop(trap);
+    eventually(LONG, "the plan to reuse the images", || plan_says("will be written back to"));
+}
+
 /// A protected VM on the first of `hosts`, with a chain of two encrypted qcow2 images, and an encrypted raw image.
 fn encrypted<'a>(site: &Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> (Machine<'a>, Oracle) {
     let (machine, mut oracle) = (Machine::at(site, &hosts[0], MAIL), Oracle::default());

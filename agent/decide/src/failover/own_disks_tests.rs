@@ -1,6 +1,9 @@
 //! What becomes of each disk, for each purpose.
 
+use landfall_proto::id::VmId;
+use landfall_proto::model::VmSpec;
 use landfall_replica::image::ImageFormat;
+use landfall_vm::service::{VmRole, VmState};
 
 use super::*;
 
@@ -98,4 +101,25 @@ fn a_plan_warns_if_only_changes_that_are_close_together_fit() {
     assert!(warning(MIB, 50 * MIB).unwrap().contains("up to 100"));
     assert_eq!(warning(MIB, 100 * MIB), None);
     assert_eq!(warning(LEAF_BYTES, 50 * MIB), None);
+}
+
+#[test]
+fn a_report_with_an_unmeasured_disk_is_retried_but_one_with_an_unreadable_disk_is_planned() {
+    let report = |code: &str| VmReport {
+        vm: VmSpec {
+            id: VmId(uuid::Uuid::nil()),
+            name: "vault".parse().unwrap(),
+            disks: Vec::new(),
+            adapters: Vec::new(),
+            launch: Default::default(),
+        },
+        role: VmRole::Primary,
+        state: VmState::Stopped,
+        run: 1,
+        stopped_only: false,
+        images: Vec::new(),
+        fault: Some(Refusal::new(Class::Refused, code, "vda has no size")),
+    };
+    assert!(check_measured(&report(Code::NotMeasured.word())).unwrap_err().is_retryable());
+    assert_eq!(check_measured(&report(codes::IMAGE_UNUSABLE)), Ok(()));
 }
