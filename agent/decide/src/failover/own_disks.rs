@@ -12,8 +12,9 @@ use landfall_proto::id::{DiskTarget, Fqdn, NodeName};
 use landfall_proto::model::Overlap;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::{Image, LEAF_BYTES};
+use landfall_vm::service::VmReport;
 
 use crate::codes;
 use crate::replica_host::quota::format_size;
@@ -185,6 +186,21 @@ pub fn required_headroom(total_bytes: u64) -> u64 {
 /// Returns the error for images that cannot be used.
 pub fn unusable_image_error(why: String) -> Refusal {
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, why)
+}
+
+/// Fails, with an error that can be retried, while a disk of `report` is not measured. The report omits such a disk's
+/// image just as it omits an unreadable one, so no decision may rest on an absent image until this passes (R23).
+pub fn check_measured(report: &VmReport) -> Result<(), Refusal> {
+    let unmeasured = report.fault.clone().filter(|fault| Code::of(fault) == Some(Code::NotMeasured));
+    unmeasured.map_or(Ok(()), |fault| Err(Refusal { class: Class::Failed, ..fault }))
+}
+
+/// Returns the note in a failback's plan if [`check_measured`] has failed on `node`.
+pub fn unmeasured_note(node: &NodeName) -> String {
+    format!(
+        "{node} has not read the VM's old images yet; wait a moment and repeat the command to see whether they can be \
+         reused"
+    )
 }
 
 /// Returns the error for a VM that has no images on `node`.

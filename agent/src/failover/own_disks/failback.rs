@@ -31,7 +31,7 @@ use super::progress::WriteState;
 use super::replica_writer::{WriteError, WritePass, run_ended_error};
 use crate::codes;
 use crate::decide::failover::admission;
-use crate::decide::failover::own_disks::{DiskAction, Purpose, unusable_image_error};
+use crate::decide::failover::own_disks::{DiskAction, Purpose, check_measured, unmeasured_note, unusable_image_error};
 use crate::decide::site::run::move_in::runs_from_replica_note;
 use crate::failover::admission::{Admissions, Start};
 use crate::failover::failed_over::runs::DesiredRun;
@@ -280,6 +280,14 @@ impl Failbacks {
         let state = self.node.state();
         let record = state.vm(vm);
         let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
+        // Ask the VM service if there is no cached report, because it may not have listed its VMs yet.
+        let old_copy = match self.node.vms.vm(vm) {
+            Some(report) => Some(report).filter(|report| report.role == VmRole::Primary),
+            None => self.old_copy_report(vm).await?,
+        };
+        if old_copy.as_ref().is_some_and(|report| check_measured(report).is_err()) {
+            return Ok(vec![unmeasured_note(&self.node.name)]);
+        }
         if state.site.inbound.contains(&vm) {
             // An earlier attempt has chosen images, and may still hold them open.
             return match self.plan_rounds(vm, &disks).await {
@@ -289,7 +297,7 @@ impl Failbacks {
         }
         let has_disk = |target: &DiskTarget| disks.iter().any(|disk| disk.target == *target);
         let recorded = self.disks.old_images(vm).await?;
-        let (old, mut temporary_disks) = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
+        let (old, mut temporary_disks) = match old_copy {
             Some(report) => (self.disks.own_images(vm, &report.images), excluded_disks(&state, vm).to_vec()),
             None => {
                 let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));

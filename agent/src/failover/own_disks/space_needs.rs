@@ -18,7 +18,7 @@ use landfall_vm::service::VmRole;
 use super::disk_plan::file_usage;
 use super::growth::allocated_bytes;
 use super::image_selection::excluded_disks;
-use crate::decide::failover::own_disks::required_headroom;
+use crate::decide::failover::own_disks::{check_measured, required_headroom};
 use crate::decide::replica_host::reserve;
 use crate::decide::site::space_check;
 use crate::failover::own_disks::OwnImages;
@@ -124,7 +124,7 @@ impl OwnImages {
         let vm = load.vm;
         let state = self.node.state();
         let old_images = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
-            Some(report) => report.images,
+            Some(report) => check_measured(&report).map(|()| report.images)?,
             None => {
                 let recorded =
                     self.old_images(vm).await?.filter(|old_images| Some(old_images.left_by) == state.left_by(vm));

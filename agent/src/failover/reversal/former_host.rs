@@ -15,7 +15,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::local::Local;
 use landfall_replica::image::indirect::{is_indirect, stored_in};
@@ -28,6 +28,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use crate::codes;
+use crate::decide::failover::own_disks::check_measured;
 use crate::decide::vms::verb::history_command;
 use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses};
 use crate::failover::failed_over::runs::service_timeout_error;
@@ -71,9 +72,7 @@ impl Failover {
             }
             vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
             // Wait until every disk's size is known. A failback would not reuse a disk that is omitted here.
-            if let Some(unmeasured) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
-                return Err(unmeasured);
-            }
+            check_measured(&report)?;
             let images = self.disks.without_excluded(vm, report.images.clone()).await?;
             self.commit_allocated_size(&replica, images.clone()).await?;
             guard = self.import_as_point(guard, &replica, back, images).await?;

@@ -20,7 +20,7 @@ use landfall_vm::service::{Image, VmReport, VmState};
 use super::compat;
 use crate::codes;
 use crate::decide::failover::log_space;
-use crate::decide::failover::own_disks::{Change, Disk, DiskAction, Plan, Purpose, TargetContent};
+use crate::decide::failover::own_disks::{Change, Disk, DiskAction, Plan, Purpose, TargetContent, check_measured};
 use crate::failover::own_disks::disk_plan::{Objections, PlanRequest, file_usage};
 use crate::failover::own_disks::restore::Restores;
 use crate::node::answers::unexpected_response_error;
@@ -149,6 +149,7 @@ impl Restores {
         present: PointContent,
         wanted: &'a [(DiskSpec, Root)],
     ) -> Result<DiskMapping<'a>, Refusal> {
+        check_measured(report)?;
         let has_disk_identities =
             self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES);
         let matches = match has_disk_identities {

@@ -19,7 +19,7 @@ use super::planning::POINT_DEADLINE;
 use super::record::RestoreRecord;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::NO_UNDO_NOTE;
+use crate::decide::failover::own_disks::{NO_UNDO_NOTE, check_measured};
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::replica_host::quota::format_size;
 use crate::decide::site::run_view::format_duration;
@@ -92,6 +92,7 @@ impl Restores {
         choices: &RunChoices,
     ) -> Result<Objections, Refusal> {
         let vm = primary.vm.id;
+        check_measured(report)?;
         let damaged = self.disks.damaged_disks(report).await?;
         if let Some(why) = damaged.values().next().cloned() {
             if !self.node.vms.defines_vms().await? || self.node.state().site.transient.contains(&vm) {

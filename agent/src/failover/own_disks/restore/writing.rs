@@ -23,7 +23,7 @@ use crate::codes;
 use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{
-    Change, Disk, DiskAction, IMAGE_DIR_REMEDY, TargetContent, new_image_note, unusable_image_error,
+    Change, Disk, DiskAction, IMAGE_DIR_REMEDY, TargetContent, check_measured, new_image_note, unusable_image_error,
 };
 use crate::decide::replica_host::copies::single_copy_error;
 use crate::failover::own_disks::damage::ensure_discardable;
@@ -162,6 +162,7 @@ impl Restores {
     /// Creates a new image for each damaged disk, and selects the existing images of the other disks.
     async fn choose_job_images(&self, restore: &Restore, job: &RestoreJob) -> Result<(), Refusal> {
         let report = self.local.wait_until_stopped(job.vm).await?;
+        check_measured(&report)?;
         let mut objections = job.record.damaged.clone();
         objections.extend(self.disks.damaged_disks(&report).await?);
         let (damaged, intact): (Vec<_>, Vec<_>) =

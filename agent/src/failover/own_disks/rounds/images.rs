@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::{DiskSpec, HomeContent, Replica, RunStep};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{IN_USE, Uses};
 use landfall_replica::home::{HomeDisk, Scope};
 use landfall_replica::image::durable::{self, fault};
@@ -22,7 +22,7 @@ use super::definition::is_in_definition;
 use super::{ActiveRound, FailbackDisks};
 use crate::codes;
 use crate::decide::failover::own_disks::{
-    DiskAction, Plan, check_new_image_space, new_image_note, unusable_image_error,
+    DiskAction, Plan, check_measured, check_new_image_space, new_image_note, unusable_image_error,
 };
 use crate::failover::own_disks::disk_plan::PlannedWrite;
 use crate::failover::own_disks::failback::Failbacks;
@@ -109,9 +109,7 @@ impl Failbacks {
         let state = self.node.state();
         let spec = state.vm(vm).spec().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if let Some(report) = old_copy {
-            if let Some(unmeasured) = report.fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)) {
-                return Err(Refusal { class: Class::Failed, ..unmeasured });
-            }
+            check_measured(&report)?;
             // A local disk that was never replicated is unrelated to a disk of the same name at the other site.
             let mut old = report.images;
             old.retain(|image| is_guest_image(image) && spec.disks.iter().any(|disk| disk.target == image.target));
@@ -138,7 +136,7 @@ impl Failbacks {
     }
 
     /// Returns the report of this host's old copy of `vm`, or `None` if its definition is archived or missing.
-    pub(super) async fn old_copy_report(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
+    pub(in crate::failover::own_disks) async fn old_copy_report(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
         let reports = self.node.vms.service()?.list_vm(vm).await?;
         Ok(reports.into_iter().find(|report| report.role == VmRole::Primary))
     }

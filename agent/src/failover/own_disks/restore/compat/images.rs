@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::record::{LegacyPlan, images_of};
 use crate::codes;
-use crate::decide::failover::own_disks::{Change, Disk, TargetContent};
+use crate::decide::failover::own_disks::{Change, Disk, TargetContent, check_measured};
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::planning::restore_request;
 use crate::failover::own_disks::restore::{Restore, Restores};
@@ -37,6 +37,7 @@ impl Restores {
     pub(super) async fn check_images(&self, restore: &Restore, legacy_plan: &LegacyPlan) -> Result<(), Refusal> {
         let vm = restore.vm();
         let report = self.local.wait_until_stopped(vm).await?;
+        check_measured(&report)?;
         if legacy_plan.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
             return Err(Refusal::new(
                 Class::Refused,
