@@ -118,7 +118,54 @@ pub fn log_space_warning(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use landfall_proto::id::VmId;
+    use landfall_proto::internal::StorageStep;
+    use landfall_proto::model::{DiskSpec, Found};
+
     use super::*;
+    use crate::replica_host::placement::StorageSpace;
+    use crate::vms::two_sites_tests::{Sites, VM, commit, name};
+
+    fn host(number: u64, free_gibibytes: &[(&str, u64)]) -> Candidate {
+        let location = |(location, gibibytes): &(&str, u64)| StorageSpace {
+            name: name(location),
+            free_bytes: gibibytes << 30,
+            promised_bytes: 0,
+            max_file_size: None,
+            fault: None,
+        };
+        Candidate {
+            member: MemberId::from_number(number),
+            node: name(&format!("r{number}")),
+            witness: false,
+            state: NodeState::Up,
+            drained: false,
+            exclusion_reason: None,
+            quarantine: None,
+            vm_service_fault: None,
+            locations: free_gibibytes.iter().map(location).collect(),
+        }
+    }
+
+    #[test]
+    fn a_vm_whose_replica_was_moved_is_counted_in_that_storage_location() {
+        let [_, mut state] = Sites::new().states;
+        state.level = landfall_proto::level::Level::OWN;
+        for step in [StorageStep::Request(name("large")), StorageStep::Arrived(Found::FOUNDER, name("large"))] {
+            commit(&mut state, step.command(VM)).unwrap();
+        }
+        let assumed = |hosts: &mut [Candidate], vm: VmId| {
+            let disk = DiskSpec { target: name("vda"), bytes: 30 << 30 };
+            let disks = vec![DiskLoad { disk, data_bytes: 30 << 30, written_bytes: 0 }];
+            assume_host(&state, &name("home.test"), &VmLoad { vm, disks, in_rounds: false }, hosts)
+        };
+        let mut hosts = [host(1, &[("default", 90), ("large", 40)]), host(2, &[("default", 10), ("large", 50)])];
+        let [first, second] = [1, 2].map(|number| Some(MemberId::from_number(number)));
+        assert_eq!(assumed(&mut hosts, VM), second);
+        assert_eq!(assumed(&mut hosts, VM), first, "the earlier VM has used the space");
+        assert_eq!(assumed(&mut hosts, VmId(uuid::Uuid::nil())), first);
+        assert_eq!(assumed(&mut [host(1, &[("default", 90)])], VM), first, "the location was removed");
+    }
 
     #[test]
     fn what_lasts_adds_up_on_each_file_system_and_what_passes_counts_once() {
