@@ -3,16 +3,34 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_proto::id::{Fqdn, VmName};
-use landfall_proto::message::room::{DiskLoad, RoomNeed};
+use landfall_proto::id::{Fqdn, MemberId, VmName};
+use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::permit_for;
 
 use crate::codes;
 use crate::failover::own_disks::FileUsage;
+use crate::replica_host::placement::{Candidate, NodeState};
 use crate::replica_host::quota::format_size;
 
 /// Maximum number of file systems listed in one message.
 const LISTED_MAX: usize = 12;
+
+/// Returns the host on which to count a VM from the site `from` that has no host yet: the one with the most free space
+/// in the VM's storage location. Subtracts the VM's data from that host's entry in `hosts`.
+pub fn assume_host(state: &State, from: &Fqdn, load: &VmLoad, hosts: &mut [Candidate]) -> Option<MemberId> {
+    let earlier = permit_for(state, from, load.vm).ok()?.storage;
+    // As in placement, the site's usual location applies if no host has the earlier one any more.
+    let exists = hosts.iter().flat_map(|host| &host.locations).any(|location| location.name == earlier);
+    let storage = if exists { earlier } else { state.permit(from).ok()?.storage };
+    let usable = hosts.iter_mut().filter(|host| host.state == NodeState::Up && !host.drained);
+    let (member, location) = usable
+        .filter_map(|host| Some((host.member, host.locations.iter_mut().find(|location| location.name == storage)?)))
+        .max_by_key(|(member, location)| (location.free_bytes, *member))?;
+    location.free_bytes = load.disks.iter().map(|disk| disk.data_bytes).fold(location.free_bytes, u64::saturating_sub);
+    Some(member)
+}
 
 /// Merges `needs` into one entry per file system. Permanent needs add up, while temporary ones take the maximum.
 pub fn merge_by_file_system(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {

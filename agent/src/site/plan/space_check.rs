@@ -1,10 +1,9 @@
 //! Checks that the hosts of both sites have enough disk space for a move or failback, before the run is committed.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan, SiteAnswer, SiteRequest};
@@ -16,7 +15,6 @@ use landfall_store::internal::choices_of;
 
 use super::arrival::target_host;
 use super::planned_move::PLAN_TIMEOUT;
-use crate::decide::replica_host::placement::NodeState;
 use crate::decide::replica_host::quota::format_size;
 use crate::decide::site::space_check;
 use crate::node::answers::{count_fitting, unexpected_response_error};
@@ -140,14 +138,8 @@ pub(in crate::site) async fn local_needs(
     loads: Vec<VmLoad>,
 ) -> Result<Vec<RoomNeed>, Refusal> {
     let state = context.node.state();
-    let storage = state.permit(from)?.storage;
-    let candidates = member_view::placement_candidates(&context.node, VmId(uuid::Uuid::nil()));
-    let usable = candidates.iter().filter(|candidate| candidate.state == NodeState::Up && !candidate.drained);
-    let mut free: BTreeMap<MemberId, u64> = usable
-        .filter_map(|candidate| {
-            Some((candidate.member, candidate.locations.iter().find(|location| location.name == storage)?.free_bytes))
-        })
-        .collect();
+    state.permit(from)?;
+    let mut candidates = member_view::placement_candidates(&context.node, VmId(uuid::Uuid::nil()));
     let mut requests = Vec::new();
     for load in loads {
         let vm = state.vm(load.vm);
@@ -155,12 +147,8 @@ pub(in crate::site) async fn local_needs(
         if vm.peer().is_some_and(|peer| peer != from) && !state.may_claim_branch(vm.id, from) {
             continue;
         }
-        // Assume that a VM without a host will be placed on the host with the most free space.
-        let host = target_host(context, &state, &vm).or_else(|| {
-            let (host, bytes) = free.iter_mut().max_by_key(|(_, bytes)| **bytes)?;
-            *bytes = load.disks.iter().map(|disk| disk.data_bytes).fold(*bytes, u64::saturating_sub);
-            Some(*host)
-        });
+        let host = target_host(context, &state, &vm)
+            .or_else(|| space_check::assume_host(&state, from, &load, &mut candidates));
         let request = MemberRequest::Arrival(Form, load, from.clone());
         requests.extend(host.map(|host| ask_node(context, host, request, PLAN_TIMEOUT / 4)));
     }
