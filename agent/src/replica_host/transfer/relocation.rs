@@ -108,8 +108,8 @@ async fn adopt_if_arrived(replicas: &Replicas, replica: &Replica, to: &StorageNa
 }
 
 /// Commits `step`, and waits until this node has applied it.
-async fn commit(replicas: &Replicas, vm: VmId, step: StorageStep) -> Result<(), Refusal> {
-    let proposer = &replicas.node().proposer;
+async fn commit(node: &Node, vm: VmId, step: StorageStep) -> Result<(), Refusal> {
+    let proposer = &node.proposer;
     let (_, position) = proposer.commit(step.command(vm)).await?;
     proposer.wait_applied(position, Instant::now() + IO_TIMEOUT).await.map(drop)
 }
@@ -119,13 +119,14 @@ async fn commit(replicas: &Replicas, vm: VmId, step: StorageStep) -> Result<(), 
 pub(crate) async fn forget_removed_location(node: &Node, primary: &Fqdn, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let (usual, earlier) = (state.permit(primary)?.storage, permit_for(&state, primary, vm)?.storage);
+    if earlier == usual || state.replicas.contains(&vm) {
+        return Ok(());
+    }
     // A host that reports no location is down or starting.
     let hosts = member_view::placement_candidates(node, vm).into_iter();
     let locations: Vec<StorageName> = hosts.flat_map(|host| host.locations).map(|location| location.name).collect();
-    let is_removed = !locations.is_empty() && !locations.contains(&earlier);
-    if is_removed && earlier != usual && !state.replicas.contains(&vm) {
-        let (_, position) = node.proposer.commit(StorageStep::Request(usual).command(vm)).await?;
-        node.proposer.wait_applied(position, Instant::now() + IO_TIMEOUT).await?;
+    if !locations.is_empty() && !locations.contains(&earlier) {
+        commit(node, vm, StorageStep::Request(usual)).await?;
     }
     Ok(())
 }
@@ -137,7 +138,7 @@ async fn commit_locations(replicas: &Replicas) -> Result<(), Refusal> {
     for (vm, storage) in uncommitted {
         let name = node.state().replicas.get(&vm).map(|replica| replica.vm.name.clone());
         if let Some(name) = name {
-            commit(replicas, vm, StorageStep::Arrived(node.me, storage.clone())).await?;
+            commit(node, vm, StorageStep::Arrived(node.me, storage.clone())).await?;
             let message = format!("the replica of {name} is now in the storage location '{storage}' on this host");
             node.events.record(Happening::info("storage_moved", message).vm(vm).node(&node.name));
         }
@@ -154,7 +155,7 @@ async fn end_complete_moves(replicas: &Replicas) -> Result<(), Refusal> {
     for replica in state.replicas.values().filter(|replica| replica.receiver() == node.me) {
         let vm = replica.vm.id;
         if storage_move(&state, vm).is_some_and(|row| row.is_complete(&state, replica)) {
-            commit(replicas, vm, StorageStep::Arrived(node.me, replicas.location(&replica.storage, vm))).await?;
+            commit(node, vm, StorageStep::Arrived(node.me, replicas.location(&replica.storage, vm))).await?;
         }
     }
     Ok(())
@@ -197,7 +198,7 @@ async fn relocate(replicas: &Replicas, replica: &Replica, to: &StorageName) -> R
              --storage {to}`",
             replica.vm.name
         );
-        commit(replicas, vm, StorageStep::Failed(node.me, to.clone(), reason)).await?;
+        commit(node, vm, StorageStep::Failed(node.me, to.clone(), reason)).await?;
         node.events.record(Happening::warning("storage_move_failed", message).vm(vm).node(&node.name));
     }
     cleaned
