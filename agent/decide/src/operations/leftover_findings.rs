@@ -6,9 +6,7 @@ use landfall_api::shapes::doctor::{Finding, Level};
 
 use crate::codes;
 use crate::replica_host::quota::format_size;
-
-/// The number of VMs that a finding names.
-const NAMES_MAX: usize = 5;
+use crate::site::summarize_names;
 
 /// Why a folder is not a replica of this site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,10 +44,9 @@ pub fn findings(leftovers: &[Leftover]) -> Vec<Finding> {
 }
 
 fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding {
-    let mut names: Vec<&str> = folders.iter().map(|folder| folder.name.as_str()).collect();
+    let mut names: Vec<String> = folders.iter().map(|folder| folder.name.clone()).collect();
     names.sort_unstable();
-    let more = if names.len() > NAMES_MAX { ", ..." } else { "" };
-    let names = format!("{}{more}", names[..names.len().min(NAMES_MAX)].join(", "));
+    let names = summarize_names(&names);
     let (subject, it, was) = match folders.len() {
         1 => (format!("1 replica ({names}) is"), "it", "was"),
         count => (format!("{count} replicas ({names}) are"), "each", "were"),

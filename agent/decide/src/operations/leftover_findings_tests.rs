@@ -42,8 +42,9 @@ fn doctor_reports_each_kind_in_each_location_separately() {
 }
 
 #[test]
-fn a_finding_names_at_most_five_vms() {
-    let leftovers = ["f", "e", "d", "c", "b", "a"].map(|name| leftover(LeftoverKind::Importable, "r1:default", name));
+fn a_finding_names_at_most_eight_vms() {
+    let leftovers = ["i", "h", "g", "f", "e", "d", "c", "b", "a"]
+        .map(|name| leftover(LeftoverKind::Importable, "r1:default", name));
     let message = findings(&leftovers).remove(0).message;
-    assert!(message.starts_with("6 replicas (a, b, c, d, e, ...) are"), "{message}");
+    assert!(message.starts_with("9 replicas (a, b, c, d, e, f, g, h and 1 more) are"), "{message}");
 }
