@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::MappingRule;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Family, GuestAdapter, HostAddress, IpAddr, Readdressing, Replica, RuleServers,
     Subnet, VmSpec,
@@ -192,16 +193,16 @@ fn longest_match(rules: &[SubnetRule], covers: impl Fn(&Subnet) -> bool) -> Opti
 
 /// Plans the adapters' addresses for a failover of `replica`.
 pub fn plan_for_replica(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
-    plan_for_vm(state, &replica.vm, &replica.primary)
+    plan_for_vm(state, &replica.vm, &mapping_rules(state, replica.vm.id, &replica.primary))
 }
 
-fn subnet_rules(state: &State, vm: VmId, peer: &Fqdn) -> Vec<SubnetRule> {
-    mapping_rules(state, vm, peer).into_iter().map(|rule| (rule.from, rule.to)).collect()
+fn subnet_rules(rules: &[MappingRule]) -> Vec<SubnetRule> {
+    rules.iter().map(|rule| (rule.from, rule.to)).collect()
 }
 
-fn plan_for_vm(state: &State, vm: &VmSpec, peer: &Fqdn) -> Vec<AdapterPlan> {
+fn plan_for_vm(state: &State, vm: &VmSpec, with_servers: &[MappingRule]) -> Vec<AdapterPlan> {
     let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
-    let (rules, with_servers) = (subnet_rules(state, vm.id, peer), mapping_rules(state, vm.id, peer));
+    let rules = subnet_rules(with_servers);
     let mut plans = plan_adapters(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
     // Only a report from Landfall's script in the guest is exact. The guest agent's own list lacks gateways and shows
     // leases as static.
@@ -248,11 +249,11 @@ fn override_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &R
 /// Returns the addresses of `vm` that this site controls: from a setting, from its record as the VM's home, or within a
 /// rule's target subnet. Neither another site nor a guest can add any other address.
 pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
-    let rules = subnet_rules(state, vm, peer);
-    let is_in_mapped_subnet = |address: &HostAddress| rules.iter().any(|(_, to)| to.contains(&address.ip()));
+    let rules = mapping_rules(state, vm, peer);
+    let is_in_mapped_subnet = |address: &HostAddress| rules.iter().any(|rule| rule.to.contains(&address.ip()));
     let at_home = state.site.guest_networks.get(&vm).filter(|_| state.homes.contains(&vm));
     let mut chosen = Vec::new();
-    for plan in state.replicated(vm).map(|spec| plan_for_vm(state, spec, peer)).unwrap_or_default() {
+    for plan in state.replicated(vm).map(|spec| plan_for_vm(state, spec, &rules)).unwrap_or_default() {
         for (family, FamilyPlan { origin, addresses }) in plan.families {
             let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
             // A guest that returns home uses the addresses configured on its disk.
@@ -269,7 +270,7 @@ pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<I
 
 /// Returns a warning for each emulated adapter of `replica` that matches a rule but cannot be readdressed.
 pub fn emulated_adapter_warnings(state: &State, replica: &Replica) -> Vec<String> {
-    let rules = subnet_rules(state, replica.vm.id, &replica.primary);
+    let rules = subnet_rules(&mapping_rules(state, replica.vm.id, &replica.primary));
     let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
     let is_covered = |adapter: &&Adapter| {
         let addresses =
