@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::RunChoices;
+use landfall_proto::internal::{ImportRequest, RunChoices};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::SiteChange;
@@ -40,9 +40,7 @@ fn empty_reply() -> MemberAnswer {
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
     Ok(Some(match request {
-        MemberRequest::Signs(vms) => {
-            MemberAnswer::Signs(vms.into_iter().map(|vm| vm_probes::observe_vm(context, vm)).collect())
-        }
+        MemberRequest::Signs(vms) => observe_vms(context, vms),
         MemberRequest::Screenshot { run, vm, offset } => {
             MemberAnswer::Bytes(screenshots::read_chunk(&context.node, run, vm, offset).await?)
         }
@@ -105,20 +103,22 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Activity(_, vm, failover) => {
             MemberAnswer::Activity(Form, versions::recording::local_activity(context, vm, failover).await)
         }
-        other => Box::pin(handle_import(context, other)).await?,
+        MemberRequest::Folders(_, first, last) => Box::pin(find_folders(context, first, last)).await?,
+        MemberRequest::Import(_, request) => Box::pin(import_folder(context, *request)).await?,
+        _ => return Err(unsupported_error()),
     }))
 }
 
-/// Handles the requests of `storage import`, and rejects all others.
-async fn handle_import(context: &AgentContext, request: MemberRequest) -> Result<MemberAnswer, Refusal> {
-    let replicas = &context.replicas;
-    match request {
-        MemberRequest::Folders(_, first, last) => {
-            Ok(MemberAnswer::Folders(Form, replicas.find_folders(first..=last).await?))
-        }
-        MemberRequest::Import(_, request) => Ok(MemberAnswer::Imported(Form, replicas.import_folder(*request).await?)),
-        _ => Err(unsupported_error()),
-    }
+fn observe_vms(context: &AgentContext, vms: Vec<VmId>) -> MemberAnswer {
+    MemberAnswer::Signs(vms.into_iter().map(|vm| vm_probes::observe_vm(context, vm)).collect())
+}
+
+async fn find_folders(context: &AgentContext, first: VmId, last: VmId) -> Result<MemberAnswer, Refusal> {
+    Ok(MemberAnswer::Folders(Form, context.replicas.find_folders(first..=last).await?))
+}
+
+async fn import_folder(context: &AgentContext, request: ImportRequest) -> Result<MemberAnswer, Refusal> {
+    Ok(MemberAnswer::Imported(Form, context.replicas.import_folder(request).await?))
 }
 
 async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<MemberAnswer, Refusal> {
