@@ -6,8 +6,8 @@ use landfall_proto::id::{
     Epoch, Fingerprint, Fqdn, MemberId, NodeName, Position, RequestId, SenderEpoch, UnixMillis, VmId,
 };
 use landfall_proto::model::{
-    Answer, AuthorizationEntry, CaLine, Command, DiskSpec, Found, Frequency, Member, MemberList, Outcome, Peer,
-    Proposal, Replica, Ticket, TicketKind, Timing, VmSpec,
+    Answer, AuthorizationEntry, CaLine, Command, DiskSpec, Found, Frequency, Goal, Member, MemberList, Outcome, Peer,
+    PromotionId, Proposal, Replica, RunOptions, RunVm, SiteRun, Ticket, TicketKind, Timing, VmSpec,
 };
 use uuid::Uuid;
 
@@ -31,6 +31,24 @@ pub(super) fn vm(number: u128) -> VmSpec {
         disks: vec![DiskSpec { target: name("vda"), bytes: 1 << 30 }],
         adapters: Vec::new(),
         launch: Default::default(),
+    }
+}
+
+/// Returns a new run of one VM that arrives from the site `p`.
+pub(super) fn site_run(goal: Goal, token: PromotionId, row: RunVm) -> SiteRun {
+    SiteRun {
+        token,
+        goal,
+        peer: cap('p'),
+        arrives: true,
+        by: String::new(),
+        options: RunOptions::default(),
+        begun_at: UnixMillis(0),
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: vec![row],
+        findings: None,
     }
 }
 

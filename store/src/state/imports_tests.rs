@@ -7,13 +7,13 @@ use landfall_proto::internal::{
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Amendment, Boot, Command, Dating, FailoverStep, Found, Goal, HistoryStep, Label,
-    Loss, NetworkChange, NetworkRule, PointName, Progress, Provenance, RuleServers, RunOptions, RunStep, RunVm,
-    SiteChange, SiteRun, StayChange, StayStep, Stop,
+    Loss, NetworkChange, NetworkRule, PointName, Progress, Provenance, RuleServers, RunStep, RunVm, SiteChange,
+    StayChange, StayStep, Stop,
 };
 
 use super::*;
 use crate::limits;
-use crate::state::fixture::{Bench, HOUR, R1, cap, entry, founding, name, peer, vm};
+use crate::state::fixture::{Bench, HOUR, R1, cap, entry, founding, name, peer, site_run, vm};
 use crate::state::replica_record::replica_record;
 use crate::state::reversal_tests::{POINT, VM, id, it};
 use crate::state::unusual_change::{change_history, change_holds};
@@ -124,20 +124,8 @@ fn site_after_import(record: &ReplicaRecord, resumption: Option<Resumption>) -> 
 }
 
 fn begin(goal: Goal) -> Command {
-    change(SiteChange::Begin(Box::new(SiteRun {
-        token: id(3),
-        goal,
-        peer: cap('p'),
-        arrives: true,
-        by: String::new(),
-        options: RunOptions::default(),
-        begun_at: UnixMillis(0),
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms: vec![RunVm { vm: it(), name: vm(VM).name, boot: BOOT, progress: Progress::default() }],
-        findings: None,
-    })))
+    let row = RunVm { vm: it(), name: vm(VM).name, boot: BOOT, progress: Progress::default() };
+    change(SiteChange::Begin(Box::new(site_run(goal, id(3), row))))
 }
 
 #[test]

@@ -1,8 +1,8 @@
 use landfall_proto::id::{Root, SenderEpoch, UnixMillis};
 use landfall_proto::level::{Form, Level};
-use landfall_proto::model::{Boot, Command, FailoverStep, Label, PointName, PromotionId, RunOptions, SiteChange};
+use landfall_proto::model::{Boot, Command, FailoverStep, Label, PointName, PromotionId, SiteChange};
 
-use super::super::fixture::{Bench, cap, vm};
+use super::super::fixture::{Bench, site_run, vm};
 use super::*;
 
 fn site(change: SiteChange) -> Command {
@@ -10,25 +10,8 @@ fn site(change: SiteChange) -> Command {
 }
 
 fn begin(goal: Goal, token: u128, number: u128, progress: &Progress) -> Command {
-    site(SiteChange::Begin(Box::new(SiteRun {
-        token: PromotionId(token),
-        goal,
-        peer: cap('p'),
-        arrives: true,
-        by: String::new(),
-        options: RunOptions::default(),
-        begun_at: UnixMillis(0),
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms: vec![RunVm {
-            vm: vm(number).id,
-            name: vm(number).name,
-            boot: Boot::default(),
-            progress: progress.clone(),
-        }],
-        findings: None,
-    })))
+    let row = RunVm { vm: vm(number).id, name: vm(number).name, boot: Boot::default(), progress: progress.clone() };
+    site(SiteChange::Begin(Box::new(site_run(goal, PromotionId(token), row))))
 }
 
 #[test]
