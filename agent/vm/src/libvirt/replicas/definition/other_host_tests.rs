@@ -69,7 +69,7 @@ fn huge_pages_without_a_size_have_the_default_size_of_the_host() {
     let mut case = Case::of(&vm("<memory unit='GiB'>4</memory><memoryBacking><hugepages/></memoryBacking>", ""));
     case.host.huge_pages = true;
     case.host.offers.free_huge_pages = [(1 << 20, 4), (2048, 0)].into();
-    let extras = HostExtras { default_page_kib: page_kib, inactive_networks: set(&[]) };
+    let extras = HostExtras { default_page_kib: page_kib, ..HostExtras::default() };
     let result = derive_with_extras(&case.machine, &case.terms, &case.wanted, &case.host, &|_| None, &extras);
     let domain = Element::domain(&result.unwrap().xml).unwrap();
     assert_eq!(memory_demand(&domain, page_kib).page_kib, Some(1 << 20));
@@ -105,7 +105,7 @@ fn an_adapter_is_in_its_vlan_or_on_no_network() {
 #[test]
 fn an_inactive_network_is_noted_with_the_command_that_starts_it() {
     let case = Case::of(&vm("", "<interface type='network'><source network='lab'/></interface>"));
-    let extras = HostExtras { default_page_kib: 2048, inactive_networks: set(&["lab"]) };
+    let extras = HostExtras { default_page_kib: 2048, inactive_networks: set(&["lab"]), ..HostExtras::default() };
     let derived = derive_with_extras(&case.machine, &case.terms, &case.wanted, &case.host, &|_| None, &extras);
     let notes = derived.unwrap().notes;
     assert_eq!(Case::codes(&notes), ["adapter_unconnected"]);
