@@ -82,21 +82,32 @@ pub(crate) fn protect_all(location: &Path, readers: &Readers) -> Option<Note> {
     })
 }
 
-/// Lets QEMU pass through a `location` that is closed to it by its mode alone, as when `config new` created it on a host
-/// where QEMU had another group. Nobody loses access, and an operator's ACL is left alone.
-fn admit_to_location(location: &Path, readers: &Readers) -> io::Result<()> {
+/// Lets `readers` pass through a `location` that is closed to them by its mode alone. `config new` admits only QEMU's
+/// group, which lacks swtpm's user and may differ on another host. Nobody loses access, and an operator's ACL is left
+/// alone.
+pub(crate) fn admit_to_location(location: &Path, readers: &Readers) -> io::Result<()> {
     let directory = File::open(location)?;
     let metadata = directory.metadata()?;
-    let is_closed = match metadata.mode() & 0o077 {
-        0o000 => true,
-        0o010 => readers.group != Some(metadata.gid()),
-        _ => false,
+    let needs_entry = |user: &u32| ![0, metadata.uid()].contains(user);
+    let qemu: BTreeSet<u32> = readers.qemu.iter().copied().filter(needs_entry).collect();
+    let swtpm = readers.swtpm.filter(needs_entry);
+    let mut current = [0_u8; MAX_ACL_BYTES];
+    let closed_mode = match fgetxattr(&directory, ACL_ATTRIBUTE, &mut current[..]) {
+        Err(Errno::NODATA) => Some(metadata.mode()).filter(|mode| match mode & 0o077 {
+            0o000 => true,
+            0o010 => swtpm.is_some() || readers.group != Some(metadata.gid()),
+            _ => false,
+        }),
+        // swtpm's user is unknown until the host's first start of a TPM, so an earlier call may have left it out.
+        Ok(length) => [0o700, 0o710]
+            .map(|mask| metadata.mode() & mask)
+            .into_iter()
+            .find(|mode| current.get(..length) == Some(&encode_acl(*mode, &qemu))),
+        Err(_) => None,
     };
-    let has_no_acl = fgetxattr(&directory, ACL_ATTRIBUTE, &mut [0_u8; MAX_ACL_BYTES][..]) == Err(Errno::NODATA);
-    let users: BTreeSet<u32> =
-        readers.qemu.iter().copied().filter(|user| ![0, metadata.uid()].contains(user)).collect();
-    if is_closed && has_no_acl && !users.is_empty() {
-        set_acl(&directory, &encode_acl(metadata.mode(), &users))?;
+    let users: BTreeSet<u32> = qemu.into_iter().chain(swtpm).collect();
+    if let Some(mode) = closed_mode.filter(|_| !users.is_empty()) {
+        set_acl(&directory, &encode_acl(mode, &users))?;
     }
     Ok(())
 }
@@ -245,6 +256,23 @@ mod tests {
         assert!(!enters(QEMU, QEMU));
         protect_all(&storage, &Readers { qemu: [QEMU].into(), group: Some(QEMU), swtpm: None });
         assert!(enters(QEMU, QEMU) && enters(STRANGER, former_group) && !enters(STRANGER, STRANGER));
+    }
+
+    #[test]
+    fn swtpm_may_pass_through_a_location_once_its_user_is_known() {
+        for is_qemus_group in [true, false] {
+            let root = tempfile::tempdir().unwrap();
+            let storage = open_folder(open_folder(root.path().to_owned()).join("storage"));
+            fs::set_permissions(&storage, Permissions::from_mode(0o710)).unwrap();
+            let group = if is_qemus_group { fs::metadata(&storage).unwrap().gid() } else { QEMU };
+            let enters = |uid, gid| Account::read(root.path(), uid, Some(gid)).inaccessible_dir(&storage).is_none();
+            let mut readers = Readers { qemu: [QEMU].into(), group: Some(group), swtpm: None };
+            protect_all(&storage, &readers);
+            assert!(enters(QEMU, group) && !enters(SWTPM, SWTPM));
+            readers.swtpm = Some(SWTPM);
+            protect_all(&storage, &readers);
+            assert!(enters(QEMU, group) && enters(SWTPM, SWTPM) && !enters(STRANGER, STRANGER));
+        }
     }
 
     #[test]

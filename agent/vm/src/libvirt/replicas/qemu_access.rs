@@ -32,7 +32,11 @@ impl Replicas {
     pub(super) async fn admit_qemu(&self, images: &Path) {
         let Some(folder) = vm_folder(images).map(Path::to_owned) else { return };
         let Ok(readers) = self.readers().await else { return };
-        _ = aside(move || privacy::protect(&folder, &readers)).await;
+        _ = aside(move || {
+            _ = folder.parent().map(|location| privacy::admit_to_location(location, &readers));
+            privacy::protect(&folder, &readers)
+        })
+        .await;
     }
 }
 
