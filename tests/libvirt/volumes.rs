@@ -278,7 +278,7 @@ fn an_encrypted_disk_comes_home_in_plain_text_only_with_consent() {
 
 #[test]
 fn a_failback_plan_asks_to_wait_for_an_encrypted_disk_that_has_not_been_opened_yet() {
-    let Some(site) = site_with("a plan before a measurement", &["p1", "r1"], Users::Nobody) else { return };
+    let Some(site) = site("a plan before a measurement", &["p1", "r1"]) else { return };
     let ([home, _], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
     encrypted(&site, &site.hosts()[..1], &r, &p);
     eventually(LONG, "the stop", || home.try_virsh(&["destroy", MAIL, "--graceful"]));
