@@ -58,6 +58,7 @@ mod stage;
 mod states;
 mod trap;
 mod trials;
+mod uefi_variables;
 mod unusual_change;
 mod volumes;
 mod whole_site;
