@@ -196,7 +196,7 @@ impl Derivation<'_> {
         self.adapt_platform(&mut domain);
         self.adapt_performance(&mut domain);
         self.adapt_clock(&mut domain);
-        self.adapt_firmware(&mut domain);
+        self.adapt_firmware(&mut domain)?;
         self.check_paths(&mut domain);
         self.resolve_boot_files(&mut domain);
         self.adapt_devices(&mut domain);
@@ -275,6 +275,8 @@ fn format_list<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
     }
 }
 
+#[cfg(test)]
+mod firmware_tests;
 #[cfg(test)]
 mod foreign_tests;
 #[cfg(test)]

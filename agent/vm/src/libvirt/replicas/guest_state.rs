@@ -8,11 +8,14 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_replica::image::durable::{fault, sync_folder};
+use landfall_replica::image::ImageFormat;
+use landfall_replica::image::durable::{fault, rename, replace, sync_folder};
 
 use super::definition::tree::Element;
 use super::machine_disk::{read_folder, tpm_folder, under_root, variables_file};
 use super::run_files;
+use super::uefi_variables::{self, declared_format, decode, encode};
+use crate::codes;
 use crate::service::Terms;
 
 /// Returns the backup directory for the previous state of `vm`, or `None` if this is not its home site.
@@ -32,24 +35,40 @@ pub(super) struct StateDirs {
 }
 
 impl StateDirs {
-    /// Installs the UEFI variables for the domain `xml`. `compatible` holds the recovery point's variables if they fit
-    /// the firmware. Otherwise the VM uses `local`, its existing variable store at the home site.
+    /// Installs the UEFI variables for the domain `xml`. `compatible` is the recovery point's flash content if it fits
+    /// the firmware. Otherwise the VM uses `local`, its existing variables file at the home site.
     pub(super) fn install_variables(
         &self,
         xml: &str,
         compatible: Option<&[u8]>,
-        local: Option<PathBuf>,
+        local: Option<(PathBuf, ImageFormat)>,
     ) -> Result<(), Refusal> {
-        let beside_images = |bytes: &[u8]| run_files::write_if_missing(&run_files::variables_path(&self.images), bytes);
-        let Some(local) = local else { return compatible.map_or(Ok(()), beside_images) };
+        let domain = Element::domain(xml)?;
+        let beside_images = |flash: &[u8]| self.create_variables(flash, declared_format(&domain));
+        let Some((local, format)) = local else { return compatible.map_or(Ok(()), beside_images) };
         let file = under_root(&self.root, &local);
-        let old_variables = fs::read(&file).map_err(|error| fault("read", &file, &error))?;
-        if variables_file(&Element::domain(xml)?) != Some(local) {
-            return beside_images(compatible.unwrap_or(&old_variables));
+        let old_file = fs::read(&file).map_err(|error| fault("read", &file, &error))?;
+        if variables_file(&domain) != Some(local) {
+            return compatible.map_or_else(|| beside_images(&decode(&old_file, format)?), beside_images);
         }
-        let Some(changed) = compatible.filter(|bytes| *bytes != old_variables) else { return Ok(()) };
-        self.back_up("nvram", &old_variables)?;
-        run_files::overwrite(&file, changed)
+        let is_changed = |flash: &&[u8]| !decode(&old_file, format).is_ok_and(|old_flash| old_flash == *flash);
+        let Some(changed) = compatible.filter(is_changed) else { return Ok(()) };
+        self.back_up("nvram", &old_file)?;
+        uefi_variables::overwrite(&file, changed, format)
+    }
+
+    /// Creates the variables file next to the images, unless a usable one exists: it may have newer guest data.
+    fn create_variables(&self, flash: &[u8], format: ImageFormat) -> Result<(), Refusal> {
+        let file = run_files::variables_path(&self.images);
+        if file.exists() {
+            match decode(&fs::read(&file).map_err(|error| fault("read", &file, &error))?, format) {
+                Ok(existing) if existing.len() == flash.len() => return Ok(()),
+                Err(refusal) if refusal.code != codes::MACHINE_DAMAGED => return Err(refusal),
+                // An earlier attempt or release wrote the file for other firmware.
+                _ => rename(&file, &file.with_extension("nvram-old"))?,
+            }
+        }
+        replace(&file, &encode(flash, format)?)
     }
 
     /// Installs the recovery point's TPM state. If the point has none, the VM keeps its state at the home site.
@@ -82,10 +101,58 @@ impl StateDirs {
 
 #[cfg(test)]
 mod tests {
+    use landfall_kit::content::with_qemu_img;
+    use landfall_replica::image::qemu;
+
     use super::*;
 
     const XML: &str = "<domain><os><nvram>/own</nvram></os><devices><tpm><backend type='emulator'>\
                        <source type='dir' path='/tpm'/></backend></tpm></devices></domain>";
+
+    fn own(format: ImageFormat) -> Option<(PathBuf, ImageFormat)> {
+        Some(("/own".into(), format))
+    }
+
+    #[test]
+    fn qcow2_variables_at_home_keep_their_internal_snapshots() {
+        with_qemu_img("snapshots of UEFI variables", |qemu_img| {
+            let folder = tempfile::tempdir().unwrap();
+            let root = folder.path();
+            let dirs = StateDirs { root: root.into(), images: root.into(), replaced: Some(root.join("replaced/vm")) };
+            let read = |name: &str| fs::read(root.join(name)).unwrap();
+            let file = root.join("own");
+            fs::write(&file, encode(&[1; 4096], ImageFormat::Qcow2).unwrap()).unwrap();
+            let snapshot = std::process::Command::new(qemu_img).args(["snapshot", "-c", "old"]).arg(&file).status();
+            assert!(snapshot.unwrap().success());
+            let before = read("own");
+
+            let xml = XML.replace("<nvram>", "<nvram format='qcow2'>");
+            dirs.install_variables(&xml, Some(&[2; 4096]), own(ImageFormat::Qcow2)).unwrap();
+            assert_eq!(decode(&read("own"), ImageFormat::Qcow2).unwrap(), [2; 4096]);
+            assert!(read("replaced/vm/nvram") == before);
+            let extract = ["convert", "-f", "qcow2", "-l", "snapshot.name=old"];
+            qemu::change(&extract, &file, root.join("snapshot").to_str().unwrap()).unwrap();
+            assert_eq!(read("snapshot"), [1; 4096]);
+
+            dirs.install_variables(&XML.replace("/own", "/machine.nvram"), None, own(ImageFormat::Qcow2)).unwrap();
+            assert_eq!(read("machine.nvram"), [2; 4096]);
+        });
+    }
+
+    #[test]
+    fn existing_variables_beside_the_images_are_replaced_only_if_the_firmware_cannot_use_them() {
+        with_qemu_img("UEFI variables of an earlier attempt", |_| {
+            let folder = tempfile::tempdir().unwrap();
+            let dirs = StateDirs { root: folder.path().into(), images: folder.path().into(), replaced: None };
+            let read = |name: &str| fs::read(folder.path().join(name)).unwrap();
+            for flash in [[1; 4096], [2; 4096]] {
+                dirs.create_variables(&flash, ImageFormat::Qcow2).unwrap();
+            }
+            dirs.create_variables(&[3; 4096], ImageFormat::Raw).unwrap();
+            assert_eq!(read("machine.nvram"), [3; 4096]);
+            assert_eq!(decode(&read("machine.nvram-old"), ImageFormat::Qcow2).unwrap(), [1; 4096]);
+        });
+    }
 
     #[test]
     fn what_the_guest_has_written_at_home_is_never_lost() {
@@ -98,13 +165,13 @@ mod tests {
             fs::write(root.join(file), "old").unwrap();
         }
 
-        places.install_variables(XML, None, Some("/own".into())).unwrap();
-        places.install_variables(&XML.replace("/own", "/machine.nvram"), None, Some("/own".into())).unwrap();
+        places.install_variables(XML, None, own(ImageFormat::Raw)).unwrap();
+        places.install_variables(&XML.replace("/own", "/machine.nvram"), None, own(ImageFormat::Raw)).unwrap();
         places.install_tpm_state(XML, &BTreeMap::new()).unwrap();
         assert_eq!(["own", "machine.nvram", "tpm/tpm2-00.permall"].map(read), ["old"; 3]);
 
         for _ in 0..2 {
-            places.install_variables(XML, Some(b"new"), Some("/own".into())).unwrap();
+            places.install_variables(XML, Some(b"new"), own(ImageFormat::Raw)).unwrap();
             places.install_tpm_state(XML, &[("tpm2-00.permall".to_owned(), b"new".to_vec())].into()).unwrap();
         }
         assert_eq!(["own", "tpm/tpm2-00.permall"].map(read), ["new"; 2]);

@@ -80,8 +80,10 @@ pub struct Host {
 }
 
 /// Further facts about this host. They are separate because the released [`Host`] cannot gain fields.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct HostExtras {
+    /// The virtual size of each firmware or UEFI variables file that is a qcow2 image, by path.
+    pub(super) qcow2_flash: BTreeMap<String, u64>,
     /// The default huge page size in KiB.
     pub(super) default_page_kib: u64,
     /// The libvirt networks that are defined, but not started.
@@ -129,7 +131,7 @@ pub struct Firmware {
     pub code: String,
     /// The path of the variable store template for new VMs.
     pub template: String,
-    /// The size of the variable store in bytes.
+    /// The size of the template file in bytes.
     pub variables: u64,
     /// Whether the firmware supports Secure Boot.
     pub secure: bool,

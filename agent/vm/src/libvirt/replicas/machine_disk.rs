@@ -7,7 +7,7 @@
 //!   domain.xml    the definition, as from `virsh dumpxml --inactive --security-info`
 //!   original      empty; present if no site has adapted the definition
 //!   files/NAME    small boot files, such as a cloud-init seed
-//!   nvram         the UEFI variables, if the VM has any
+//!   nvram         the UEFI variables, if the VM has any, in the format that domain.xml declares
 //!   tpm/NAME      the TPM state files
 //!   autostart     empty; present if the VM starts when its host boots
 //! ```
@@ -54,7 +54,7 @@ const AUTOSTART_ENTRY: &str = "autostart";
 pub struct Machine {
     /// The domain XML.
     pub xml: String,
-    /// The UEFI variable store.
+    /// The file of UEFI variables, in the format that `xml` declares.
     pub variables: Option<Vec<u8>>,
     /// The TPM state files, by name.
     pub tpm: BTreeMap<String, Vec<u8>>,

@@ -17,6 +17,7 @@ use super::definition::remove_landfall_elements;
 use super::definition::tree::Element;
 use super::hook::{create_folder, write_atomic};
 use super::machine_disk::Machine;
+use super::uefi_variables;
 
 #[derive(Serialize, Deserialize)]
 struct Record {
@@ -64,7 +65,8 @@ impl Origin {
         durable::remove(&self.0)
     }
 
-    /// Replaces the adapted XML in `machine` with the original definition plus the user's changes.
+    /// Replaces the adapted XML in `machine` with the original definition plus the user's changes, and converts the
+    /// UEFI variables to that definition's format.
     pub(in crate::libvirt) fn restore_original(&self, machine: &mut Machine) -> Result<(), Refusal> {
         let parse_stripped = |xml: &str| {
             let mut domain = Element::domain(xml)?;
@@ -80,8 +82,9 @@ impl Origin {
             return Ok(());
         };
         let baseline = parse_stripped(baseline.as_deref().unwrap_or(&machine.xml))?;
-        (machine.xml, machine.is_original) =
-            (merge(&baseline, &current, &parse_stripped(&original)?).to_string(), true);
+        let definition = merge(&baseline, &current, &parse_stripped(&original)?);
+        uefi_variables::convert_for_definition(machine, &current, &definition)?;
+        (machine.xml, machine.is_original) = (definition.to_string(), true);
         Ok(())
     }
 

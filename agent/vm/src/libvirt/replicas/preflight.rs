@@ -20,7 +20,7 @@ use super::host::{Host, HostExtras};
 use super::machine_disk::{self, Machine};
 use super::role::Role;
 use super::trial::{self, Outcome, Trial};
-use super::{Replicas, boot_disk, qemu_access, run_files, snapshots};
+use super::{Replicas, boot_disk, qemu_access, run_files, snapshots, uefi_variables};
 use crate::admission::{self, Candidate, Freshness, Verdict};
 use crate::aside::blocking;
 use crate::codes;
@@ -202,14 +202,18 @@ impl Replicas {
         let storage = folder_of(&folder).to_owned();
         let root = self.root.clone();
         let user = host.user;
+        let (variables, tpm) = blocking(move || {
+            Ok((if test.keeps_variables { uefi_variables::point_flash(&machine)? } else { None }, machine.tpm))
+        })
+        .await?;
         Ok(Trial {
             xml: definition::trial::trial_domain(Element::domain(&test.xml)?, domain, host).to_string(),
             inaccessible_dir: blocking(move || Ok(qemu_access::inaccessible_dir(&root, &storage, user))).await?,
-            variables: machine.variables.filter(|_| test.keeps_variables),
+            variables,
             folder,
             disks,
             vm,
-            tpm: machine.tpm,
+            tpm,
             root: self.root.clone(),
         })
     }

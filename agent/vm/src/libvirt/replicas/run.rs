@@ -17,7 +17,7 @@ use super::host::{Host, HostExtras, list_inactive_networks};
 use super::huge_page_mounts::HugePageMounts;
 use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
-use super::{Replicas, run_files};
+use super::{Replicas, run_files, uefi_variables};
 use crate::aside::blocking;
 use crate::launching;
 use crate::libvirt::pacemaker;
@@ -68,11 +68,9 @@ impl Replicas {
             let backup_dir = guest_state::backup_dir(&self.folder, id, terms).filter(|_| !run.test);
             blocking(move || {
                 let dirs = guest_state::StateDirs { root, images, replaced: backup_dir };
-                dirs.install_variables(
-                    &domain_xml,
-                    machine.variables.as_deref().filter(|_| keeps_variables),
-                    own_variables,
-                )?;
+                let flash = if keeps_variables { uefi_variables::point_flash(&machine)? } else { None };
+                let own_format = uefi_variables::declared_format(&Element::domain(&original)?);
+                dirs.install_variables(&domain_xml, flash.as_deref(), own_variables.map(|file| (file, own_format)))?;
                 run_files::chown_overlays(&disks, user)?;
                 dirs.install_tpm_state(&domain_xml, &machine.tpm)?;
                 origin.save_original(original, adapted)
@@ -126,8 +124,14 @@ impl Replicas {
         }
         let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
         let inactive_networks = list_inactive_networks(&self.domains.virsh, &domain).await;
+        let trusted_xml = terms.retired.as_ref().or(terms.trusted.then_some(&machine.xml));
+        let trusted = trusted_xml.map(|xml| Element::domain(xml)).transpose()?.unwrap_or_default();
+        let root = self.root.clone();
+        let (qcow2_flash, host) =
+            blocking(move || Ok((uefi_variables::qcow2_flash_sizes(&root, &host, &trusted), host))).await?;
         let huge_page_mounts = HugePageMounts::read(&self.root);
-        Ok((host, HostExtras { default_page_kib: self.default_page_kib, inactive_networks, huge_page_mounts }))
+        let default_page_kib = self.default_page_kib;
+        Ok((host, HostExtras { qcow2_flash, default_page_kib, inactive_networks, huge_page_mounts }))
     }
 
     pub(super) async fn derive_on(

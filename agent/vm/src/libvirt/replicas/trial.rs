@@ -19,7 +19,7 @@ use super::definition::tree::Element;
 use super::hook::{create_folder, helper_id, write_atomic};
 use super::host::Host;
 use super::machine_disk::{tpm_folder, under_root};
-use super::{qemu_access, run_files};
+use super::{qemu_access, run_files, uefi_variables};
 use crate::admission::Freshness;
 use crate::aside::blocking;
 use crate::libvirt::daemon::phrases::Phrase;
@@ -80,7 +80,7 @@ pub(super) struct Trial {
     /// An ancestor directory that QEMU's user appears unable to traverse.
     pub(super) inaccessible_dir: Option<PathBuf>,
     pub(super) disks: BTreeMap<String, Vec<Layer>>,
-    /// The initial UEFI variables, if any.
+    /// The flash content of the initial UEFI variables, if any.
     pub(super) variables: Option<Vec<u8>>,
     /// The VM that is checked.
     pub(super) vm: VmId,
@@ -127,9 +127,9 @@ impl Trial {
         }
         run_files::chown_overlays(&self.disks, user)?;
         self.copy_tpm_state()?;
-        self.variables
-            .iter()
-            .try_for_each(|bytes| durable::replace_lightly(&run_files::variables_path(&self.folder), bytes))
+        let Some(flash) = &self.variables else { return Ok(()) };
+        let file = uefi_variables::encode(flash, uefi_variables::declared_format(&Element::domain(&self.xml)?))?;
+        durable::replace_lightly(&run_files::variables_path(&self.folder), &file)
     }
 }
 

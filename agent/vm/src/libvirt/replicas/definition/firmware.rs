@@ -1,18 +1,52 @@
-//! Chooses the local firmware for a VM. UEFI variables work only with firmware of the same flash size: on a mismatch,
-//! QEMU starts but the guest never boots.
+//! Chooses the local firmware for a VM, and the file and format of its UEFI variables. The variables work only with
+//! firmware of the same flash size: on a mismatch, QEMU starts but the guest never boots.
 
+use landfall_proto::Refusal;
 use landfall_proto::refusal::quoted;
+use landfall_replica::image::ImageFormat;
 
 use super::Derivation;
 use super::tree::Element;
 use crate::codes;
+use crate::libvirt::replicas::host::Firmware;
+use crate::libvirt::replicas::machine_disk::variables_file;
+use crate::libvirt::replicas::uefi_variables::{declared_format, point_flash};
 
 /// The first libvirt version that honors `<nvram>` when it selects the firmware automatically.
 const AUTO_NVRAM_SINCE: (u32, u32) = (9, 0);
+/// The first libvirt version that knows the formats of firmware files. Older ones open every file as raw.
+const FORMATS_SINCE: (u32, u32) = (9, 2);
+
+/// The variables that a VM could start with. All sizes are those of the flash, not of a file.
+struct Variables {
+    /// The size of the recovery point's variables, if it has readable ones.
+    point_bytes: Option<u64>,
+    /// The reason why the recovery point's variables cannot be read.
+    damage: Option<Refusal>,
+    /// The path and size of the file that the VM had at its home site, if it still exists.
+    own: Option<(String, u64)>,
+    /// The format of that file, or at another site, of the recovery point's variables.
+    format: ImageFormat,
+}
 
 impl Derivation<'_> {
-    pub(super) fn adapt_firmware(&mut self, domain: &mut Element) {
-        let os = domain.ensure("os");
+    pub(super) fn adapt_firmware(&mut self, domain: &mut Element) -> Result<(), Refusal> {
+        self.adapt_loader(domain.ensure("os"))?;
+        if !domain.all("devices/tpm").is_empty() {
+            self.warn_of_recovery_key();
+        }
+        Ok(())
+    }
+
+    /// Extends the notes about changes that a TPM measures. It then withholds the keys that were sealed to it.
+    fn warn_of_recovery_key(&mut self) {
+        let measured = [codes::MACHINE_TYPE, codes::UEFI_VARIABLES_LEFT_OUT];
+        for note in self.result.notes.iter_mut().filter(|note| measured.contains(&note.code.as_str())) {
+            note.message.push_str("; the VM has a TPM, so BitLocker may ask for its recovery key");
+        }
+    }
+
+    fn adapt_loader(&mut self, os: &mut Element) -> Result<(), Refusal> {
         let defined_path =
             os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
         let has_defined_path = defined_path.is_some();
@@ -21,9 +55,12 @@ impl Derivation<'_> {
             true => (self.file_size)(path),
             false => self.host.firmware_files.get(path).copied(),
         };
-        let loader_file = loader_path.as_ref().and_then(|path| Some((path.clone(), size(path)?)));
+        let loader_file = loader_path.as_ref().filter(|path| self.can_open(self.format_of(path)));
+        let loader_file = loader_file.and_then(|path| Some((path.clone(), self.flash_bytes(path, size(path)?))));
         if os.is("firmware", &["efi"]) || os.of_child("loader", "type") == Some("pflash") {
-            return self.adapt_uefi(os, loader_file, has_defined_path);
+            let variables = self.find_variables()?;
+            self.adapt_uefi(os, loader_file, has_defined_path, &variables);
+            return Ok(());
         }
         match (loader_path, loader_file) {
             (_, Some((path, _))) => os.ensure("loader").text = path,
@@ -38,68 +75,143 @@ impl Derivation<'_> {
             }
             (None, None) => {}
         }
+        Ok(())
     }
 
-    /// Configures UEFI. `loader_file` is the path and size of the VM's firmware file, if this host has it.
+    /// Returns the format of a firmware file or template on this host.
+    fn format_of(&self, path: &str) -> ImageFormat {
+        if self.extras.qcow2_flash.contains_key(path) { ImageFormat::Qcow2 } else { ImageFormat::Raw }
+    }
+
+    /// Returns the flash size of a firmware file or template on this host, whose length is `file_bytes`.
+    fn flash_bytes(&self, path: &str, file_bytes: u64) -> u64 {
+        self.extras.qcow2_flash.get(path).copied().unwrap_or(file_bytes)
+    }
+
+    fn can_open(&self, format: ImageFormat) -> bool {
+        format == ImageFormat::Raw || self.host.version >= FORMATS_SINCE
+    }
+
+    /// States the format of a `loader` or `nvram`. Without it, libvirt assumes that of its preferred firmware.
+    fn set_format(&self, file: &mut Element, format: Option<ImageFormat>) {
+        match format.filter(|_| self.host.version >= FORMATS_SINCE) {
+            Some(format) => file.set("format", format.word()),
+            None => file.unset(&["format"]),
+        }
+    }
+
+    /// Returns the installed firmware that libvirt can use with variables of the size `bytes`, or of any size.
+    fn installed_firmware(&self, bytes: Option<u64>) -> Vec<&Firmware> {
+        let is_usable = |image: &&Firmware| {
+            [&image.code, &image.template].into_iter().all(|path| self.can_open(self.format_of(path)))
+                && bytes.is_none_or(|bytes| self.flash_bytes(&image.template, image.variables) == bytes)
+        };
+        self.host.firmware.iter().filter(is_usable).collect()
+    }
+
+    fn find_variables(&self) -> Result<Variables, Refusal> {
+        let (point_bytes, damage) = match point_flash(self.machine) {
+            Ok(flash) => (flash.map(|flash| flash.len() as u64), None),
+            Err(refusal) if refusal.code == codes::MACHINE_DAMAGED => (None, Some(refusal)),
+            Err(refusal) => return Err(refusal),
+        };
+        // The retired definition has the VM's previous name, from which libvirt 9.0 derives the file's.
+        let retired = self.terms.retired.as_ref().filter(|_| self.is_local);
+        let definition = Element::domain(retired.unwrap_or(&self.machine.xml))?;
+        let format = declared_format(&definition);
+        let own = retired.and_then(|_| {
+            let path = variables_file(&definition)?.to_string_lossy().into_owned();
+            let bytes = match format {
+                ImageFormat::Qcow2 => self.extras.qcow2_flash.get(&path).copied(),
+                _ => (self.file_size)(&path),
+            };
+            Some((path, bytes?))
+        });
+        Ok(Variables { point_bytes, damage, own, format })
+    }
+
+    /// Configures UEFI. `loader_file` is the path and flash size of the VM's firmware file, if this host has it.
     /// `has_defined_path` means that the path is from this site's own definition, not a hint from the recovery point.
-    fn adapt_uefi(&mut self, os: &mut Element, loader_file: Option<(String, u64)>, has_defined_path: bool) {
-        let (host, is_auto) = (self.host, os.is("firmware", &["efi"]));
-        let variables_bytes = self.machine.variables.as_ref().map(|variables| variables.len() as u64);
-        // The size of a qcow2 file does not reveal the flash size.
-        let raw_variables_bytes = variables_bytes.filter(|_| os.of_child("nvram", "format") != Some("qcow2"));
-        let fits_installed_firmware = raw_variables_bytes
-            .is_none_or(|bytes| host.firmware.is_empty() || host.firmware.iter().any(|image| image.variables == bytes));
+    fn adapt_uefi(
+        &mut self,
+        os: &mut Element,
+        loader_file: Option<(String, u64)>,
+        has_defined_path: bool,
+        variables: &Variables,
+    ) {
+        let point_bytes = variables.point_bytes;
+        let own_bytes = variables.own.as_ref().map(|(_, bytes)| *bytes);
+        let fits_installed = |bytes| self.host.firmware.is_empty() || !self.installed_firmware(Some(bytes)).is_empty();
+        let point_fits_installed = point_bytes.is_none_or(fits_installed);
         // Code and variables together fill the flash, whose size is a power of two.
-        let fills_flash = |code: u64| raw_variables_bytes.is_some_and(|bytes| (code + bytes).is_power_of_two());
-        let usable_loader = loader_file
-            .filter(|(_, code)| has_defined_path || fills_flash(*code) && !(is_auto && fits_installed_firmware));
-        let local_nvram =
-            os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
-        let local_nvram = local_nvram.filter(|file| self.is_local && !file.is_empty());
-        let local_nvram_bytes = local_nvram.as_deref().and_then(self.file_size);
-        let has_own_firmware = has_defined_path && usable_loader.is_some();
-        self.result.keeps_variables = match &usable_loader {
+        let fills_flash = |code: u64| point_bytes.is_some_and(|bytes| code.saturating_add(bytes).is_power_of_two());
+        let prefers_installed = os.is("firmware", &["efi"]) && point_fits_installed;
+        let usable_loader =
+            loader_file.filter(|(_, code)| has_defined_path || fills_flash(*code) && !prefers_installed);
+        let point_fits = match &usable_loader {
             // The other site may have given the VM firmware of another size.
             Some((_, code)) if has_defined_path => {
-                let expected = local_nvram_bytes.or_else(|| os.of_child("nvram", "template").and_then(self.file_size));
-                raw_variables_bytes.is_none()
-                    || expected.map_or(fills_flash(*code), |bytes| raw_variables_bytes == Some(bytes))
+                let template = os.of_child("nvram", "template");
+                let template_bytes = template.and_then(|path| Some(self.flash_bytes(path, (self.file_size)(path)?)));
+                let expected = own_bytes.or(template_bytes);
+                point_bytes.is_none() || expected.map_or(fills_flash(*code), |bytes| point_bytes == Some(bytes))
             }
             Some(_) => true,
-            None => fits_installed_firmware,
+            None => point_fits_installed,
         };
-        let local_nvram_fits = has_own_firmware
-            || self.result.keeps_variables
-                && (raw_variables_bytes.is_none() || raw_variables_bytes == local_nvram_bytes);
-        self.result.own_variables =
-            local_nvram.filter(|_| local_nvram_bytes.is_some() && local_nvram_fits).map(Into::into);
-        if usable_loader.is_none() && !host.uefi {
+        // The size of the variables that the VM starts with, unless it gets new ones.
+        let own_usable_bytes = own_bytes.filter(|bytes| usable_loader.is_some() || fits_installed(*bytes));
+        let bytes = point_bytes.filter(|_| point_fits).or(own_usable_bytes);
+        let own_file = variables.own.as_ref().filter(|_| own_bytes == bytes).map(|(path, _)| path);
+        self.result.keeps_variables = point_fits && variables.damage.is_none();
+        self.result.own_variables = own_file.map(Into::into);
+        if usable_loader.is_none() && !self.host.uefi {
+            let message = "the VM boots with UEFI, but this host has no UEFI firmware for VMs";
             let remedy = "run `apt install ovmf` on Debian and Ubuntu, or `dnf install edk2-ovmf` on RHEL";
-            self.add_obstacle(
-                codes::NO_UEFI,
-                "the VM boots with UEFI, but this host has no UEFI firmware for VMs",
-                remedy,
-            );
+            self.add_obstacle(codes::NO_UEFI, message, remedy);
         }
         if !self.result.keeps_variables {
-            self.note_lost_variables();
+            self.note_lost_variables(variables.damage.as_ref());
         }
-        match usable_loader {
-            Some(_) if has_defined_path => {}
-            Some((path, _)) => set_loader(os, &path),
-            None => self.select_firmware(os, raw_variables_bytes.filter(|_| fits_installed_firmware)),
-        }
-        if os.of_child("loader", "stateless") != Some("yes") && (variables_bytes.is_some() || !self.is_local) {
-            let variables = os.ensure("nvram");
-            if !self.terms.own_disks.is_empty() && self.result.own_variables.is_some() {
-                return;
+        let format = match usable_loader {
+            Some(_) if has_defined_path => {
+                Some(if self.can_open(variables.format) { variables.format } else { ImageFormat::Raw })
             }
-            variables.unset(&["type"]);
-            (variables.text, variables.children) = (self.wanted.variables.to_string_lossy().into_owned(), Vec::new());
+            Some((path, _)) => {
+                set_loader(os, &path);
+                self.set_format(os.ensure("loader"), Some(self.format_of(&path)));
+                Some(self.format_of(&path))
+            }
+            None => self.select_firmware(os, bytes, variables.format),
+        };
+        if os.of_child("loader", "stateless") != Some("yes") && (self.machine.variables.is_some() || !self.is_local) {
+            self.place_variables(os.ensure("nvram"), format, own_file.filter(|_| format == Some(variables.format)));
         }
     }
 
-    fn note_lost_variables(&mut self) {
+    /// Points `nvram` at the VM's `own_file` if the VM returns to its own disks, and otherwise at a new file.
+    fn place_variables(&self, nvram: &mut Element, format: Option<ImageFormat>, own_file: Option<&String>) {
+        self.set_format(nvram, format);
+        match own_file.filter(|_| !self.terms.own_disks.is_empty()) {
+            Some(_) if nvram.of_child("source", "file").is_some() => {}
+            own_file => {
+                nvram.unset(&["type"]);
+                nvram.children.clear();
+                nvram.text = own_file.cloned().unwrap_or_else(|| self.wanted.variables.to_string_lossy().into_owned());
+            }
+        }
+    }
+
+    fn note_lost_variables(&mut self, damage: Option<&Refusal>) {
+        if let Some(damage) = damage {
+            let replacement = if self.result.own_variables.is_some() { "its previous" } else { "default" };
+            let message = format!("{}, so the VM starts with {replacement} UEFI variables", damage.message);
+            return self.add_note(
+                codes::UEFI_VARIABLES_LEFT_OUT,
+                message,
+                damage.remedy.as_deref().unwrap_or_default(),
+            );
+        }
         if self.result.own_variables.is_some() {
             let message = "the other site's UEFI firmware has a different size, so the VM uses its previous UEFI \
                  variables, without any boot entries and keys that were added at the other site";
@@ -113,9 +225,9 @@ impl Derivation<'_> {
         self.add_note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
     }
 
-    /// Selects firmware by its features, because firmware paths differ between distributions. `variables_bytes` is the
-    /// size that its variable store must have, if known.
-    fn select_firmware(&self, os: &mut Element, variables_bytes: Option<u64>) {
+    /// Selects firmware by its features, because firmware paths differ between distributions. `bytes` is the size of
+    /// the variables, and `preferred` their format. Returns the format that they need, or `None` if there are none.
+    fn select_firmware(&self, os: &mut Element, bytes: Option<u64>, preferred: ImageFormat) -> Option<ImageFormat> {
         let wants = |feature: &&Element| feature.is("name", &["secure-boot"]) && feature.is("enabled", &["yes"]);
         let secure = os.of_child("loader", "secure") == Some("yes") || os.all("firmware/feature").iter().any(wants);
         let word = if secure { "yes" } else { "no" };
@@ -128,14 +240,18 @@ impl Derivation<'_> {
             os.remove(&["loader"]);
             os.all_mut("nvram").into_iter().for_each(|variables| variables.unset(&["template", "templateFormat"]));
         }
-        let candidates =
-            self.host.firmware.iter().filter(|image| variables_bytes.is_none_or(|bytes| image.variables == bytes));
-        let mut candidates = candidates.filter(|_| self.host.version < AUTO_NVRAM_SINCE);
-        if let Some(firmware) = candidates.find(|image| image.secure == secure) {
+        let rank = |image: &&Firmware| (image.secure != secure, self.format_of(&image.template) != preferred);
+        let best = self.installed_firmware(bytes).into_iter().min_by_key(rank);
+        if let Some(firmware) = best.filter(|image| image.secure == secure && self.host.version < AUTO_NVRAM_SINCE) {
             set_loader(os, &firmware.code);
             os.ensure("loader").set("secure", word);
             os.ensure("nvram").set("template", &firmware.template);
         }
+        // libvirt cannot select firmware by size, but it can by format.
+        if let Some(firmware) = best.filter(|_| bytes.is_some() && self.host.version >= FORMATS_SINCE) {
+            self.set_format(os.ensure("loader"), Some(self.format_of(&firmware.code)));
+        }
+        bytes.map(|_| best.map_or(ImageFormat::Raw, |firmware| self.format_of(&firmware.template)))
     }
 }
 

@@ -44,10 +44,11 @@ impl Derivation<'_> {
         for loader in domain.all_mut("os/loader") {
             let loader_path = std::mem::take(&mut loader.text);
             self.loader = Some(loader_path.trim().to_owned()).filter(|loader_path| !loader_path.is_empty());
+            // Like its path, a file's format belongs to its host.
+            loader.unset(&["format"]);
         }
         for variables in domain.all_mut("os/nvram") {
-            variables.attributes.retain(|(name, _)| name == "format");
-            (variables.text, variables.children) = Default::default();
+            *variables = Element::new("nvram");
         }
         for devices in domain.all_mut("devices") {
             devices.children.retain_mut(|device| self.make_device_portable(device));

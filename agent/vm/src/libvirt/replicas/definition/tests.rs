@@ -255,7 +255,7 @@ fn uefi_firmware_is_chosen_anew_and_its_variables_come_along() {
          <nvram template='/usr/share/theirs' format='qcow2'>/var/theirs</nvram></os>"
     );
     let (xml, ..) = rewritten(&vm(&chosen), &wanted(VmRole::FailedOver), &host());
-    assert!(!xml.contains("theirs") && xml.contains("<nvram format='qcow2'>/r/vars</nvram>"), "{xml}");
+    assert!(!xml.contains("theirs") && xml.contains("<nvram>/r/vars</nvram>"), "{xml}");
     assert_eq!(xml.matches("secure-boot").count(), 1);
     let by_hand =
         format!("<os>{machine}<loader readonly='yes' type='pflash'>/theirs</loader><nvram>/theirs</nvram></os>");

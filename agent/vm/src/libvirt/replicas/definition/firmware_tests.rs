@@ -1,0 +1,125 @@
+//! The choice of UEFI firmware, and of the file and format of its variables.
+
+use landfall_kit::content::with_qemu_img;
+use landfall_replica::image::ImageFormat::{Qcow2, Raw};
+
+use super::super::host::Firmware;
+use super::super::uefi_variables::encode;
+use super::tests::{Case, vm};
+use super::*;
+
+const SMALL: u64 = 131_072;
+const LARGE: u64 = 540_672;
+/// The length of every qcow2 file of the host, which says nothing about its flash.
+const QCOW2_FILE_BYTES: u64 = 917_504;
+/// Where libvirt keeps the variables of the VM `a` if its definition names no file.
+const DEFAULT_FILE: &str = "/var/lib/libvirt/qemu/nvram/a_VARS.fd";
+
+fn uefi_vm(firmware: &str) -> String {
+    vm("", "").replace("<os>", &format!("<os firmware='efi'>{firmware}"))
+}
+
+/// A failover with large variables, to a host with this libvirt `version` and `installed` firmware.
+fn failover(format: ImageFormat, version: (u32, u32), installed: &[(ImageFormat, u64)]) -> Case {
+    let word = format.word();
+    let mut case = Case::of(&uefi_vm(&format!("<loader format='{word}'/><nvram format='{word}'>/own.{word}</nvram>")));
+    case.machine.variables = Some(encode(&vec![1; LARGE as usize], format).unwrap());
+    case.host.version = version;
+    let firmware = |&(format, bytes): &(ImageFormat, u64)| Firmware {
+        code: format!("/code.{}", format.word()),
+        template: format!("/template.{}", format.word()),
+        variables: if format == Qcow2 { QCOW2_FILE_BYTES } else { bytes },
+        secure: false,
+    };
+    case.host.firmware = installed.iter().map(firmware).collect();
+    case
+}
+
+fn fail_back(case: &mut Case, retired: &str) {
+    case.terms.retired = Some(retired.to_owned());
+    case.terms.own_disks = vec!["vda".parse().unwrap()];
+}
+
+/// Returns the result and its `os` element. The host's qcow2 variables are all large.
+fn derive_os(case: &Case) -> (Derived, Element) {
+    let qcow2_flash = [("/code.qcow2", 3_653_632), ("/template.qcow2", LARGE), ("/own.qcow2", LARGE)];
+    let qcow2_flash = qcow2_flash.map(|(path, bytes)| (path.to_owned(), bytes)).into();
+    let extras = HostExtras { qcow2_flash, ..HostExtras::default() };
+    let size = |path: &str| Some(if path.ends_with(".qcow2") { QCOW2_FILE_BYTES } else { LARGE });
+    let derived = derive_with_extras(&case.machine, &case.terms, &case.wanted, &case.host, &size, &extras).unwrap();
+    let os = Element::domain(&derived.xml).unwrap().ensure("os").clone();
+    (derived, os)
+}
+
+#[test]
+fn variables_get_the_format_of_the_firmware_that_has_their_virtual_size() {
+    with_qemu_img("the format of UEFI variables", |_| {
+        for (format, version, installed, expected, keeps) in [
+            (Qcow2, (11, 3), vec![(Raw, LARGE)], Some("raw"), true),
+            (Qcow2, (11, 3), vec![(Raw, LARGE), (Qcow2, LARGE)], Some("qcow2"), true),
+            (Raw, (11, 3), vec![(Qcow2, LARGE), (Raw, LARGE)], Some("raw"), true),
+            (Raw, (11, 3), vec![(Raw, SMALL), (Qcow2, LARGE)], Some("qcow2"), true),
+            (Qcow2, (11, 3), vec![(Raw, SMALL)], None, false),
+            (Qcow2, (9, 0), vec![(Qcow2, LARGE), (Raw, LARGE)], None, true),
+            (Qcow2, (9, 0), vec![(Qcow2, LARGE), (Raw, SMALL)], None, false),
+        ] {
+            let (derived, os) = derive_os(&failover(format, version, &installed));
+            let found = (os.of_child("nvram", "format"), os.of_child("loader", "format"), derived.keeps_variables);
+            assert_eq!(found, (expected, expected, keeps), "{format:?} to {version:?} with {installed:?}");
+        }
+    });
+}
+
+#[test]
+fn firmware_that_is_named_by_path_is_matched_by_its_virtual_size() {
+    let mut case = failover(Raw, (11, 3), &[(Raw, SMALL)]);
+    case.machine.xml = vm("", "").replace("<os>", "<os><loader type='pflash'>/code.qcow2</loader>");
+    case.host.firmware_files = [("/code.qcow2".to_owned(), QCOW2_FILE_BYTES)].into();
+    let (derived, os) = derive_os(&case);
+    assert!(derived.keeps_variables && os.child("loader").unwrap().text == "/code.qcow2");
+    assert_eq!([os.of_child("loader", "format"), os.of_child("nvram", "format")], [Some("qcow2"); 2]);
+}
+
+#[test]
+fn unreadable_variables_are_left_out_with_a_note_and_do_not_replace_those_at_home() {
+    let mut case = failover(Raw, (11, 3), &[(Qcow2, LARGE)]);
+    case.machine.xml = uefi_vm("<nvram format='qcow2'>/own.qcow2</nvram>");
+    let (derived, _) = derive_os(&case);
+    assert!(!derived.keeps_variables && derived.obstacles.is_empty());
+    assert!(Case::codes(&derived.notes).contains(&codes::UEFI_VARIABLES_LEFT_OUT));
+
+    let retired = case.machine.xml.clone();
+    fail_back(&mut case, &retired);
+    let (derived, os) = derive_os(&case);
+    assert!(!derived.keeps_variables && os.child("nvram").unwrap().text == "/own.qcow2");
+}
+
+#[test]
+fn a_failback_keeps_the_file_and_format_even_if_the_other_site_has_changed_the_format() {
+    let mut case = failover(Raw, (11, 3), &[(Raw, LARGE)]);
+    let firmware = "<loader type='pflash' format='qcow2'>/code.qcow2</loader><nvram format='qcow2'>/own.qcow2</nvram>";
+    fail_back(&mut case, &uefi_vm(firmware));
+    let (derived, os) = derive_os(&case);
+    assert!(derived.keeps_variables && derived.own_variables == Some("/own.qcow2".into()));
+    assert_eq!(os.child("nvram").unwrap().text, "/own.qcow2");
+    assert_eq!([os.of_child("loader", "format"), os.of_child("nvram", "format")], [Some("qcow2"); 2]);
+}
+
+#[test]
+fn a_failback_uses_the_default_file_if_the_definition_names_none() {
+    let mut case = failover(Raw, (9, 0), &[(Raw, LARGE)]);
+    case.machine.xml = uefi_vm("");
+    fail_back(&mut case, &uefi_vm(""));
+    let (derived, os) = derive_os(&case);
+    assert!(derived.keeps_variables && derived.own_variables == Some(DEFAULT_FILE.into()));
+    assert_eq!(os.child("nvram").unwrap().text, DEFAULT_FILE);
+}
+
+#[test]
+fn a_changed_machine_type_mentions_bitlocker_only_if_the_vm_has_a_tpm() {
+    for (devices, mentions) in [("", false), ("<tpm model='tpm-crb'><backend type='emulator'/></tpm>", true)] {
+        let derived = Case::of(&vm("", devices).replace("machine='pc'", "machine='pc-q35-99.0'")).derive();
+        let note = derived.notes.iter().find(|note| note.code == codes::MACHINE_TYPE).unwrap();
+        assert_eq!(note.message.contains("BitLocker"), mentions, "{note:?}");
+    }
+}
