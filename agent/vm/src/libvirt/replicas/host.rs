@@ -80,7 +80,7 @@ pub struct Host {
 }
 
 /// Further facts about this host. They are separate because the released [`Host`] cannot gain fields.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct HostExtras {
     /// The virtual size of each firmware or UEFI variables file that is a qcow2 image, by path.
     pub(super) qcow2_flash: BTreeMap<String, u64>,
@@ -94,7 +94,12 @@ pub(super) struct HostExtras {
 
 impl Default for HostExtras {
     fn default() -> Self {
-        Self { default_page_kib: FALLBACK_HUGE_PAGE_KIB, inactive_networks: BTreeSet::new(), huge_page_mounts: None }
+        Self {
+            qcow2_flash: BTreeMap::new(),
+            default_page_kib: FALLBACK_HUGE_PAGE_KIB,
+            inactive_networks: BTreeSet::new(),
+            huge_page_mounts: None,
+        }
     }
 }
 
