@@ -268,6 +268,10 @@ bugs! {
     HoldDisplaced,
     /// Text from another host keeps its control characters and its length.
     TextNotCleaned,
+    /// The failback of a self-test blocks a real failover.
+    SelftestBlocksRun,
+    /// The site's hook scripts run for a self-test.
+    SelftestRunsHooks,
 }
 
 /// Always returns false: this build cannot inject bugs.

@@ -78,6 +78,8 @@ landfall_proto::declare_codes! {
     RUN_MOVED_ON = "run_moved_on", Stays, "The run's state changed in the meantime.";
     SAME_CLUSTER = "same_cluster", Stays, "The code names this site's own CA, or the replica came from this site.";
     SEEDING = "seeding", Stays, "The replica is being copied again.";
+    SELFTEST_ENDED = "selftest_ended", Stays, "The replica site has ended this self-test.";
+    SELFTEST_EXISTS = "selftest_exists", Stays, "The replica site still has the VM of another self-test from this site.";
     SITE_RUN = "site_run", Stays, "The VM is part of a site failover, failback, drill or restore.";
     STALE_LIST = "stale_list", Stays, "The member list is not newer than the one that is known.";
     STOPPED = "stopped", Stays, "The host no longer takes part in its site's decisions.";

@@ -23,6 +23,10 @@ pub use crate::state::restore::check_restore;
 pub use crate::state::restore_targets::{is_relisting, pinned_points, reported_restore, restore_pins};
 pub use crate::state::run_options::{choices_of, committed_choices, with_force};
 pub use crate::state::second_version::{divergence, diverging_failover, failed_over_at, second_version};
+pub use crate::state::selftest::{
+    active_real_runs, check_selftest_run, check_selftest_size, is_selftest_run, real_runs_with, refuse_mixed_selftest,
+    selftests,
+};
 pub use crate::state::storage_moves::{StorageMove, permit_for, storage_move};
 pub use crate::state::takeover::{
     awaits_choice, choice_remedy, is_barred_by_takeover, may_be_taken_over, refuse_takeover, takeover_at_home,

@@ -4,7 +4,7 @@
 //! reachable. Enabling replication to that site again cancels the notice.
 
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
-use landfall_proto::model::{Answer, Outcome, Primary};
+use landfall_proto::model::{Answer, Outcome, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +24,14 @@ impl State {
     /// Queues a notice for the replica site of `primary`. If that site is unpaired or the queue is full, an operator
     /// has to remove the replica.
     pub(super) fn queue_disable_notice(&mut self, entry: Entry, primary: &Primary) {
-        if self.peers.contains(&primary.to) && self.farewells.len() < limits::FAREWELLS {
-            let farewell = Farewell { name: primary.vm.name.clone(), at: entry.position };
-            self.farewells.put((primary.vm.id, primary.to.clone()), farewell);
+        self.queue_notice_for(entry, &primary.vm, &primary.to);
+    }
+
+    /// Like `queue_disable_notice`, for a VM that need not be a primary here.
+    pub(super) fn queue_notice_for(&mut self, entry: Entry, vm: &VmSpec, to: &Fqdn) {
+        if self.peers.contains(to) && self.farewells.len() < limits::FAREWELLS {
+            let farewell = Farewell { name: vm.name.clone(), at: entry.position };
+            self.farewells.put((vm.id, to.clone()), farewell);
         }
     }
 

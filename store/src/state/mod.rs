@@ -65,6 +65,7 @@ pub(crate) mod run_options;
 mod run_rights;
 mod saved_options;
 pub(crate) mod second_version;
+pub(crate) mod selftest;
 mod session;
 mod setting;
 mod site;

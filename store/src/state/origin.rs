@@ -55,9 +55,10 @@ impl State {
             .or(record.peer().filter(|_| came_by_failover))
     }
 
-    /// Returns each replicated VM that runs here away from its home, with its home site.
+    /// Returns each replicated VM that runs here away from its home, with its home site. Omits self-tests.
     pub fn guests(&self) -> impl Iterator<Item = (VmId, &Fqdn)> {
-        self.primaries.keys().chain(self.promotions.keys()).filter_map(|vm| Some((*vm, self.home_of(*vm)?)))
+        let vms = self.primaries.keys().chain(self.promotions.keys()).filter(|vm| !self.is_selftest(**vm));
+        vms.filter_map(|vm| Some((*vm, self.home_of(*vm)?)))
     }
 
     /// Returns true if the home site of `vm` was reinitialized under the same name after the VM left.

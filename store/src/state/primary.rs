@@ -158,6 +158,10 @@ impl State {
     }
 
     pub(super) fn disable_replication(&mut self, entry: Entry, vm: VmId) -> Answer {
+        if self.is_selftest(vm) && self.replicated(vm).is_some() {
+            self.disable_selftest(entry, vm);
+            return Ok(Outcome::Done);
+        }
         let has_sender = self.require_primary(vm)?.sender.is_some();
         self.refuse_inbound_run(vm)?;
         self.refuse_unknown(vm)?;

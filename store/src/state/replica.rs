@@ -9,6 +9,7 @@ use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, Vm
 use landfall_proto::{Class, Code, Refusal};
 
 use super::authorization::Permit;
+use super::selftest::check_selftest_size;
 use super::unusual_change::change_holds;
 use super::vm::{check_points, check_vm};
 use super::{Entry, State};
@@ -127,6 +128,7 @@ impl State {
         let permit = super::storage_moves::permit_for(self, request.primary, request.vm.id)?;
         check_vm(request.vm)?;
         check_points(request.recovery_points)?;
+        self.check_selftest_placement(entry, request.vm, request.primary)?;
         let id = request.vm.id;
         // These errors are shown at the primary site, so they name this site.
         let here = self.site_name();
@@ -179,6 +181,7 @@ impl State {
         let permit = self.permit(request.primary)?;
         check_vm(request.vm)?;
         check_points(request.recovery_points)?;
+        self.check_selftest_placement(entry, request.vm, request.primary)?;
         self.refuse_promoted(request.vm.id)?;
         self.refuse_returning(request.vm.id)?;
         let replica = self.require_replica(request.vm.id)?;
@@ -241,6 +244,7 @@ impl State {
             self.refuse_other_primary(vm.id, primary)?;
         }
         check_vm(vm)?;
+        check_selftest_size(self, vm.id, &vm.disks)?;
         if let Some(replica) = self.replicas.edit(&vm.id) {
             replica.vm = vm.clone();
         }
@@ -249,6 +253,11 @@ impl State {
 
     /// Removes a replica. `primary` is the requesting site, or `None` for a local request.
     pub(super) fn remove_replica(&mut self, entry: Entry, vm: VmId, primary: Option<&Fqdn>) -> Answer {
+        // Either site ends a self-test in any phase, even after a reversal has made the VM a primary here.
+        if self.is_selftest(vm) && self.vm(vm).peer().is_some_and(|peer| primary.is_none_or(|from| from == peer)) {
+            self.delete_selftest(entry, vm);
+            return Ok(Outcome::Done);
+        }
         let replica = self.require_replica(vm)?;
         if let Some(primary) = primary
             && replica.primary != *primary

@@ -16,6 +16,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal, feature};
 
 use super::imports::known_sites;
+use super::selftest::{check_selftest_run, is_selftest_run};
 use super::{Entry, SiteState, State};
 use crate::codes;
 
@@ -31,14 +32,9 @@ pub enum Start {
 }
 
 impl SiteState {
-    /// Returns the unfinished runs: any restores, and at most one other run per peer.
+    /// Returns the unfinished runs: any restores and self-tests, and at most one other run per peer.
     pub fn active(&self) -> impl Iterator<Item = (u64, &SiteRun)> {
         self.runs.iter().filter(|(_, run)| run.ended_at.is_none()).map(|(number, run)| (*number, run))
-    }
-
-    /// Returns the unfinished run with `peer`. Ignores restores, which must not block a site failover.
-    fn active_with(&self, peer: &Fqdn) -> Option<(u64, &SiteRun)> {
-        self.active().find(|(_, run)| run.peer == *peer && !run.goal.is_restore())
     }
 
     /// The runs with `peer`, newest first.
@@ -125,13 +121,20 @@ impl State {
             .field("vm"))
     }
 
+    /// Returns the unfinished run with `peer`. Ignores restores and self-tests, which must not block a site failover.
+    fn active_with(&self, peer: &Fqdn) -> Option<(u64, &SiteRun)> {
+        self.site
+            .active()
+            .find(|(_, run)| run.peer == *peer && !run.goal.is_restore() && !self.yields_to_real_runs(run))
+    }
+
     /// Fails if another run with `peer` blocks `goal`. A failover supersedes a drill or an incoming move.
     pub fn refuse_run(&self, peer: &Fqdn, goal: Goal) -> Result<(), Refusal> {
-        let mut restores = self.site.restores().filter(|(_, run, _)| goal == Goal::Move && run.peer == *peer);
+        let may_block = |run: &SiteRun| run.peer == *peer && !self.yields_to_real_runs(run);
+        let mut restores = self.site.restores().filter(|(_, run, _)| goal == Goal::Move && may_block(run));
         restores.try_for_each(|(.., row)| self.site.refuse_restoring(row.vm))?;
-        let rewinds =
-            |(_, run): &(u64, &SiteRun)| run.goal == Goal::Rewind && run.peer == *peer && goal.has_two_halves();
-        let Some((number, other)) = self.site.active().find(rewinds).or(self.site.active_with(peer)) else {
+        let rewinds = |(_, run): &(u64, &SiteRun)| run.goal == Goal::Rewind && may_block(run) && goal.has_two_halves();
+        let Some((number, other)) = self.site.active().find(rewinds).or(self.active_with(peer)) else {
             return Ok(());
         };
         let is_superseded = match other.goal {
@@ -184,15 +187,17 @@ impl State {
         if let Some(row) = run.taking_part().find(is_foreign) {
             return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
         }
+        check_selftest_run(self, run)?;
         if run.goal.is_restore() {
             run.vms.iter().try_for_each(|row| {
                 self.prepare_restore(entry, run.goal, row.vm, &choices.cloned().unwrap_or_default())
             })?;
         } else {
             self.refuse_run(&run.peer, run.goal)?;
-            let other = self.site.active_with(&run.peer).map(|(number, _)| number);
+            let other = self.active_with(&run.peer).map(|(number, _)| number);
             other.into_iter().for_each(|number| self.abort_run(entry, number, None));
         }
+        self.abort_selftest_runs(entry, run);
         let number = self.site.runs.keys().max().map_or(1, |last| last + 1);
         let mut run = SiteRun { begun_at: entry.at, ended_at: None, cancelled: false, ..run.clone().bounded() };
         run.vms.iter_mut().for_each(|row| row.progress.since = entry.at);
@@ -250,7 +255,9 @@ impl State {
             return Ok(());
         }
         self.begin_run(entry, &run, choices)?;
-        self.site.beginning.0.take(&batch.peer);
+        if !is_selftest_run(self, &run) {
+            self.site.beginning.0.take(&batch.peer);
+        }
         Ok(())
     }
 
@@ -385,7 +392,7 @@ impl State {
         }
         run.taking_part().try_for_each(|row| self.refuse_overwritten(row.vm))?;
         // A failover is cancelled one VM at a time, even after its run has ended.
-        let other = self.site.active_with(&run.peer).filter(|(other, _)| *other != number);
+        let other = self.active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
             let remedy = "cancel that operation first with `landfall site cancel`";
             return Err(run_error(

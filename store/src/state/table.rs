@@ -101,6 +101,13 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         if self.contains(key) { Arc::make_mut(&mut self.rows).remove(key) } else { None }
     }
 
+    /// Removes the rows whose keys satisfy `matches`.
+    pub(crate) fn remove_keys(&mut self, matches: impl Fn(&K) -> bool) {
+        if self.keys().any(&matches) {
+            Arc::make_mut(&mut self.rows).retain(|key, _| !matches(key));
+        }
+    }
+
     /// Returns the row for `key` mutably, cloning it first if it is shared.
     pub(crate) fn edit(&mut self, key: &K) -> Option<&mut V> {
         if !self.contains(key) {

@@ -5,9 +5,10 @@ use landfall_proto::model::SiteRun;
 
 use crate::limits;
 use crate::state::State;
+use crate::state::selftest::is_selftest_run;
 
 impl State {
-    /// Deletes the oldest finished runs until `run` fits within the limits.
+    /// Deletes the oldest finished runs, beginning with those of self-tests, until `run` fits within the limits.
     pub(super) fn prune_runs_for(&mut self, run: &SiteRun) {
         let rows = |state: &Self| state.site.runs.values().map(|old| old.vms.len()).sum::<usize>() + run.vms.len();
         let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
@@ -17,7 +18,9 @@ impl State {
             let has_many =
                 sizes().count() > limits::SITE_RUNS / 4 || (!is_full && sizes().sum::<usize>() > limits::RUN_ROWS / 4);
             let is_prunable = |old: &SiteRun| old.ended_at.is_some() && (!has_many || old.peer == run.peer);
-            let oldest = self.site.runs.iter().find(|(_, old)| is_prunable(old)).map(|(number, _)| *number);
+            let selftest = self.site.runs.iter().find(|(_, old)| old.ended_at.is_some() && is_selftest_run(self, old));
+            let oldest = selftest.or_else(|| self.site.runs.iter().find(|(_, old)| is_prunable(old)));
+            let oldest = oldest.map(|(number, _)| *number);
             oldest.into_iter().for_each(|oldest| self.site.forget_hook_results(oldest));
             let Some(pruned) = oldest.and_then(|oldest| self.site.runs.take(&oldest)) else { return };
             pruned
