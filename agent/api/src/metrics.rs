@@ -12,6 +12,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use landfall_proto::internal::is_selftest;
 use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
@@ -49,7 +50,10 @@ pub(crate) async fn handle_scrape(State(operations): State<Arc<dyn Operations>>)
         if let Ok(deliveries) = async { operations.site()?.delivery_status().await }.await {
             text.write_deliveries(&deliveries);
         }
-        text.write_vms(&operations.vm_list().await.unwrap_or_default());
+        let mut vms = operations.vm_list().await.unwrap_or_default();
+        // The VM of a self-test stops and moves on purpose, which must raise no alert.
+        vms.retain(|vm| !is_selftest(vm.uuid));
+        text.write_vms(&vms);
     }
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
 }

@@ -127,6 +127,7 @@ impl Failover {
         self.admissions.start_obstacle_worker();
         self.failed_over.start_cleanup_worker();
         self.start_watching_bars();
+        self.start_selftest_cleanup();
         self.failed_over.start_watching_points();
         self.local.start_replica_lock_worker();
         self.failed_over.start_fork_worker();

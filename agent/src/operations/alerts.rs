@@ -12,6 +12,7 @@ use landfall_api::shapes::delivery::{Channel, DeliveryReport, DeliveryStatus, He
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
+use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;
@@ -38,8 +39,8 @@ pub async fn watch_peers(agent: Agent) {
         let Ok(AgentContext { node, monitor, .. }) = &agent.context() else { continue };
         let (state, probed_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
-            state.replicas.values().any(|record| record.primary == cap)
-                || state.primaries.values().any(|record| record.to == cap)
+            state.replicas.values().any(|record| record.primary == cap && !is_selftest(record.vm.id))
+                || state.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
         };
         let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
             let rejection = match peers::probe(node, peer).await.err()? {

@@ -10,6 +10,7 @@ use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::message::reading::Note;
 use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
@@ -55,7 +56,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
     let alerts = super::alerts::findings(context);
     let cap_probes = cap_address::probe_addresses(node, &state, deadline);
-    let (estimates, hooks, low_space, run_space, site, vm_notes, probes, vms, cap, leftovers, asked) = tokio::join!(
+    let (estimates, hooks, low_space, run_space, site, vm_notes, probes, mut vms, cap, leftovers, asked) = tokio::join!(
         timeout_at(deadline, Box::pin(estimate::advice(context))),
         timeout_at(deadline, Box::pin(hook_scripts::findings(context))),
         timeout_at(deadline, Box::pin(free_space::findings(context))),
@@ -74,8 +75,9 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     facts.vm_service_findings.extend(unusual_change::findings(&state, facts.now));
-    let advice =
+    let mut advice =
         [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default()].concat();
+    advice.extend(vms.iter_mut().flat_map(|vms| take_selftests(&state, vms)));
     match leftovers {
         Ok(Ok(leftovers)) => facts.leftovers = leftovers,
         Ok(Err(_)) | Err(_) => facts.timed_out.push("storage list".to_owned()),
@@ -116,6 +118,12 @@ async fn takeover_reports(context: &AgentContext, deadline: Instant) -> (PeerObs
         timeout_at(deadline, notes::collect(&context.node, None))
     );
     (obstacles.unwrap_or_default(), notes.unwrap_or_default().into_iter().map(|(_, note)| note).collect())
+}
+
+/// Removes the VMs of self-tests from `vms`, so that they cause no findings. Returns advice about them instead.
+fn take_selftests(state: &State, vms: &mut Vec<VmStatus>) -> Vec<Finding> {
+    let selftests = vms.extract_if(.., |vm| is_selftest(vm.uuid));
+    selftests.filter_map(|vm| site::selftest::leftover_advice(state, vm.uuid, &vm.name)).collect()
 }
 
 /// Returns the name of `vm`, and its warnings and errors.
@@ -171,7 +179,8 @@ fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, fa
 
 /// Returns a finding for each replica site that is not authorized to fail VMs back to this site.
 fn failback_findings(state: &State) -> Vec<Finding> {
-    let sites: BTreeSet<&Fqdn> = state.primaries.values().map(|primary| &primary.to).collect();
+    let primaries = state.primaries.values().filter(|primary| !is_selftest(primary.vm.id));
+    let sites: BTreeSet<&Fqdn> = primaries.map(|primary| &primary.to).collect();
     let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
         let refusal = state.permit(cap).err()?;
         Some(Finding {
@@ -214,6 +223,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let facts_of = |member: MemberId| node.view.latest().get(&member).and_then(|gossip| gossip.facts.clone());
     let now = node.outside.clock.wall();
     let are_settings_new = state.settings.history.iter().any(|change| is_recent_change(change.at, now));
+    let notices = state.farewells.iter().filter(|((vm, _), _)| !is_selftest(*vm));
     Ok(Facts {
         now,
         cluster: ClusterFact {
@@ -251,7 +261,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
         rolled_back: rollback::rolled_back_nodes(node),
         versions: (node.state().level, member_versions(&node.state(), &node.view.latest())),
         quarantined: flapping::quarantined_nodes(node),
-        pending_notices: state.farewells.iter().map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
+        pending_notices: notices.map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
         unknown_storage: authorization::unknown_storage(node, state),
         certificates: own_expiry.map(|until| (node.name.to_string(), until)).into_iter().collect(),
         peers: state.peers.iter().map(|(cap, peer)| (cap.clone(), peer.confirmed_at)).collect(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::internal::{FoundFolder, ImportReport, ImportRequest, ImportStep, Standing};
+use landfall_proto::internal::{FoundFolder, ImportReport, ImportRequest, ImportStep, Standing, is_selftest};
 use landfall_proto::level::Form;
 use landfall_proto::message::broker::Place;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -103,7 +103,11 @@ pub(crate) fn awaits_confirmation(state: &State, home: &Fqdn, vm: VmId) -> bool 
 /// is that request, if it is a placement. Does nothing if there is no such folder.
 pub(crate) async fn import_for(node: &Node, home: &Fqdn, vm: VmId, place: Option<&Place>) -> Result<(), Refusal> {
     let state = node.state();
-    if state.level >= feature::STORAGE_IMPORTS && !has_trace(&state, vm) && state.permit(home).is_ok() {
+    if state.level >= feature::STORAGE_IMPORTS
+        && !is_selftest(vm)
+        && !has_trace(&state, vm)
+        && state.permit(home).is_ok()
+    {
         import_unknown(node, &state, home, vm, place).await?;
     }
     let state = node.state();

@@ -5,14 +5,14 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus, RunVmStatus};
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::known_sites;
+use landfall_store::internal::{is_selftest_run, known_sites, refuse_mixed_selftest};
 use landfall_store::state::check_start;
 use tokio::time::timeout;
 
@@ -112,16 +112,19 @@ pub async fn start_run(
     let keeps_own = request.name.as_ref().zip(state.cap()).is_some_and(|(name, here)| names_site(&state, name, here))
         && state.failovers().any(|vm| state.is_recovered(vm.id));
     let with = resolve_all(node, &with).await?;
-    let scope = FailbackScope { to, from: request.peer.clone(), with, is_remote: false, keeps_own };
-    let (goal, peer) = resolve_goal(&state, &request, &scope)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
+    refuse_mixed_selftest(&state, &[&selection.only[..], &with[..]].concat())?;
+    let selftest = selection.selftest();
+    let scope = FailbackScope { to, from: request.peer.clone(), with, is_remote: false, keeps_own, selftest };
+    let (goal, peer) = resolve_goal(&state, &request, &scope)?;
     let options = run_options(node, goal, &request, overcommit)?;
     ensure_supported(&state, &peer, &choices)?;
     let overcommit = overcommit || request.force;
     let begun_at = node.outside.clock.wall();
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
-    if let Some(active) = state.site.active().find(|(_, run)| run.goal == goal && run.peer == peer && is_open(run)) {
+    let is_alike = |run: &SiteRun| run.goal == goal && run.peer == peer && selection.considers_run(run);
+    if let Some(active) = state.site.active().find(|(_, run)| is_alike(run) && is_open(run)) {
         let requested = RunSelection { options, overcommit, only: &selection.only, except: &selection.except };
         repeated_commands::check_same_request(&state, active, &requested, begun_at)?;
         ensure_no_new_options(&state, active.0, &choices)?;
@@ -139,21 +142,8 @@ pub async fn start_run(
     {
         confirm_site(&state, site, request.name.as_deref(), request.yes)?;
     }
-    let (vms, findings, dry_run) = (Vec::new(), None, request.dry_run);
-    let run = SiteRun {
-        token,
-        goal,
-        peer: peer.clone(),
-        arrives: true,
-        by,
-        options,
-        begun_at,
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms,
-        findings,
-    };
+    let dry_run = request.dry_run;
+    let run = empty_run(token, goal, peer.clone(), by, options, begun_at);
     let plan = if is_home {
         Box::pin(failback_from_home(context, run, (&selection, &scope), choices.clone(), dry_run)).await?
     } else if goal.has_two_halves() {
@@ -166,6 +156,31 @@ pub async fn start_run(
         return Ok(RunStatus { confirm_with: own_name.or(site_to_confirm), ..plan_status(context, &state, plan) });
     }
     commit_plan(context, plan, &choices).await
+}
+
+/// Returns a run to which planning adds the rows.
+fn empty_run(
+    token: PromotionId,
+    goal: Goal,
+    peer: Fqdn,
+    by: String,
+    options: RunOptions,
+    begun_at: UnixMillis,
+) -> SiteRun {
+    SiteRun {
+        token,
+        goal,
+        peer,
+        arrives: true,
+        by,
+        options,
+        begun_at,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: Vec::new(),
+        findings: None,
+    }
 }
 
 /// Plans an unplanned failover or a drill.
@@ -311,13 +326,15 @@ fn no_run_error() -> Refusal {
         .remedy("run `landfall site status` to see the latest one")
 }
 
-/// Returns the run with the given number or, without a number, the latest run that `fits`.
+/// Returns the run with the given number or, without a number, the latest run that `fits` and is no self-test.
 pub fn find_run(
     state: &State,
     RunSelector(number): RunSelector,
     fits: impl Fn(&SiteRun) -> bool,
 ) -> Result<(u64, &SiteRun), Refusal> {
-    let runs = state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| fits(run), |number| number == **id));
+    let is_default = |run: &SiteRun| fits(run) && !is_selftest_run(state, run);
+    let runs =
+        state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| is_default(run), |number| number == **id));
     runs.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
 }
 

@@ -52,6 +52,7 @@ pub async fn start_workers(context: AgentContext) {
     node.start_loop("trails", replicas, |replicas| async move { replicas.watch_trails().await });
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.monitor_guest_space().await });
     drill_schedule::start(&context);
+    crate::vms::actions::selftest::start_expiry_worker(node);
     protection::vm_profiles::start(&context);
     protection::pauses::start(&context);
     protection::guest_networks::start(node);

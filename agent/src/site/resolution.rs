@@ -4,6 +4,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::model::Side;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -131,7 +132,7 @@ async fn select<'a>(
     if let Some((text, _)) = request.vms.iter().zip(&only).find(|(_, vm)| !is_split(&state.vm(**vm))) {
         return Err(no_split_brain_error(&format!("{text} has no version at {keep} that is in a split brain")));
     }
-    let is_selected = |vm: VmId| !except.contains(&vm) && (only.is_empty() || only.contains(&vm));
+    let is_selected = |vm: VmId| !except.contains(&vm) && ((only.is_empty() && !is_selftest(vm)) || only.contains(&vm));
     let choose = async |vm: VmRecord<'a>| {
         let comparison = Box::pin(versions::compare(context, vm.id, vm.peer()?)).await;
         Some(Choice { name: vm.spec()?.name.to_string(), vm, keep: side, comparison })

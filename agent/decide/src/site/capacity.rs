@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::model::Replica;
 use landfall_store::State;
 use serde::{Deserialize, Serialize};
@@ -51,9 +52,10 @@ impl VmAssignment {
     }
 }
 
-/// Returns the replicas of `peer` in boot order.
+/// Returns the replicas of `peer` in boot order, except that of a self-test.
 pub fn replicas_in_boot_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Replica> {
     let mut replicas: Vec<&Replica> = state.replicas.values().filter(|replica| replica.primary == *peer).collect();
+    replicas.retain(|replica| !is_selftest(replica.vm.id));
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, &replica.vm.name));
     replicas
 }

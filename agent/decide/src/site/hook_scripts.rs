@@ -6,8 +6,10 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_proto::feature;
 use landfall_proto::id::NodeName;
 use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_store::State;
+use landfall_store::internal::is_selftest_run;
 use serde_json::{Value, json};
 
 use super::run::RunAction;
@@ -18,7 +20,9 @@ use crate::failover::network::locally_assigned_addresses;
 
 /// Adds the hook scripts that are due to `actions`, and removes the actions that must wait for them.
 pub fn schedule_hooks(state: &State, number: u64, run: &SiteRun, mut actions: Vec<RunAction>) -> Vec<RunAction> {
-    if run.cancelled || actions.iter().any(|action| matches!(action, RunAction::Cancel(_))) {
+    // Scripts change real systems, such as DNS.
+    let is_selftest = is_selftest_run(state, run) && !planted::is(Bug::SelftestRunsHooks);
+    if is_selftest || run.cancelled || actions.iter().any(|action| matches!(action, RunAction::Cancel(_))) {
         return actions;
     }
     let is_due = |moment| !state.site.has_stepped(number, moment);

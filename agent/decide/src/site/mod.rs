@@ -10,6 +10,7 @@ pub mod report;
 pub mod restore_source;
 pub mod run;
 pub mod run_view;
+pub mod selftest;
 pub mod space_check;
 
 use landfall_api::shapes::Utc;
@@ -19,10 +20,11 @@ use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::model::{Goal, Replica, Side, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::awaits_choice;
+use landfall_store::internal::{active_real_runs, awaits_choice, real_runs_with};
 use landfall_store::state::VmRecord;
 
 use crate::codes;
@@ -41,22 +43,23 @@ const ABORTED_RUN_REPORT_MS: u64 = 24 * 3600 * 1000;
 /// Returns the latest drill of `peer` that has succeeded or failed, with its run number.
 pub fn last_drill<'a>(state: &'a State, peer: &Fqdn) -> Option<(u64, &'a SiteRun)> {
     let has_result = |run: &SiteRun| matches!(run_state(run), RunState::Succeeded | RunState::Failed);
-    state.site.runs_with(peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
+    real_runs_with(state, peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
 }
 
 /// Returns the latest scheduled drill time up to `until`, if the schedule and a replica of `peer` existed by then.
 fn last_scheduled_drill(state: &State, peer: &Fqdn, until: UnixMillis) -> Option<UnixMillis> {
     let time = state.resolved_settings().drill?.last(until);
     let changes = state.settings.history.iter().filter(|change| change.changes.contains_key("drill"));
-    let mut replicas = state.replicas.values().filter(|replica| replica.primary == *peer);
+    let mut replicas =
+        state.replicas.values().filter(|replica| replica.primary == *peer && !is_selftest(replica.vm.id));
     let has_replica = replicas.any(|replica| replica.created_at <= time && !state.vm(replica.vm.id).is_pinned());
     (has_replica && changes.map(|change| change.at).all(|at| at <= time)).then_some(time)
 }
 
 /// Returns true if a scheduled drill of `peer` should start now. Peers take turns, because their drills share memory.
 pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
-    let has_begun = |time| state.site.runs_with(peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
-    let is_idle = state.site.active().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
+    let has_begun = |time| real_runs_with(state, peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
+    let is_idle = active_real_runs(state).all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
     is_idle
         && last_scheduled_drill(state, peer, now)
             .is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
@@ -67,7 +70,7 @@ pub fn drill_overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Optio
     let time = last_scheduled_drill(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
     let is_recent_drill =
         |run: &SiteRun| run.goal == Goal::Drill && run.begun_at >= time && run_state(run) != RunState::Cancelled;
-    (!state.site.runs_with(peer).any(|(_, run)| is_recent_drill(run))).then_some(time)
+    (!real_runs_with(state, peer).any(|(_, run)| is_recent_drill(run))).then_some(time)
 }
 
 /// Returns the VMs that were failed over from `peer` back to this site, their home.
@@ -122,7 +125,7 @@ fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<Site
 
 /// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
 pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
-    let is_idle = state.site.active().all(|(_, run)| run.peer != peer.cap);
+    let is_idle = active_real_runs(state).all(|(_, run)| run.peer != peer.cap);
     match is_idle.then(|| imported::next_step(state, &peer.cap)) {
         Some(step) if step.is_some() || !state.peers.contains(&peer.cap) => step,
         _ => usual_step(state, peer, is_refusing),
@@ -134,19 +137,19 @@ fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteS
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
     let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
-    let related = || records().filter(|vm| vm.peer() == Some(cap));
+    let related = || records().filter(|vm| vm.peer() == Some(cap) && !is_selftest(vm.id));
     let guests = || state.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
     // These VMs run at their home site again, and only that site can start a failback.
     let has_returned = guests().any(|vm| vm.rival.is_some());
     let is_kept_here = |vm: &VmRecord<'_>| vm.rival.is_some_and(|rival| rival.keep == Some(Side::Here));
     let has_left = |vm: VmRecord<'_>| vm.is_home && vm.rival.is_some() && !is_kept_here(&vm);
     let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(has_left);
-    let is_back = vms_failed_over_home(state, cap).next().is_some();
+    let is_back = vms_failed_over_home(state, cap).any(|vm| !is_selftest(vm));
     let is_away =
         guests().next().is_some() || related().any(|vm| vm.lineage.is_some() && vm.is_home && vm.replica.is_some());
     let may_take_over = is_unreachable && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
     let undecided: Vec<VmId> = related().map(|vm| vm.id).filter(|vm| awaits_choice(state, *vm)).collect();
-    match state.site.active().find(|(_, run)| run.peer == *cap) {
+    match active_real_runs(state).find(|(_, run)| run.peer == *cap) {
         _ if may_take_over && peer.failed_over == 0 => suggest_step(
             Need::Due,
             SiteAction::Failover,

@@ -37,7 +37,7 @@ async fn notify_peers(node: &Node) {
 }
 
 /// Tells the cluster `cap` that `vm` is no longer replicated. Aborts if replication to that cluster is enabled again.
-async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
+pub(crate) async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let state = node.state();
     let (Some(farewell), Some(peer)) = (state.farewells.get(&(vm, cap.clone())), state.peers.get(cap)) else {
         return PeerNotice::Ended;

@@ -7,9 +7,11 @@
 //! | `stale_bars` | `Failover` | removes bars that are no longer needed |
 //! | `strays` | `FailedOverVms` | handles local VMs that the committed state places elsewhere |
 //! | `abandoned_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
+//! | `selftest_cleanup` | `Failover` | deletes the domain and files of a self-test that has ended |
 
 pub(super) mod abandoned_runs;
 pub(super) mod locks;
+mod selftest_cleanup;
 mod shutdown;
 pub(super) mod stale_bars;
 pub(super) mod strays;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::shapes::storage_import::{ImportOutcome, ImportedVm, StorageImport, StorageImported};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::internal::{FoundFolder, ImportRequest, ImportStep};
+use landfall_proto::internal::{FoundFolder, ImportRequest, ImportStep, is_selftest};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
@@ -33,7 +33,8 @@ pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<Storag
     require_level(node, "`storage import`", feature::STORAGE_IMPORTS)?;
     let state = node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
-    let found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;
+    let mut found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;
+    found.copies.retain(|vm, _| !is_selftest(*vm));
     let named = request.vms.iter().map(|vm| resolve(&vm.parse()?, &found)).collect::<Result<BTreeSet<_>, _>>()?;
     let (mut result, mut settings) = (StorageImported::default(), BTreeSet::new());
     for (vm, copies) in found.copies.iter().filter(|(vm, _)| named.is_empty() || named.contains(vm)) {

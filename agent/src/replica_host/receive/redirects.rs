@@ -6,6 +6,7 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::message::data::DataAnswer;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_replica::folder::ReplicaStore;
+use landfall_store::internal::check_selftest_size;
 use landfall_store::state::State;
 
 use super::{AdmittedSession, Receiver};
@@ -31,6 +32,7 @@ impl Receiver {
         let larger: Vec<DiskSpec> = disks.iter().filter(|disk| disk.bytes > largest).cloned().collect();
         let state = self.node.state();
         state.cap().map_or(Ok(()), |site| check_limits(&larger, site, state.level))?;
+        check_selftest_size(&state, store.manifest().vm, disks)?;
         larger.iter().try_for_each(|disk| zeroes::check_local(&self.node, disk))?;
         // Other hosts precompute the hashes of empty space only for disks in the cluster's record of the replica.
         let Some(replica) = state.replicas.get(&store.manifest().vm) else { return Ok(()) };

@@ -9,7 +9,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choices_of, refuse_takeover};
+use landfall_store::internal::{check_selftest_run, choices_of, refuse_takeover};
 use landfall_store::state::VmRecord;
 
 use super::failover;
@@ -123,6 +123,7 @@ pub(in crate::site) async fn plan_arrival(
         // Leave space for other blockers, which still apply if the operator gives these versions up.
         plan.blockers.extend(second_versions.take(BLOCKERS_MAX / 2));
         plan.blockers.extend(failed_over_error(&state, from, &incoming));
+        plan.blockers.extend(check_selftest_run(&state, &plan.run).err());
         plan.blockers.extend(state.refuse_run(from, remote.goal).err());
     }
     if let Some(disks) = dry_run_disks.map(BTreeMap::from_iter) {

@@ -1,6 +1,7 @@
 //! Determines the VMs of a failback, their destination, and the site at which the failback may be started.
 
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Progress, RunStep, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -29,6 +30,8 @@ pub(in crate::site) struct FailbackScope {
     pub(in crate::site) is_remote: bool,
     /// Whether the operator confirmed with this site's name, and so keeps its versions over those of a suspect site.
     pub(in crate::site) keeps_own: bool,
+    /// The self-test VM that fails back alone, if the operator named one.
+    pub(in crate::site) selftest: Option<VmId>,
 }
 
 impl FailbackScope {
@@ -37,8 +40,17 @@ impl FailbackScope {
         if self.to.is_some() {
             return pick_peer(state, self.to.as_ref(), "to", |_| true);
         }
-        let home_vms =
-            || state.homes.keys().map(|vm| state.vm(*vm)).filter(|vm| vm.lineage.is_some() || vm.is_in_failover());
+        if let Some(peer) = self.selftest.and_then(|vm| state.vm(vm).peer()) {
+            return Ok(peer.clone());
+        }
+        let home_vms = || {
+            state
+                .homes
+                .keys()
+                .filter(|vm| !is_selftest(**vm))
+                .map(|vm| state.vm(*vm))
+                .filter(|vm| vm.lineage.is_some() || vm.is_in_failover())
+        };
         let has_displaced_vms = |cap: &Fqdn| {
             let is_away =
                 home_vms().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
@@ -53,6 +65,9 @@ impl FailbackScope {
 
     /// Returns the VMs at this site that the failback would move to `peer`.
     pub(in crate::site) fn departing_vms(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
+        if let Some(vm) = self.selftest {
+            return Vec::from_iter((state.home_of(vm) == Some(peer)).then_some(vm));
+        }
         let is_included =
             |home: &Fqdn| home == peer || (self.to.is_some() && self.from.as_ref().is_none_or(|from| from == home));
         let guests = state.guests().filter(|(vm, home)| is_included(home) && !self.with.contains(vm));
@@ -133,7 +148,8 @@ pub(in crate::site) async fn plan_reprotection(
         }
         Some(row)
     };
-    let mut run = SiteRun { vms: vms_failed_over_home(&state, &run.peer).filter_map(row).collect(), ..run.clone() };
+    let vms = vms_failed_over_home(&state, &run.peer).filter(|vm| selection.considers(*vm)).filter_map(row).collect();
+    let mut run = SiteRun { vms, ..run.clone() };
     run.taking_part().next()?;
     run.vms.sort_by_key(|row| row.boot.order);
     let old_copies = OldCopies::compare(context, &run).await;

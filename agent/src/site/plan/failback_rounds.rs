@@ -90,7 +90,8 @@ pub(in crate::site) async fn add_inbound_vms(
 ) {
     let peer = plan.run.peer.clone();
     let inbound_vms = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
-    let inbound_vms: Vec<_> = inbound_vms.filter(|(primary, _)| primary.to == peer).collect();
+    let inbound_vms: Vec<_> =
+        inbound_vms.filter(|(primary, _)| primary.to == peer && selection.considers(primary.vm.id)).collect();
     if inbound_vms.is_empty() {
         return plan.run.vms.sort_by_key(|row| row.boot.order);
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
@@ -49,6 +50,21 @@ pub(in crate::site) struct Selection {
 }
 
 impl Selection {
+    /// Returns the self-test VM that the operator named, if any.
+    pub(in crate::site) fn selftest(&self) -> Option<VmId> {
+        self.only.iter().copied().find(|vm| is_selftest(*vm))
+    }
+
+    /// Returns true if `vm` gets a row in the run. A self-test VM does only if it is named, and then no other VM does.
+    pub(in crate::site) fn considers(&self, vm: VmId) -> bool {
+        self.selftest().map_or(!is_selftest(vm), |selftest| selftest == vm)
+    }
+
+    /// Returns true if `run` could have resulted from this selection, as far as self-tests are concerned.
+    pub(in crate::site) fn considers_run(&self, run: &SiteRun) -> bool {
+        run.vms.iter().all(|row| self.considers(row.vm))
+    }
+
     /// Creates the run row for `vm`, marked as left out if the selection excludes the VM.
     pub(in crate::site) fn row(&self, state: &State, vm: &VmSpec) -> RunVm {
         let mut row =
@@ -177,6 +193,7 @@ pub(in crate::site) async fn plan_failover(
         |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
     let vm_ids = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
     let mut vm_ids: Vec<VmId> = vm_ids.copied().filter(|vm| state.vm(*vm).peer() == Some(&run.peer)).collect();
+    vm_ids.retain(|vm| selection.considers(*vm));
     let sources = vm_ids.iter().map(|vm| source_replica(context, &state, *vm));
     let mut replicas: Vec<Replica> = join_bounded(sources.collect()).await.into_iter().flatten().collect();
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));

@@ -22,6 +22,7 @@ use landfall_proto::model::{
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::active_real_runs;
 
 use super::failover::{Selection, leave_out};
 use crate::codes;
@@ -233,6 +234,7 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
     let member = state.member_named(host).map(|member| member.id);
     let mut replicas: Vec<&Replica> =
         state.replicas.values().filter(|replica| ran_on_host(&state, replica.vm.id, host)).collect();
+    replicas.retain(|replica| selection.considers(replica.vm.id));
     replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
     let Some(first) = replicas.iter().find(|entry| selection.row(&state, &entry.vm).progress.step != RunStep::LeftOut)
     else {
@@ -316,7 +318,7 @@ async fn execute_plan(context: &AgentContext, state: &State, mut plan: RunPlan) 
         crate::site::commit(&context.node, SiteChange::Cancel(failback, None)).await?;
     }
     let state = &context.node.state();
-    let active = state.site.active().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
+    let active = active_real_runs(state).find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
     let active = active.filter(|_| state.refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
     let is_of_peer = |row: &RunVm| state.vm(row.vm).peer() == Some(&peer);
     for row in plan.run.vms.iter().filter(|row| row.progress.step == RunStep::Waiting) {

@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::RunChoices;
+use landfall_proto::internal::{RunChoices, is_selftest};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, HistoryStep, Primary, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::check_selftest_run;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::PACEMAKER_GROUP;
 
@@ -81,13 +82,13 @@ async fn departing_rows(
     run: &SiteRun,
     (selection, scope): (&Selection, &FailbackScope),
 ) -> Result<Vec<RunVm>, Refusal> {
-    let vms = match run.goal {
+    let vms: Vec<VmId> = match run.goal {
         Goal::Failback => scope.departing_vms(state, &run.peer),
         _ => state.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect(),
     };
     let local = if scope.with.is_empty() { BTreeMap::new() } else { collect_inventory(&context.node).await.vms };
     let mut rows = Vec::new();
-    for vm in vms {
+    for vm in vms.into_iter().filter(|vm| selection.considers(*vm)) {
         let recorded_spec = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
         let spec = recorded_spec.or(local.get(&vm).map(|(_, local)| &local.vm));
         let spec =
@@ -124,6 +125,7 @@ pub(in crate::site) async fn plan_departure(
         return Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_MOVE, message)
             .remedy("run `landfall site status` to see where the VMs are running"));
     }
+    check_selftest_run(&state, &run)?;
     state.refuse_run(&peer, run.goal)?;
     enforce_vm_limit(&state, &mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
@@ -324,7 +326,7 @@ pub(in crate::site) fn failback_request(
     choices: RunChoices,
     dry_run: bool,
 ) -> SiteRequest {
-    let home_vms = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home);
+    let home_vms = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home && selection.considers(vm.id));
     let vms = home_vms.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
     let run = compact_run(&SiteRun { vms, ..run.clone() });
     if state.level_with(&run.peer) >= feature::RECOVERY {
@@ -352,12 +354,13 @@ pub(in crate::site) async fn handle_failback(
             blockers: Vec::new(),
         });
     }
-    let scope = FailbackScope { is_remote: true, ..FailbackScope::default() };
+    let left_out = remote.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
+    let only = remote.vms.iter().map(|row| row.vm).filter(|vm| is_selftest(*vm)).collect();
+    let selection = Selection { only, except: left_out.map(|row| row.vm).collect() };
+    let scope = FailbackScope { is_remote: true, selftest: selection.selftest(), ..FailbackScope::default() };
     let affected_vms =
         vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
-    affected_vms.into_iter().try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
-    let left_out = remote.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
-    let selection = Selection { only: Vec::new(), except: left_out.map(|row| row.vm).collect() };
+    affected_vms.filter(|vm| selection.considers(*vm)).try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
     let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };
     let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
     plan_departure(context, run, (&selection, &scope), choices, dry_run).await.map(truncate_to_frame)

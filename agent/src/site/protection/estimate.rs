@@ -7,6 +7,7 @@ use std::time::Duration;
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
@@ -67,7 +68,9 @@ async fn estimate_vms(
     let default_points = request.recovery_points.map_or(rule::effective_points(&state), |points| points.get());
     let mut local_vms: Vec<(NodeName, LocalVm)> = collect_inventory(node).await.vms.into_values().collect();
     local_vms.retain(|(_, local)| {
-        is_included(local.vm.id) && local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM)
+        is_included(local.vm.id)
+            && !is_selftest(local.vm.id)
+            && local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM)
     });
     local_vms.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
     let fetch_usage = async |host: NodeName, local: LocalVm| {

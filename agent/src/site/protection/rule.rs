@@ -9,6 +9,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Frequency, Primary, Protection, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal, feature};
@@ -56,6 +57,7 @@ fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<Unprotected
     let unreplicated =
         inventory.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
     let mut vms: Vec<UnprotectedVm> = unreplicated
+        .filter(|local| !is_selftest(local.vm.id))
         .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
         .map(|local| UnprotectedVm {
             uuid: local.vm.id,
@@ -101,7 +103,7 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     // Without `--to`, the operator has not asked for another site, and may use several on purpose.
     let stays = |primary: &&Primary| {
         let is_handled = except.contains(&primary.vm.id) || stranded.iter().any(|entry| entry.uuid == primary.vm.id);
-        request.to.is_some() && primary.to != to && !is_handled
+        request.to.is_some() && primary.to != to && !is_handled && !is_selftest(primary.vm.id)
     };
     let staying: Vec<_> = state.primaries.values().filter(stays).map(|entry| staying_vm(entry, &inventory)).collect();
     let mut warnings = replacement::warnings(&staying, &to, estimate::average_limit(&state));
@@ -177,7 +179,7 @@ fn stranded_vms(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<Unprote
         is_exempt: false,
         fault: None,
     };
-    local.filter(is_stranded).filter_map(|vm| vm.spec()).map(to_entry).collect()
+    local.filter(|vm| is_stranded(vm) && !is_selftest(vm.id)).filter_map(|vm| vm.spec()).map(to_entry).collect()
 }
 
 fn guest_bytes(vm: &VmSpec) -> u64 {

@@ -8,11 +8,12 @@ use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_proto::feature;
 use landfall_proto::id::{ClusterName, Fqdn};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
 use landfall_store::State;
-use landfall_store::internal::{known_sites, site_name};
+use landfall_store::internal::{active_real_runs, known_sites, real_runs_with, site_name};
 use tokio::time::timeout;
 
 use super::free_space;
@@ -75,7 +76,7 @@ pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
 }
 
 async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
-    let (peer_obstacles, mut status, vms, low_space, notes) = tokio::join!(
+    let (peer_obstacles, mut status, mut vms, low_space, notes) = tokio::join!(
         peer_obstacles,
         status(context),
         Box::pin(list(context)),
@@ -83,6 +84,7 @@ async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Ou
         notes::collect(&context.node, None)
     );
     let state = context.node.state();
+    vms.retain(|vm| !is_selftest(vm.uuid));
     site::withhold_disputed_failbacks(&state, &vms, &mut status);
     let notes: Vec<_> = notes.into_iter().map(|(_, note)| note).collect();
     let inputs = readiness::ReadinessInputs {
@@ -135,17 +137,16 @@ fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &Cluster
         cluster: name.clone(),
         cap: cap.clone(),
         silent_since: silent_since.map(Into::into),
-        sent: state.primaries.values().filter(|primary| primary.to == *cap).count() as u32,
+        sent: state.primaries.values().filter(|primary| primary.to == *cap && !is_selftest(primary.vm.id)).count()
+            as u32,
         received,
         failed_over,
         unprotected: state.site.unprotected.get(cap).into_iter().flatten().map(ToString::to_string).collect(),
         memory,
         without_memory,
-        run: state
-            .site
-            .active()
+        run: active_real_runs(state)
             .find(|(_, run)| run.peer == *cap)
-            .or_else(|| state.site.runs_with(cap).next())
+            .or_else(|| real_runs_with(state, cap).next())
             .map(run_status),
         drill: site::last_drill(state, cap).map(run_status),
         drill_overdue_since: site::drill_overdue_since(state, cap, now).map(Into::into),

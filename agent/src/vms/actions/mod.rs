@@ -22,6 +22,7 @@ pub(crate) mod replication_control;
 pub mod rewind_points;
 pub(crate) mod rights;
 pub(crate) mod seeds;
+pub(crate) mod selftest;
 pub(crate) mod split_brain;
 pub(crate) mod storage_checks;
 pub(crate) mod storage_move;

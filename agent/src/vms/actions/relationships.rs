@@ -8,6 +8,7 @@ use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
@@ -100,6 +101,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
             if peer_names.is_empty() { "none".to_owned() } else { peer_names.join(", ") }
         )));
     }
+    crate::decide::site::selftest::check_levels(&state, id, &request.to)?;
     check_frequency(node, &request.to, request.frequency_seconds)?;
     // `Command::Enable` checks this too, but by then the other site would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
@@ -273,6 +275,9 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
+    if is_selftest(id) && state.level >= feature::SELFTESTS {
+        return super::selftest::disable(node, id).await;
+    }
     let mut vm_name = committed_names(&state).get(&id).cloned().unwrap_or_default();
     let (mut replica_left, mut ends_by_itself) = (None, false);
     if let Some(primary) = state.primaries.get(&id) {

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
 use landfall_proto::feature;
 use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::model::Primary;
 use landfall_store::State;
 use landfall_vm::instant::Note;
@@ -25,11 +26,13 @@ const PLAN_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent per-VM queries to other sites.
 const CONCURRENT_QUERIES: usize = 16;
 
+/// Returns the notes about `vm`, or else all notes except those about self-tests.
 pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
     let queries = state.members.values().filter(|member| vm.is_none() || !member.witness).map(|member| async move {
         let notes = notes::fetch_from_member(node, member.id, vm, QUERY_TIMEOUT).await;
-        notes.into_iter().map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
+        let notes = notes.into_iter().filter(|note| vm.is_some() || !is_selftest(note.vm));
+        notes.map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
     });
     join_all(queries).await.concat()
 }
@@ -73,8 +76,9 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
 
 /// Returns a finding for each VM whose replica site would reject a planned failover.
 async fn replica_site_findings(node: &Node, state: &State) -> Vec<Finding> {
-    let is_replicating =
-        |primary: &&Primary| primary.stopped.is_none() && !state.vm(primary.vm.id).is_leaving_or_branched();
+    let is_replicating = |primary: &&Primary| {
+        primary.stopped.is_none() && !is_selftest(primary.vm.id) && !state.vm(primary.vm.id).is_leaving_or_branched()
+    };
     let queries = state.primaries.values().filter(is_replicating).map(|primary| async move {
         let Ok(RemoteState::Kept(refusal)) =
             tokio::time::timeout(QUERY_TIMEOUT, query_remote_state(node, state, primary)).await

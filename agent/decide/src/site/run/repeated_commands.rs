@@ -2,11 +2,12 @@
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::is_selftest;
 use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{choices_of, imported};
+use landfall_store::internal::{active_real_runs, choices_of, imported, is_selftest_run};
 
 use crate::codes;
 use crate::site::run_view::goal_noun;
@@ -60,7 +61,8 @@ fn describe_difference(state: &State, run: &SiteRun, request: &RunSelection<'_>,
         let would_come = vm.replica.is_some() || vm.is_leaving_or_branched();
         run.goal == Goal::Failback && run.arrives && vm.is_home && vm.peer() == Some(&run.peer) && would_come
     };
-    let away = state.primaries.keys().chain(state.replicas.keys()).copied().filter(is_away);
+    let away =
+        state.primaries.keys().chain(state.replicas.keys()).copied().filter(|vm| is_away(vm) && !is_selftest(*vm));
     let mut affected_vms = run.vms.iter().map(|row| row.vm).chain(away).chain(request.only.iter().copied());
     let vms = affected_vms.find_map(|vm| {
         let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
@@ -146,18 +148,19 @@ pub fn cancel_command(state: &State, vm: VmId) -> String {
     }
 }
 
-/// Returns the run that `site cancel` cancels. Without a `number`, only the latest run is considered.
+/// Returns the run that `site cancel` cancels. Without a `number`, only the latest real run is considered.
 pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
     let is_cancellable = |run: &SiteRun| {
         let is_open =
             |row| failover_started_by(state, run, row).is_some_and(|entry| entry.state == PromotionState::Running);
         run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
     };
-    let runs = || state.site.runs.iter().map(|(number, run)| (*number, run));
+    let all = || state.site.runs.iter().map(|(number, run)| (*number, run));
+    let runs = || all().filter(|(_, run)| !is_selftest_run(state, run));
     // Skip finished drills, which may have been scheduled since and leave nothing to cancel.
     let last = || runs().filter(|(_, run)| run.goal != Goal::Drill).last();
-    let target =
-        number.map_or_else(|| state.site.active().last().or_else(last), |number| runs().find(|(at, _)| *at == number));
+    let target = number
+        .map_or_else(|| active_real_runs(state).last().or_else(last), |number| all().find(|(at, _)| *at == number));
     target.filter(|(_, run)| is_cancellable(run)).ok_or_else(|| {
         let nothing_to_cancel = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
         match (target, runs().filter(|(_, run)| is_cancellable(run)).last()) {
