@@ -200,5 +200,7 @@ fn of_failbacks() -> Vec<Found> {
         line(BatchesNotCounted, "R17", Decide, "replica_host::unusual_change::tests::a_disk_rewritten_over_a_saturated_link_warns_once_even_after_a_smaller_backlog", "raised no warning"),
         line(HoldDisplaced, "R17", Store, "state::unusual_change::tests::a_later_warning_displaces_no_hold", "a hold was displaced"),
         line(TextNotCleaned, "R14", Hostile, "text::only_the_harmless_part_of_a_peers_text_reaches_commands_and_the_hook", "control characters in"),
+        seeded("1", line(SelftestBlocksRun, "R22", Simulation, "sites::stories::selftests::real_vms_start_without_delay_if_home_is_lost_during_the_failback_of_a_selftest", "the self-test blocks the failover")),
+        seeded("1", line(SelftestRunsHooks, "R16", Simulation, "sites::stories::selftests::neither_hook_scripts_nor_the_protection_rule_act_on_a_selftest_vm", "a hook script runs for the self-test")),
     ]
 }

@@ -32,6 +32,12 @@ impl Hypervisors {
         id
     }
 
+    /// Defines a VM that the ledger does not know, and whose guest therefore writes nothing.
+    pub fn define_without_ledger(&mut self, host: usize, id: VmId, name: &str) {
+        let disks = [("vda".to_owned(), self.new_disk(host, name))].into();
+        self.define(host, Definition { id, name: name.to_owned(), disks, autostart: false });
+    }
+
     /// As `virsh define`, for a VM that is off.
     pub fn define(&mut self, host: usize, definition: Definition) {
         let domain = Domain::new(definition, VmRole::Primary, self.next_number());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,9 @@ use landfall_kit::sim::{SeededRandom, SimClock, SimNet, Weather, seeded_crypto};
 use landfall_proto::seam::Outside;
 use landfall_store::State;
 use landfall_vm::attach::Link;
-use landfall_vm::config::{LibvirtConfig, NodeConfig, StorageConfig, Testing, VmServiceConfig, VmServiceKind};
+use landfall_vm::config::{
+    LibvirtConfig, NodeConfig, NodeFile, StorageConfig, Testing, VmServiceConfig, VmServiceKind,
+};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -77,6 +80,8 @@ pub struct World {
     pub day: Option<Duration>,
     /// The length of a minute for the agents.
     pub minute: Duration,
+    /// The directory of hook scripts that all agents use, if any.
+    pub hook_scripts: Option<PathBuf>,
     seed: u64,
 }
 
@@ -115,7 +120,7 @@ impl World {
             ground.add_storage(&host.root.join("data"));
         }
         let net = SimNet::new(seed, Weather::CALM);
-        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, day: None, minute: MINUTE, seed }
+        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, day: None, minute: MINUTE, hook_scripts: None, seed }
     }
 
     pub fn sites(&self) -> std::ops::Range<usize> {
@@ -162,7 +167,9 @@ impl World {
             Outside { clock: node.clock.clone(), random: Arc::new(random), net: self.net.node(node.address), crypto };
         let seams = Seams { outside, storage: Arc::new(node.disk.clone()), hosts: Arc::new(MachineHosts) };
         let service = Arc::new(Service { hypervisors: self.hypervisors.clone(), host, agent_life });
-        let agent = Box::pin(Agent::start(config, seams, Some(service.clone()))).await.unwrap();
+        let mut file = NodeFile::from(config);
+        file.steps.clone_from(&self.hook_scripts);
+        let agent = Box::pin(Agent::start_from(file, seams, Some(service.clone()))).await.unwrap();
         let (link, mut tasks) = (Link::new(service, Arc::new(agent.clone())), JoinSet::new());
         let client = Client::in_process(operations::api_handler(&agent));
         tasks.spawn(async move { link.run().await });

@@ -17,6 +17,7 @@ mod rounds;
 mod runs;
 mod scripts;
 mod second_versions;
+mod selftests;
 mod stopping;
 mod takeovers;
 mod three_sites;
