@@ -14,6 +14,7 @@ use landfall_api::shapes::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDu
 use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_api::shapes::pause::VmPause;
+use landfall_api::shapes::peer::PeerLevel;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::rebuild::{StorageRebuild, StorageRebuilt};
@@ -35,6 +36,7 @@ use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::{Caller, WaitSeconds};
+use landfall_proto::id::Fqdn;
 use landfall_proto::internal::RunChoices;
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
 use landfall_proto::model::{SiteChange, SiteRun};
@@ -402,6 +404,15 @@ impl SiteOperations for Agent {
             left_out: listing.left_out,
             file,
             bytes,
+        })
+    }
+
+    async fn peer_level(&self, cap: Fqdn) -> Result<PeerLevel, Refusal> {
+        let level = self.context()?.node.state().peers.get(&cap).map(|peer| peer.list.level.0);
+        level.map(PeerLevel::new).ok_or_else(|| {
+            Refusal::new(Class::NotFound, codes::UNKNOWN_PEER, format!("this site is not paired with {cap}"))
+                .field("cap")
+                .remedy("run `landfall peer list` to see the paired sites")
         })
     }
 }

@@ -223,6 +223,7 @@ answers! { fake, asked;
     VmExports => Self { uuid: samples::vm(), exports: Vec::new(), silent: Vec::new() };
     VmStorageMoved => read(&json!({"uuid": samples::VM, "finished": true, "summary": "It has moved.", "warnings": []}));
     FailbackAllowed => read(&json!({"uuid": samples::VM, "summary": "It may come home unencrypted."}));
+    PeerLevel => read(&json!({"level": 9}));
     VmAcknowledged => Self::new(samples::vm(), vec![5]);
     VmUnbarred => read(&json!({"uuid": samples::VM, "summary": "It may start."}));
     TrailStatus => read(&json!({

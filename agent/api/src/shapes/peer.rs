@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use landfall_proto::id::{ClusterName, Fqdn, NodeName, Position};
+use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::hex::KeyHex;
@@ -70,6 +71,22 @@ pub struct PeerStatus {
     /// When all of the peer's hosts became unreachable from this host. Omitted while any is reachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_since: Option<Utc>,
+}
+
+/// The format version of a paired site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct PeerLevel {
+    /// The lowest level among the peer's hosts, as of its latest member list.
+    pub level: Level,
+}
+
+impl PeerLevel {
+    /// Creates the response.
+    pub fn new(level: Level) -> Self {
+        Self { level }
+    }
 }
 
 /// A host of a paired site.

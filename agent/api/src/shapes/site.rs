@@ -19,6 +19,7 @@ use super::failure::ErrorBody;
 use super::next::Need;
 use super::operations::not_supported;
 use super::pause::VmPause;
+use super::peer::PeerLevel;
 use super::point::{PointRemove, PointStatus, PointsRemoved};
 use super::readiness::SiteOverview;
 use super::rebuild::{StorageRebuild, StorageRebuilt};

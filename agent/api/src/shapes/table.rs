@@ -429,6 +429,9 @@ macro_rules! site_operations {
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal> {
             Ok(Vec::new())
         }
+        /// Returns the format version of a paired site.
+        GET "/v1/peers/{cap}/level" => "site selftest"
+        call peer_level(path cap: Fqdn) -> Result<PeerLevel, Refusal> { Err(not_supported()) }
     } };
 }
 
