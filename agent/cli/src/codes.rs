@@ -11,4 +11,7 @@ landfall_proto::declare_codes! {
     NO_OUTPUT = "no_output", Stays, "Standard output cannot be written.";
     NOBODY_TO_NOTIFY = "nobody_to_notify", Stays, "No email address or hook program is configured for alerts.";
     NOT_DELIVERED = "not_delivered", Stays, "An alert could not be delivered.";
+    SELFTEST_CHECK_FAILED = "selftest_check_failed", Stays, "A step of the self-test did not have the expected result.";
+    SELFTEST_LOCKED = "selftest_locked", Stays, "Another self-test is running on this host.";
+    SELFTEST_SITE_BUSY = "selftest_site_busy", Stays, "The self-test does not start during a failover, failback, drill or restore.";
 }

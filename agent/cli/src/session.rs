@@ -285,4 +285,4 @@ impl<'a> Session<'a> {
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The conventional exit code after SIGINT.
-const EXIT_INTERRUPTED: u8 = 130;
+pub(super) const EXIT_INTERRUPTED: u8 = 130;

@@ -1,9 +1,56 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::internal::selftest_id;
+use landfall_replica::image::durable::fault;
 
 use crate::codes;
 use crate::instant::Note;
+use crate::retired::REPLICAS_FOLDER;
+use crate::vm_path::owner::PRIVATE_FOLDER;
+
+/// The error message of the hook that blocks starts, which also identifies its rejections.
+pub const BLOCKED_MESSAGE: &str = "another site has the right to run this VM";
+/// The directory of start block files, within the replica directory.
+pub(crate) const LOCKS_DIR: &str = "locked";
+
+/// Returns true if the service at `vm_path` blocks the start of `vm`, or reserves its images. Performs blocking I/O.
+pub fn has_bar(vm_path: &Path, vm: VmId) -> Result<bool, Refusal> {
+    let folder = vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER).join(LOCKS_DIR);
+    let prefix = vm.to_string();
+    match fs::read_dir(&folder) {
+        Ok(files) => Ok(files.flatten().any(|file| file.file_name().to_string_lossy().starts_with(&prefix))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(fault("list", &folder, &error)),
+    }
+}
+
+/// Deletes what the service at `vm_path` keeps about the self-test VM `number`, such as its archived definitions. The
+/// service keeps such files of a deleted VM, but each self-test has a new UUID. Performs blocking I/O.
+pub fn remove_selftest_files(vm_path: &Path, number: u32) -> Result<(), Refusal> {
+    let prefix = selftest_id(number).to_string();
+    let mut folders = vec![vm_path.join(PRIVATE_FOLDER)];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let path = entry.path();
+            let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            if !entry.file_name().to_string_lossy().starts_with(&prefix) {
+                folders.extend(is_folder.then_some(path));
+                continue;
+            }
+            match if is_folder { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(fault("remove", &path, &error)),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Returns the targets of the disks in a libvirt `definition` that QEMU encrypts.
 pub fn encrypted_disks(definition: &str) -> Vec<String> {
@@ -34,8 +81,6 @@ pub fn merge_cpu_notes(notes: Vec<Note>) -> Vec<Note> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::id::VmId;
-
     use super::*;
 
     #[test]

@@ -26,6 +26,7 @@ mod point_table;
 mod restart;
 mod rewind;
 pub(super) mod seed;
+mod selftest;
 pub(super) mod settings;
 pub(super) mod site;
 mod site_adopt;

@@ -12,7 +12,7 @@ use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
 
 use super::site_run::{self, Confirmation, run_path};
-use super::{site_adopt, site_connect, site_estimate, site_resolve, site_text, vm};
+use super::{selftest, site_adopt, site_connect, site_estimate, site_resolve, site_text, vm};
 use crate::amount::{HOUR, WaitArgs};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -92,6 +92,9 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+    /// Try replication, restore, failover and failback between this host and another site, with a temporary VM. Other
+    /// VMs are not affected. Run as root on a libvirt host.
+    Selftest(selftest::Selftest),
     /// Forward a port on localhost to a TCP port of a VM's test copy in a drill, until you press Ctrl-C. Only your user
     /// and root can connect. Run on any host of the site. Example: landfall site connect web 80
     Connect(site_connect::Connect),
@@ -239,6 +242,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             (RunRequest { keep, ..request_for(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })
         }
         Verb::Connect(args) => return site_connect::run(args, session).await,
+        Verb::Selftest(args) => return Box::pin(selftest::run(args, session)).await,
         Verb::Protect(args) => return protect(args, session).await,
         Verb::Status { run: None } => return session.fetch_and_print::<SiteOverview>("/v1/site").await,
         Verb::Status { run: Some(run) } => return session.fetch_and_print::<RunStatus>(&run_path(run, "")).await,

@@ -34,13 +34,15 @@ pub(super) struct Overview {
 impl Overview {
     /// Fetches all responses concurrently, to stay within the ten seconds that monitoring programs allow.
     pub(super) async fn fetch(session: &Session<'_>) -> Result<Self, Refusal> {
-        let (site, cluster, peers, vms, doctor) = tokio::try_join!(
+        let (site, cluster, peers, mut vms, doctor) = tokio::try_join!(
             async { Ok(session.fetch("/v1/site").await.ok()) },
             session.fetch("/v1/cluster"),
             session.fetch("/v1/peers"),
-            session.fetch("/v1/vms"),
+            session.fetch::<Vec<VmStatus>>("/v1/vms"),
             session.fetch("/v1/doctor?wait_seconds=8")
         )?;
+        // The temporary VM of a self-test says nothing about the data at risk.
+        vms.retain(|vm| !landfall_proto::internal::is_selftest(vm.uuid));
         Ok(Self { cluster, peers, vms, doctor, site })
     }
 

@@ -39,6 +39,7 @@ const LINES: &str = "
     network clear web --adapter eth0 --ipv4 | network clear web --adapter 52:54:00:aa:bb:01
     network map add 10.1.0.0/16 10.9.0.0/16 --peer p-broker-cap.contoso.com | network map list
     network map remove 10.1.0.0/16
+    site selftest | site selftest --like web --pool vms --to Away --timeout 10m | site selftest --clean
     storage list | storage remove web | storage remove web --yes
     storage import | storage import web db --trusted --home home.example.com | storage import --dry-run
     storage rebuild | storage rebuild web db --yes | storage rebuild --dry-run
@@ -59,7 +60,7 @@ fn every_line_parses() {
         }
         count += 1;
     }
-    assert_eq!(count, 102, "a line was lost");
+    assert_eq!(count, 105, "a line was lost");
 }
 
 #[test]
