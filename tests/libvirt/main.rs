@@ -49,6 +49,7 @@ mod replicas;
 mod replicating;
 mod restoring;
 mod reverting;
+mod selftest;
 mod service;
 mod shutdown;
 mod site;
