@@ -11,8 +11,8 @@ use crate::level::Form;
 use crate::message::rounds::OldCopyBranch;
 use crate::model::{Command, DiskSpec, ImageName, PointName, PromotionId, SiteChange};
 pub use crate::replica_record::*;
-pub use crate::unusual_change::{ChangeHold, ChangeStep, UnusualChange};
 pub use crate::selftest::{SELFTEST_BYTES_MAX, SELFTEST_DAY_DIVISOR, is_selftest, selftest_id};
+pub use crate::unusual_change::{ChangeHold, ChangeStep, UnusualChange};
 
 /// When a finding alerts. Declared beside its code; a critical finding without a declaration is `Alerts`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -176,7 +176,7 @@ impl State {
         self.remove_failed_over(vm);
         self.forget_forks(vm);
         self.forget_lineage(vm);
-        self.clean_up_unreplicated(vm);
+        self.clean_up_unreplicated(entry, vm);
     }
 }
 

@@ -120,7 +120,18 @@ impl World {
             ground.add_storage(&host.root.join("data"));
         }
         let net = SimNet::new(seed, Weather::CALM);
-        Self { nodes, hypervisors, ground, pairs, cut_lines: BTreeSet::new(), net, day: None, minute: MINUTE, hook_scripts: None, seed }
+        Self {
+            nodes,
+            hypervisors,
+            ground,
+            pairs,
+            cut_lines: BTreeSet::new(),
+            net,
+            day: None,
+            minute: MINUTE,
+            hook_scripts: None,
+            seed,
+        }
     }
 
     pub fn sites(&self) -> std::ops::Range<usize> {

@@ -64,13 +64,12 @@ use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
+use crate::internal::LOCKS_DIR;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::service::{Registration, Terms, VmRole};
 #[doc(hidden)]
 pub use crate::{launching, retired::retired_definition};
 
-/// The directory of start block files, within the replica directory.
-const LOCKS_DIR: &str = "locked";
 /// How long a failed-over VM may take to shut down before it is forced off. The caller times out after 30 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::host::Host;
 use crate::aside::blocking;
 use crate::codes;
+use crate::internal::BLOCKED_MESSAGE;
 use crate::libvirt::daemon::kind::Daemon;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
@@ -25,8 +26,6 @@ use crate::site::{Bars, HALF_WRITTEN_MESSAGE};
 
 /// The path of the hook, relative to the libvirt daemon's root.
 const HOOK_PATH: &str = "etc/libvirt/hooks/qemu.d/landfall";
-/// The hook's error message, which also identifies its rejections.
-const BLOCKED_MESSAGE: &str = "another site has the right to run this VM";
 /// The hook's error message for a VM that is failed over on another host.
 const FAILED_OVER_MESSAGE: &str = "this VM is failed over, and must stay on its host until it is protected again";
 /// The UUID of the diskless domain that verifies the hook. A working hook rejects its start.
