@@ -42,8 +42,8 @@ struct Watched {
 
 /// Returns the self-test VM to which a directory called `name` belongs.
 fn owner_of(name: &str) -> Option<VmId> {
-    let name = name.strip_prefix("restore-").or(name.strip_prefix('.')).unwrap_or(name);
-    name.split('.').next()?.parse::<VmId>().ok().filter(|vm| is_selftest(*vm))
+    let name = ["restore-", "home-", "."].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
+    name.get(..uuid::fmt::Hyphenated::LENGTH)?.parse::<VmId>().ok().filter(|vm| is_selftest(*vm))
 }
 
 /// Returns the directories of self-test VMs in `parents`. Performs blocking I/O.
@@ -160,13 +160,21 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let vm = selftest_id(1);
         let real = VmId(uuid::Uuid::from_u128(1));
-        let names = |vm: VmId| [format!("{vm}"), format!("{vm}.1"), format!(".{vm}.import"), format!("restore-{vm}")];
+        let names = |vm: VmId| {
+            [
+                format!("{vm}"),
+                format!("{vm}.1"),
+                format!(".{vm}.import"),
+                format!("restore-{vm}"),
+                format!("home-{vm}-1"),
+            ]
+        };
         for name in names(vm).into_iter().chain(names(real)) {
             std::fs::create_dir(root.path().join(name)).unwrap();
         }
         let link = root.path().join(selftest_id(2).to_string());
         std::os::unix::fs::symlink(root.path().join(real.to_string()), link).unwrap();
         let owners: Vec<VmId> = list_folders(&[root.path().to_owned()]).into_iter().map(|(vm, _)| vm).collect();
-        assert_eq!(owners, [vm; 4]);
+        assert_eq!(owners, [vm; 5]);
     }
 }

@@ -5,6 +5,9 @@ use serde::Serialize;
 
 use super::record::Record;
 
+/// The name of the VM's only disk.
+pub(super) const DISK_TARGET: &str = "vda";
+
 /// The properties that `--like` can borrow from another VM.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Hardware {
@@ -44,7 +47,7 @@ impl Hardware {
         if let Some(cache) = &self.cache {
             driver.set("cache", cache);
         }
-        let target = Element::new("target").with("dev", "vda").with("bus", "virtio");
+        let target = Element::new("target").with("dev", DISK_TARGET).with("bus", "virtio");
         let devices = Element::new("devices")
             .with_child(disk.with("device", "disk").with_child(driver).with_child(target))
             .with_child(Element::new("controller").with("type", "usb").with("model", "none"))

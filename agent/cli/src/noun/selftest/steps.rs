@@ -15,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::fault;
 use landfall_vm::internal::BLOCKED_MESSAGE;
 
+use super::domain::DISK_TARGET;
 use super::guest::{DISK_BYTES, Log, wrong_data_error};
 use super::host::Host;
 use super::plan::Plan;
@@ -202,7 +203,8 @@ impl<'a> Tester<'a> {
     /// Returns how much the last cycle read. Fails unless it read only the changes.
     async fn tracked_bytes(&self) -> Result<u64, Refusal> {
         let reading = self.show().await?.reading;
-        let disk = reading.as_ref().and_then(|reading| reading.disks.first());
+        let disk =
+            reading.as_ref().and_then(|reading| reading.disks.iter().find(|disk| disk.target.as_str() == DISK_TARGET));
         if let Some(disk) = disk.filter(|disk| disk.tracked && disk.read_bytes < DISK_BYTES / 4) {
             return Ok(disk.read_bytes);
         }
