@@ -130,6 +130,12 @@ fn devices_that_stay_with_the_host_are_named() {
 }
 
 #[test]
+fn usb_redirection_stays_with_the_host_unless_it_uses_spice() {
+    assert!(with("<redirdev bus='usb' type='spicevmc'/>").bound_devices.is_empty());
+    assert_eq!(with("<redirdev bus='usb' type='tcp'/>").bound_devices, ["USB redirection"]);
+}
+
+#[test]
 fn a_name_that_landfall_cannot_hold_is_cut_or_replaced() {
     let named = |name: &str| parse(&EXAMPLE.replace("sa &amp; &lt;b&gt;", name)).vm_name().unwrap().to_string();
     assert_eq!(named("a\\b"), "a_b");

@@ -160,6 +160,37 @@ fn a_definition_as_virt_manager_writes_it_needs_no_trust() {
 }
 
 #[test]
+fn definitions_from_virt_install_on_old_and_new_libvirt_need_no_trust() {
+    let nvme = include_str!("testdata/virt-install/12.8-linux-nvme.xml");
+    // What is replicated if the disk and the adapter are attached only to the running VM.
+    let mut hot_plugged = Element::domain(nvme).unwrap();
+    hot_plugged.ensure("devices").remove(&["disk", "interface"]);
+    let live = Element::domain(include_str!("testdata/virt-install/12.8-linux-nvme-running.xml")).unwrap();
+    running::merge_live_devices(&mut hot_plugged, &live);
+    let hot_plugged = hot_plugged.to_string();
+    for xml in [
+        include_str!("testdata/virt-install/9.0-windows.xml"),
+        include_str!("testdata/virt-install/12.8-windows-secure.xml"),
+        include_str!("testdata/virt-install/12.8-linux-secure.xml"),
+        nvme,
+        hot_plugged.as_str(),
+    ] {
+        let derived = Case::of(xml).derive();
+        assert!(!Case::codes(&derived.notes).contains(&"untrusted_definition"), "{:?}\n{xml}", derived.notes);
+    }
+}
+
+#[test]
+fn a_video_device_without_its_3d_acceleration_needs_no_opengl() {
+    let video = "<video><model type='virtio' device='virtio-vga-gl'><acceleration accel3d='yes'/></model></video>";
+    let mut case = Case::of(&vm("", video));
+    case.host.video.insert("virtio".to_owned());
+    assert!(case.derive().xml.contains("<model type='virtio' device='virtio-vga'/>"), "{}", case.derive().xml);
+    case.terms.trusted = true;
+    assert!(case.derive().xml.contains("device='virtio-vga-gl'"), "{}", case.derive().xml);
+}
+
+#[test]
 fn a_site_cannot_fill_this_one_with_notes() {
     let many = "<hostdev/><a/>".repeat(20_000) + &(0..100).map(|number| format!("<b{number}/>")).collect::<String>();
     let derived = Case::of(&vm("", &many)).derive();

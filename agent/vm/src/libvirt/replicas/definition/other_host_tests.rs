@@ -45,6 +45,36 @@ fn windows_keeps_the_enlightenments_that_the_host_has() {
 }
 
 #[test]
+fn the_implicit_watchdog_is_dropped_only_where_libvirt_lacks_it() {
+    let watchdogs = |version| {
+        let mut case = Case::of(include_str!("testdata/virt-install/12.8-linux-secure.xml"));
+        case.host.version = version;
+        let domain = derived(&case).0;
+        Vec::from_iter(domain.all("devices/watchdog").iter().map(|one| one.get("model").unwrap().to_owned()))
+    };
+    assert_eq!(watchdogs((9, 0)), ["i6300esb"]);
+    assert_eq!(watchdogs((9, 1)), ["i6300esb", "itco"]);
+}
+
+#[test]
+fn on_a_libvirt_without_nvme_a_disk_gets_a_remedy_and_an_unused_controller_is_dropped() {
+    let controller = "<controller type='nvme' index='0'><serial>data</serial></controller>";
+    let disk = "<disk type='file' device='disk'><target dev='vda' bus='nvme'/></disk>";
+    let on = |version, devices: &str| {
+        let mut case = Case::of(&vm("", devices));
+        case.host.version = version;
+        case.derive()
+    };
+    let unused = on((11, 4), controller);
+    assert!(unused.obstacles.is_empty() && !unused.xml.contains("nvme"), "{unused:?}");
+    let both = format!("{controller}{disk}");
+    let refused = on((11, 4), &both).obstacles;
+    assert!(refused.len() == 1 && refused[0].remedy.as_ref().unwrap().contains("libvirt 11.5"), "{refused:?}");
+    let kept = on((11, 5), &both);
+    assert!(kept.obstacles.is_empty() && kept.xml.contains("<serial>data</serial>"), "{kept:?}");
+}
+
+#[test]
 fn huge_pages_are_counted_by_their_size() {
     let memory =
         "<memory unit='GiB'>4</memory><memoryBacking><hugepages><page size='1' unit='G'/></hugepages></memoryBacking>";
