@@ -162,7 +162,8 @@ fn describe_bound_device(node: Node<'_, '_>) -> Option<String> {
         "interface" if node.attribute("type") == Some("hostdev") => Some(describe_host_device("pci", source)),
         "filesystem" => Some(format!("shared folder {}", quoted(target.unwrap_or_default()))),
         "shmem" => Some(format!("shared memory {}", quoted(node.attribute("name").unwrap_or_default()))),
-        "redirdev" => Some("USB redirection".to_owned()),
+        // Redirection through SPICE belongs to the display, and fails over with it.
+        "redirdev" if node.attribute("type") != Some("spicevmc") => Some("USB redirection".to_owned()),
         _ => None,
     }
 }
