@@ -1,4 +1,4 @@
-//! Adapts a derived domain's disks, TPM, displays and video adapters to this host.
+//! Adapts a derived domain's disks, TPM, displays, video adapters and watchdogs to this host.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +10,12 @@ use super::portable::SOURCE_ELEMENTS;
 use super::tree::Element;
 use super::{Derivation, Layer, SEED};
 use crate::codes;
+
+/// The first libvirt version that accepts the watchdog `itco`. From then on, libvirt adds it to every q35 machine, with
+/// the action of the VM's other watchdog.
+const ITCO_SINCE: (u32, u32) = (9, 1);
+/// The first libvirt version that emulates NVMe disks and controllers.
+const NVME_SINCE: (u32, u32) = (11, 5);
 
 impl Derivation<'_> {
     pub(super) fn adapt_devices(&mut self, domain: &mut Element) {
@@ -27,6 +33,8 @@ impl Derivation<'_> {
             "tpm" => self.adapt_tpm(device),
             "graphics" => self.adapt_display(device, &mut has_vnc),
             "video" => self.adapt_video(device, std::mem::take(&mut is_first_video)),
+            "watchdog" if device.is("model", &["itco"]) => self.host.version >= ITCO_SINCE,
+            "controller" if device.is("type", &["nvme"]) => self.host.version >= NVME_SINCE,
             "channel" | "redirdev" | "smartcard" => has_spice || !device.is("type", &["spicevmc", "spiceport"]),
             "audio" if !has_spice && device.is("type", &["spice"]) => {
                 device.set("type", "none");
@@ -34,6 +42,7 @@ impl Derivation<'_> {
             }
             _ => true,
         });
+        self.check_nvme_disks(devices);
         if self.is_test()
             && !self.terms.in_drill
             && self.terms.cables.is_empty()
@@ -130,6 +139,20 @@ impl Derivation<'_> {
         has_image
     }
 
+    /// Refuses an NVMe disk that this host cannot emulate. On another bus, the guest might not find it.
+    fn check_nvme_disks(&mut self, devices: &Element) {
+        let disk = devices.all("disk").into_iter().find(|disk| disk.of_child("target", "bus") == Some("nvme"));
+        let Some(disk) = disk.filter(|_| self.host.version < NVME_SINCE) else { return };
+        let message =
+            format!("disk {} is an NVMe disk, which this host's libvirt cannot emulate", quoted(&identity(disk)));
+        let (major, minor) = NVME_SINCE;
+        let remedy = format!(
+            "install libvirt {major}.{minor} or newer on this host, or move the disk to the bus virtio or sata with \
+             `virsh edit` at the primary site"
+        );
+        self.add_obstacle(codes::TRIAL_FAILED, &message, &remedy);
+    }
+
     fn adapt_tpm(&mut self, tpm: &Element) -> bool {
         let Some(backend) = tpm.child("backend").filter(|backend| backend.is("type", &["emulator"])) else {
             return true;
@@ -168,6 +191,12 @@ impl Derivation<'_> {
 
     fn adapt_video(&mut self, video: &mut Element, is_first: bool) -> bool {
         let Some(model) = video.child_mut("model") else { return true };
+        // The allow-list removes 3D acceleration, and libvirt rejects an OpenGL device without it.
+        if model.child("acceleration").is_none()
+            && let Some(device) = model.get_mut("device")
+        {
+            device.truncate(device.trim_end_matches("-gl").len());
+        }
         let kind = model.get("type").unwrap_or_default();
         if self.host.video.contains(kind) || self.host.video.is_empty() {
             return true;
