@@ -1,5 +1,6 @@
 # Machines with systemd as their first process, each an overlay over the folder $system, with processes, mounts, control
 # groups and a network of their own. For bash, in mount and network namespaces of the caller's own, with a folder $work.
+# $system may list several folders with colons between them, the top layer first.
 # shellcheck shell=bash disable=SC2154
 
 groups=$(findmnt -nt cgroup2 -o TARGET | head -n 1)/${work##*/}
@@ -26,13 +27,19 @@ become_systemd() {
   mount -t proc proc proc
   # Read-only, or this systemd would configure the whole machine.
   mount --bind -o ro proc/sys proc/sys
-  mount -t sysfs -o ro sysfs sys
+  mount -t sysfs sysfs sys
+  # The network's settings belong to the box, and libvirt changes them for its bridges.
+  mount --bind sys/devices/virtual/net sys/devices/virtual/net
+  mount -o remount,bind,ro sys
+  mount --bind proc/sys/net proc/sys/net
+  mount -o remount,bind,rw proc/sys/net
   mount -t cgroup2 cgroup2 sys/fs/cgroup
   for folder in run dev; do mount -t tmpfs -o mode=755 tmpfs $folder; done
   cat proc/sys/kernel/random/uuid >run/boot_id
   mount --bind run/boot_id proc/sys/kernel/random/boot_id
   mkdir -p dev/{pts,shm,net} .old
   cp -a --parents /dev/{null,zero,full,random,urandom,tty} .
+  mknod -m 666 dev/net/tun c 10 200
   mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
   ln -s pts/ptmx dev/ptmx
   echo "$1" >etc/hostname
@@ -77,9 +84,10 @@ remove_boxes() {
   find "$groups" -depth -type d -delete
 }
 
-# make_guest PACKAGES: the kernel and the initrd of the demo's guest, in $work/share. $top is the repository.
+# make_guest PACKAGES [WRITER]: the kernel and the initrd of the demo's guest, in $work/share. $top is the repository.
+# WRITER replaces the program that the guest runs once it has booted.
 make_guest() {
   install -D "$top/agent/cli/src/demo/libvirt/init" "$work/share/root/init"
-  install -D "$top/agent/cli/src/demo/libvirt/writer" "$work/share/root/bin/writer"
+  install -D "${2:-$top/agent/cli/src/demo/libvirt/writer}" "$work/share/root/bin/writer"
   "$top/agent/cli/src/demo/libvirt/initrd.sh" "$1" "$work/share"
 }
