@@ -4,6 +4,7 @@
 
 mod monitoring;
 mod notices;
+mod platforms;
 #[allow(dead_code, reason = "the tests of failovers use more of it")]
 #[path = "../failover/stage.rs"]
 mod stage;
