@@ -24,17 +24,21 @@ use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
 };
-use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus};
+use landfall_api::shapes::run::{
+    RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus, RunSummary,
+};
 use landfall_api::shapes::seed::VmExports;
+use landfall_api::shapes::settings::SettingDeclaration;
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
 };
-use landfall_api::shapes::storage::{StoragePurge, StoragePurged};
+use landfall_api::shapes::storage::{StoragePurge, StoragePurged, StorageSpace};
 use landfall_api::shapes::storage_import::{StorageImport, StorageImported};
 use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_api::shapes::vm_summary::VmSummary;
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::id::Fqdn;
 use landfall_proto::internal::RunChoices;
@@ -44,20 +48,22 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
 use super::{doctor, storage};
+use crate::decide::operations::setting_declarations;
 use crate::decide::site::report::Report;
+use crate::decide::site::run::repeated_commands::can_cancel;
 use crate::decide::site::run_view::{self, run_state};
 use crate::decide::vms::verb::no_failover_error;
 use crate::failover::test_vm_id;
 use crate::node::answers::unexpected_response_error;
 use crate::site::protection::{rule, vm_profiles};
-use crate::site::report::overview;
+use crate::site::report::{free_space, overview, runs};
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::{options, rewind_points, storage_move};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, resolve};
-use crate::vms::status::history;
+use crate::vms::status::{history, summaries};
 use crate::{Agent, codes, site};
 
 /// Timeout for a request to another host.
@@ -108,6 +114,22 @@ impl SiteOperations for Agent {
 
     async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
         Ok(overview::status_with_readiness(&self.context()?).await)
+    }
+
+    async fn vm_summaries(&self) -> Result<Vec<VmSummary>, Refusal> {
+        Ok(summaries::list(&self.context()?).await)
+    }
+
+    async fn storage_space(&self) -> Result<Vec<StorageSpace>, Refusal> {
+        Ok(free_space::list(&self.context()?).await)
+    }
+
+    async fn settings_declarations(&self) -> Result<Vec<SettingDeclaration>, Refusal> {
+        Ok(setting_declarations::describe_all())
+    }
+
+    async fn run_list(&self) -> Result<Vec<RunSummary>, Refusal> {
+        Ok(runs::list(&self.context()?))
     }
 
     async fn delivery_status(&self) -> Result<DeliveryStatus, Refusal> {
@@ -178,8 +200,10 @@ impl SiteOperations for Agent {
     async fn run_detail(&self, run: RunSelector) -> Result<RunDetail, Refusal> {
         let context = self.context()?;
         let mut detail = RunDetail::from(commands::status(&context, run)?);
-        detail.downtime_seconds =
-            detail.run.id.and_then(|id| landfall_store::internal::downtime_seconds(&context.node.state(), id));
+        let state = context.node.state();
+        detail.downtime_seconds = detail.run.id.and_then(|id| landfall_store::internal::downtime_seconds(&state, id));
+        detail.cancellable =
+            detail.run.id.and_then(|id| state.site.runs.get(&id)).is_some_and(|run| can_cancel(&state, run));
         Ok(detail)
     }
 
@@ -262,9 +286,14 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
+        self.run_screenshot(vm, RunSelector(None)).await
+    }
+
+    async fn run_screenshot(&self, vm: VmSelector, wanted: RunSelector) -> Result<Screenshot, Refusal> {
         let context = self.context()?;
         let (state, id) = (context.node.state(), resolve(&context.node, &vm).await?);
-        let vm_starts = state.site.runs.iter().filter(|(_, run)| run.arrives);
+        let vm_starts =
+            state.site.runs.iter().filter(|(number, run)| run.arrives && wanted.0.is_none_or(|id| id == **number));
         let vm_starts =
             vm_starts.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
         let not_found = || {

@@ -16,6 +16,7 @@ use super::names::{confirm_site, find_site, join_caps};
 use super::run::batching::join_bounded;
 use crate::codes;
 use crate::decide::site::summarize_names;
+use crate::decide::vms::versions::version_status;
 use crate::failover::split_brain::divergence::is_active_branch;
 use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
@@ -44,6 +45,13 @@ impl Choice<'_> {
 
     fn request(&self) -> FailoverRequest {
         FailoverRequest { keep: Some(self.keep), yes: true, ..FailoverAction::Resolve.into() }
+    }
+
+    fn into_resolved(self, keep: &Fqdn) -> ResolvedVm {
+        let mut resolved = ResolvedVm::new(self.vm.id, self.name, self.comparison.lines);
+        resolved.activity =
+            self.comparison.activities.iter().map(|(site, activity)| version_status(site, activity, keep)).collect();
+        resolved
     }
 
     fn name_error(&self, why: Refusal) -> Refusal {
@@ -110,8 +118,7 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
     if !choices.iter().all(Choice::undoes_failover) {
         result.next.push("run `landfall site failback` to protect the VMs again and return them home".to_owned());
     }
-    let to_resolved = |choice: Choice<'_>| ResolvedVm::new(choice.vm.id, choice.name, choice.comparison.lines);
-    result.vms = choices.into_iter().map(to_resolved).collect();
+    result.vms = choices.into_iter().map(|choice| choice.into_resolved(keep)).collect();
     Ok(result)
 }
 

@@ -17,7 +17,7 @@ use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
 use super::response::ErrorResponse;
 use crate::codes;
 use crate::shapes::event::EventQuery;
-use crate::shapes::run::RunStart;
+use crate::shapes::run::{RunSelector, RunStart};
 use crate::shapes::{Caller, WaitSeconds};
 
 /// A request, with one method for each place that an operation's argument can come from.
@@ -119,6 +119,14 @@ impl FromQuery for Option<Revision> {
 
     fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
         Ok(parameters.take_number("from")?.map(Revision::from_number))
+    }
+}
+
+impl FromQuery for RunSelector {
+    const PARAMETERS: &[Parameter] = &[Parameter { name: "run", kind: "integer", description: "The run's number." }];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        parameters.take_number("run").map(Self)
     }
 }
 

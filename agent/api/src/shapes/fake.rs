@@ -100,6 +100,9 @@ macro_rules! for_site {
         async fn run_status(&self, _: RunSelector) -> Result<RunStatus, Refusal> {
             panic!("no route leads here")
         }
+        async fn vm_screenshot(&self, _: VmSelector) -> Result<Screenshot, Refusal> {
+            panic!("no route leads here")
+        }
         async fn run_begin(&self, _: RunRequest, _: Caller) -> Result<RunStatus, Refusal> {
             panic!("no route leads here")
         }
@@ -210,6 +213,10 @@ answers! { fake, asked;
         let run = samples::run_status();
         Self { confirm_with: (asked[0]["dry_run"] == true).then(|| run.from.clone()), ..run }
     };
+    Vec<RunSummary> => Vec::new();
+    Vec<VmSummary> => Vec::new();
+    Vec<StorageSpace> => Vec::new();
+    Vec<SettingDeclaration> => Vec::new();
     RunReport => Self { id: 7, html: "<!doctype html>\n".to_owned() };
     VmBoot => Self { uuid: samples::vm(), name: read(&asked[0]), order: 1, port: None };
     GuestStatus => Self::default();

@@ -61,6 +61,7 @@ pub mod unusual_change;
 pub mod utc;
 pub mod vm;
 pub mod vm_set;
+pub mod vm_summary;
 pub mod wait;
 pub mod words;
 

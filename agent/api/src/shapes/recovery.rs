@@ -63,10 +63,13 @@ pub struct RunDetail {
     /// The longest time from a VM's shutdown until it was ready again. Omitted if the run restarted no VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downtime_seconds: Option<u64>,
+    /// Whether the run can be cancelled by its number. Omitted if it cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancellable: bool,
 }
 
 impl From<RunStatus> for RunDetail {
     fn from(run: RunStatus) -> Self {
-        Self { run, downtime_seconds: None }
+        Self { run, downtime_seconds: None, cancellable: false }
     }
 }

@@ -61,11 +61,50 @@ pub struct ResolvedVm {
     pub name: String,
     /// What each version has done since the failover, one sentence for each.
     pub versions: Vec<String>,
+    /// The figures behind `versions`, for each site that has reported them.
+    #[serde(default)]
+    pub activity: Vec<VersionStatus>,
 }
 
 impl ResolvedVm {
     /// Creates the entry of the VM `uuid`.
     pub fn new(uuid: VmId, name: String, versions: Vec<String>) -> Self {
-        Self { uuid, name, versions }
+        Self { uuid, name, versions, activity: Vec::new() }
+    }
+}
+
+/// What the version of a VM at one site has done since the failover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct VersionStatus {
+    /// The site that has this version.
+    pub site: Fqdn,
+    /// Whether this version is kept. The other one is saved as a branch.
+    pub is_kept: bool,
+    /// Whether it is running now.
+    pub is_running: bool,
+    /// Whether it was running when the failover began, and kept running.
+    pub ran_through: bool,
+    /// How long it has run.
+    pub ran_seconds: u64,
+    /// About how much its guest has written, or null if that is unknown.
+    pub written_bytes: Option<u64>,
+    /// Whether it may also have run unobserved, so that the figures are lower bounds.
+    pub has_gaps: bool,
+}
+
+impl VersionStatus {
+    /// Creates the entry of a version that has not run.
+    pub fn new(site: Fqdn, is_kept: bool) -> Self {
+        Self {
+            site,
+            is_kept,
+            is_running: false,
+            ran_through: false,
+            ran_seconds: 0,
+            written_bytes: None,
+            has_gaps: false,
+        }
     }
 }

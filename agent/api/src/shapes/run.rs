@@ -162,6 +162,62 @@ pub struct RunStatus {
     pub fault: Option<ErrorBody>,
 }
 
+/// A row of the list of runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RunSummary {
+    /// The run's number at this site.
+    pub id: u64,
+    /// The kind of run.
+    pub goal: Goal,
+    /// The state of the run.
+    pub state: RunState,
+    /// The site that the VMs leave.
+    pub from: Fqdn,
+    /// The site at which the VMs start.
+    pub to: Fqdn,
+    /// Who started the run.
+    pub by: String,
+    /// When the run started.
+    pub begun_at: Utc,
+    /// When the run ended. Null while it is in progress or a drill's VMs are kept running.
+    pub ended_at: Option<Utc>,
+    /// A short description of the run's state and the next step.
+    pub summary: String,
+    /// The number of VMs that take part in the run.
+    pub vm_count: usize,
+    /// The names of the first three of them, in boot order.
+    pub vm_names: Vec<String>,
+    /// The longest time from a VM's shutdown until it was ready again. Null if the run restarted no VM.
+    pub downtime_seconds: Option<u64>,
+    /// Whether the run can be cancelled by its number. A finished failover can, until it is made final.
+    pub cancellable: bool,
+}
+
+impl RunSummary {
+    /// Summarizes run `id`. The result has no downtime and is not cancellable.
+    pub fn new(id: u64, run: RunStatus) -> Self {
+        let RunStatus { goal, state, from, to, by, begun_at, ended_at, summary, mut vms, .. } = run;
+        vms.retain(|vm| vm.step != RunStep::LeftOut);
+        Self {
+            id,
+            goal,
+            state,
+            from,
+            to,
+            by,
+            begun_at,
+            ended_at,
+            summary,
+            vm_count: vms.len(),
+            vm_names: vms.into_iter().take(3).map(|vm| vm.name).collect(),
+            downtime_seconds: None,
+            cancellable: false,
+        }
+    }
+}
+
 /// The outcome of a run for one VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

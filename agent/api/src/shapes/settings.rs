@@ -23,6 +23,25 @@ pub struct Settings {
     pub settings: BTreeMap<String, Value>,
 }
 
+/// The description of one setting.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct SettingDeclaration {
+    /// The setting's name.
+    pub key: String,
+    /// The default value as text, or null if the setting is unset by default.
+    pub default: Option<String>,
+    /// The unit of a number, such as `GiB`. Null for a plain count, and for a duration, whose value includes its unit.
+    pub unit: Option<String>,
+    /// A description of the accepted values.
+    pub allowed: String,
+    /// The accepted values if the setting is a choice among words, and otherwise empty.
+    pub choices: Vec<String>,
+    /// What the setting does.
+    pub description: String,
+}
+
 /// The request of `settings set`, which changes settings atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -27,14 +27,16 @@ use super::recovery::{FailbackStart, RestoreStart, RunDetail};
 use super::resolution::{SiteResolve, SiteResolved};
 use super::restart::{LostHost, Restart, RestartedVm};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
-use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
+use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus, RunSummary};
 use super::seed::VmExports;
-use super::storage::{StoragePurge, StoragePurged};
+use super::settings::SettingDeclaration;
+use super::storage::{StoragePurge, StoragePurged, StorageSpace};
 use super::storage_import::{StorageImport, StorageImported};
 use super::storage_move::{VmStorageMove, VmStorageMoved};
 use super::table::site_operations;
 use super::unusual_change::VmAcknowledged;
 use super::vm::{RecoveryPoints, VmDetail, VmSelector};
+use super::vm_summary::VmSummary;
 use super::{Caller, Utc};
 
 macro_rules! declare {
@@ -50,6 +52,8 @@ macro_rules! declare {
             async fn site_status(&self) -> Result<SiteStatus, Refusal>;
             /// Like [`Self::run_detail`], without the downtime.
             async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal>;
+            /// Like [`Self::run_screenshot`], for the latest run.
+            async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal>;
             /// Like [`Self::run_start`], without the additional options.
             async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
         }

@@ -58,6 +58,28 @@ pub struct StorageList {
     pub silent_nodes: Vec<SilentNode>,
 }
 
+/// The disk space at one storage location of a host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct StorageSpace {
+    /// The host.
+    pub node: NodeName,
+    /// The storage location.
+    pub storage: StorageName,
+    /// The free space, including the reserve.
+    pub free_bytes: u64,
+    /// The space that replication leaves free for what VMs write after a failover.
+    pub reserve_bytes: u64,
+}
+
+impl StorageSpace {
+    /// Creates the entry of one storage location.
+    pub fn new(node: NodeName, storage: StorageName, free_bytes: u64, reserve_bytes: u64) -> Self {
+        Self { node, storage, free_bytes, reserve_bytes }
+    }
+}
+
 /// The response to `storage remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

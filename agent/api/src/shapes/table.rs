@@ -5,52 +5,7 @@
 //! cancelled if the client disconnects, and `feed` returns a stream. The keyword before each argument names the method
 //! of `server::request::Extractor` that supplies it. Rows added after their trait was released have a default body.
 
-/// Re-exports the types that the rows refer to.
-pub(crate) mod names {
-    pub(crate) use landfall_proto::Refusal;
-    pub(crate) use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
-    pub(crate) use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
-
-    pub(crate) use crate::shapes::adoption::*;
-    pub(crate) use crate::shapes::authorization::*;
-    pub(crate) use crate::shapes::branch::*;
-    pub(crate) use crate::shapes::broker::*;
-    pub(crate) use crate::shapes::ca::*;
-    pub(crate) use crate::shapes::cluster::*;
-    pub(crate) use crate::shapes::connection::*;
-    pub(crate) use crate::shapes::consent::*;
-    pub(crate) use crate::shapes::delivery::*;
-    pub(crate) use crate::shapes::disabled::*;
-    pub(crate) use crate::shapes::disks::*;
-    pub(crate) use crate::shapes::doctor::*;
-    pub(crate) use crate::shapes::estimate::*;
-    pub(crate) use crate::shapes::event::*;
-    pub(crate) use crate::shapes::failover::*;
-    pub(crate) use crate::shapes::network::*;
-    pub(crate) use crate::shapes::node::*;
-    pub(crate) use crate::shapes::notice::*;
-    pub(crate) use crate::shapes::pause::*;
-    pub(crate) use crate::shapes::peer::*;
-    pub(crate) use crate::shapes::point::*;
-    pub(crate) use crate::shapes::rebuild::*;
-    pub(crate) use crate::shapes::recovery::*;
-    pub(crate) use crate::shapes::resolution::*;
-    pub(crate) use crate::shapes::restart::*;
-    pub(crate) use crate::shapes::rewind::*;
-    pub(crate) use crate::shapes::run::*;
-    pub(crate) use crate::shapes::seed::*;
-    pub(crate) use crate::shapes::settings::*;
-    pub(crate) use crate::shapes::site::*;
-    pub(crate) use crate::shapes::storage::*;
-    pub(crate) use crate::shapes::storage_import::*;
-    pub(crate) use crate::shapes::storage_move::*;
-    pub(crate) use crate::shapes::token::*;
-    #[cfg_attr(not(feature = "schema"), allow(unused_imports, reason = "only the schema names a response"))]
-    pub(crate) use crate::shapes::unusual_change::*;
-    pub(crate) use crate::shapes::vm::*;
-    pub(crate) use crate::shapes::vm_set::*;
-    pub(crate) use crate::shapes::{Caller, Stream, WaitSeconds};
-}
+pub(crate) mod names;
 
 /// Passes the rows of [`Operations`](super::Operations) to the macro `$make`.
 macro_rules! operations {
@@ -275,6 +230,15 @@ macro_rules! site_operations {
         call site_overview() -> Result<SiteOverview, Refusal> {
             Ok(SiteOverview { status: self.site_status().await?, readiness: Vec::new(), host_loss: None })
         }
+        /// Lists this site's VMs and replicas with their size and protection, sorted by name.
+        GET "/v1/site/vms"
+        call vm_summaries() -> Result<Vec<VmSummary>, Refusal> { Err(not_supported()) }
+        /// Lists the free space and the failover reserve of each storage location. Omits hosts that do not answer.
+        GET "/v1/site/storage"
+        call storage_space() -> Result<Vec<StorageSpace>, Refusal> { Err(not_supported()) }
+        /// Describes every setting: its default, its unit and the values that it accepts.
+        GET "/v1/settings/declarations"
+        call settings_declarations() -> Result<Vec<SettingDeclaration>, Refusal> { Err(not_supported()) }
         /// Returns the channels on which this host fails to deliver notifications.
         GET "/v1/site/deliveries"
         call delivery_status() -> Result<DeliveryStatus, Refusal> { Err(not_supported()) }
@@ -318,6 +282,9 @@ macro_rules! site_operations {
         /// Shuts failed-over VMs down, and starts them on another host without loss.
         POST "/v1/site/restarts" => "vm move --restart"
         call vms_restart(body request: Restart) -> Result<Vec<RestartedVm>, Refusal> { Err(not_supported()) }
+        /// Lists the runs that the site retains, at most 200, newest first. Omits the runs of self-tests.
+        GET "/v1/site/runs"
+        call run_list() -> Result<Vec<RunSummary>, Refusal> { Err(not_supported()) }
         /// Returns the status of a run.
         GET "/v1/site/runs/{run}" => "site status ID"
         call run_detail(path run: RunSelector) -> Result<RunDetail, Refusal> { Ok(self.run_status(run).await?.into()) }
@@ -356,9 +323,11 @@ macro_rules! site_operations {
         POST "/v1/vms/{vm}/connections" => "site connect"
         call vm_connection(path vm: VmSelector, body request: ConnectionRequest)
             -> Result<ConnectionStatus, Refusal> { Err(not_supported()) }
-        /// Returns the latest screenshot of a VM from a run.
+        /// Returns the screenshot of a VM from a run, by default from the latest run that started the VM here.
         GET "/v1/vms/{vm}/screenshot"
-        call vm_screenshot(path vm: VmSelector) -> Result<Screenshot, Refusal>;
+        call run_screenshot(path vm: VmSelector, query run: RunSelector) -> Result<Screenshot, Refusal> {
+            if run.0.is_some() { Err(not_supported()) } else { self.vm_screenshot(vm).await }
+        }
         /// Returns a VM's replication statistics for the last day, oldest first.
         GET "/v1/vms/{vm}/history"
         call vm_history(path vm: VmSelector) -> Result<Vec<HistorySample>, Refusal>;

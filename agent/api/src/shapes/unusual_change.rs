@@ -3,6 +3,32 @@
 use landfall_proto::id::VmId;
 use serde::{Deserialize, Serialize};
 
+use super::Utc;
+
+/// A warning that is neither acknowledged nor expired.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct UnusualChangeStatus {
+    /// The start of the period in which the data changed.
+    pub since: Utc,
+    /// The data that had changed when the warning was raised.
+    pub bytes: u64,
+    /// The most that had changed in an earlier period.
+    pub previous_maximum_bytes: u64,
+    /// The recovery point from before the change, or null if none is held.
+    pub point: Option<u64>,
+    /// When the warning expires.
+    pub until: Utc,
+}
+
+impl UnusualChangeStatus {
+    /// Creates a warning without a held point.
+    pub fn new(since: Utc, bytes: u64, previous_maximum_bytes: u64, until: Utc) -> Self {
+        Self { since, bytes, previous_maximum_bytes, point: None, until }
+    }
+}
+
 /// The response to `vm acknowledge`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

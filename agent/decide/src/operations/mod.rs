@@ -8,6 +8,7 @@ pub mod leftover_findings;
 pub mod notice;
 pub mod notice_text;
 pub mod rotation_findings;
+pub mod setting_declarations;
 pub mod stale_tests;
 pub mod storage_name;
 pub mod typed_settings;

@@ -5,6 +5,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::unusual_change::UnusualChangeStatus;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{ChangeHold, ChangeStep, UnusualChange};
@@ -177,6 +178,16 @@ impl ChangeRule {
 
 fn describe_hold(hold: &ChangeHold) -> String {
     format!("point {}, from {}, is held until {}", hold.point.sequence, Utc(hold.arrived_at), Utc(hold.until))
+}
+
+/// Returns the figures of the warning that [`finding`] describes.
+pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<UnusualChangeStatus> {
+    let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
+    let mut status =
+        UnusualChangeStatus::new(Utc(change.since), change.bytes, change.previous_maximum, Utc(change.until));
+    let mut held = change_holds(state, vm, now).into_iter().map(|hold| hold.point);
+    status.point = held.find(|held| change.point.is_some_and(|(point, _)| point == *held)).map(|point| point.sequence);
+    Some(status)
 }
 
 /// Returns the warning about `vm`, unless it was acknowledged or has expired.

@@ -6,6 +6,7 @@ pub mod health;
 pub mod health_rules;
 pub mod namesake;
 pub mod next_step;
+pub mod protection;
 pub mod reason;
 pub mod reversal_status;
 pub mod run_log;

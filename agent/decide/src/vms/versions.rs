@@ -1,5 +1,6 @@
 //! Judges and describes the two versions of a VM after an unplanned failover (invariant R23).
 
+use landfall_api::shapes::resolution::VersionStatus;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{FailoverTime, SecondVersion, VersionActivity};
 use landfall_proto::model::Side;
@@ -59,6 +60,17 @@ pub fn describe_second(second: SecondVersion, site: &Fqdn) -> String {
         SecondVersion::RanThrough => format!("kept running at {site} through the failover"),
         SecondVersion::RanLong => format!("ran at {site} for more than a day after the failover"),
     }
+}
+
+/// Returns the figures of the version at `site`, for a choice that keeps the version at `keep`.
+pub fn version_status(site: &Fqdn, activity: &VersionActivity, keep: &Fqdn) -> VersionStatus {
+    let mut status = VersionStatus::new(site.clone(), site == keep);
+    status.is_running = activity.is_running;
+    status.ran_through = activity.ran_through;
+    status.ran_seconds = activity.ran_millis.div_ceil(1000);
+    status.written_bytes = activity.written_bytes;
+    status.has_gaps = activity.has_gaps;
+    status
 }
 
 /// Describes what the version at `site` has done since the failover.

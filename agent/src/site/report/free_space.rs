@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::storage::StorageSpace;
 use landfall_proto::feature;
 use landfall_proto::id::MemberId;
 use landfall_proto::level::Form;
-use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, StorageRoom};
 use tokio::time::timeout;
 
 use crate::decide::replica_host::reserve;
 use crate::node::member_view;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
+use crate::vms::status::census::member_name;
 
 /// Timeout for a host's reply. Unreachable hosts and hung disks are reported by other checks.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,19 +23,31 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns a finding for each storage location whose free space is below its reserve.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let should_query = |member: MemberId| {
-        (member == context.node.me || state.level >= feature::HISTORY)
-            && state.replicas.values().any(|replica| replica.is_kept_at(member))
+    let locations = measure(context, |member| state.replicas.values().any(|replica| replica.is_kept_at(member))).await;
+    locations.iter().filter_map(|(member, location)| reserve::low_space_finding(&state, *member, location)).collect()
+}
+
+/// Returns the free space and the reserve at the storage locations of all hosts that answer.
+pub async fn list(context: &AgentContext) -> Vec<StorageSpace> {
+    let state = context.node.state();
+    let locations = measure(context, |member| state.members.get(&member).is_some_and(|member| !member.witness)).await;
+    let describe = |(member, location): (MemberId, StorageRoom)| {
+        StorageSpace::new(member_name(&state, member), location.storage, location.free, location.reserve)
     };
+    locations.into_iter().map(describe).collect()
+}
+
+/// Asks each live host for which `is_wanted` holds about its storage locations.
+async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -> Vec<(MemberId, StorageRoom)> {
+    let level = context.node.state().level;
+    let should_query = |member: MemberId| (member == context.node.me || level >= feature::HISTORY) && is_wanted(member);
     let query_host = async |member: MemberId| match timeout(
         REQUEST_TIMEOUT,
         ask_node(context, member, MemberRequest::Room(Form), REQUEST_TIMEOUT),
     )
     .await
     {
-        Ok(Ok(MemberAnswer::Room(_, locations))) => {
-            locations.iter().filter_map(|location| reserve::low_space_finding(&state, member, location)).collect()
-        }
+        Ok(Ok(MemberAnswer::Room(_, locations))) => locations.into_iter().map(|location| (member, location)).collect(),
         _ => Vec::new(),
     };
     let live =

@@ -3,3 +3,4 @@
 pub mod charts;
 pub mod free_space;
 pub mod overview;
+pub mod runs;

@@ -6,6 +6,7 @@ pub(crate) mod file_locations;
 pub(crate) mod history;
 pub(crate) mod notes;
 pub(crate) mod reports;
+pub(crate) mod summaries;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::next::Phase;
@@ -18,7 +19,9 @@ use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 use landfall_vm::naming;
 
-use self::census::{collect_inventory, copy_stats, fetch_vm_stats, member_name, newest_reachable, resolve};
+use self::census::{
+    VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, newest_reachable, resolve,
+};
 use crate::codes;
 use crate::decide::operations::unreachable_peer;
 use crate::decide::replica_host::points::{newest_recoverable, recoverable_rpo, with_verification_warning};
@@ -31,6 +34,11 @@ use crate::vms::context::AgentContext;
 
 /// Returns the status of every VM of this cluster, sorted by name.
 pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
+    list_with_inventory(context).await.0
+}
+
+/// Like [`list`], and also returns the hosts' reports on their VMs.
+async fn list_with_inventory(context: &AgentContext) -> (Vec<VmStatus>, VmInventory) {
     let node = &context.node;
     let state = node.state();
     let primaries = join_all(state.primaries.values().map(|primary| primary_status(context, &state, primary, false)));
@@ -38,9 +46,9 @@ pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
     let (primaries, replicas, inventory) = tokio::join!(primaries, replicas, collect_inventory(node));
     let unreplicated = inventory
         .vms
-        .into_iter()
-        .filter(|(id, _)| !state.primaries.contains(id) && !state.replicas.contains(id))
-        .map(|(_, (host, vm))| unreplicated_status(&state, &host, &vm));
+        .values()
+        .filter(|(_, vm)| !state.primaries.contains(&vm.vm.id) && !state.replicas.contains(&vm.vm.id))
+        .map(|(host, vm)| unreplicated_status(&state, host, vm));
     let mut statuses: Vec<VmStatus> = primaries
         .into_iter()
         .map(|(status, _)| status)
@@ -48,7 +56,7 @@ pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
         .chain(unreplicated)
         .collect();
     statuses.sort_by(|a, b| (&a.name, a.uuid).cmp(&(&b.name, b.uuid)));
-    statuses
+    (statuses, inventory)
 }
 
 fn unreplicated_status(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {

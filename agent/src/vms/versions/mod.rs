@@ -44,6 +44,8 @@ const CHECK_CONCURRENCY: usize = 8;
 pub(crate) struct Comparison {
     /// One sentence for each version.
     pub(crate) lines: Vec<String>,
+    /// The figures of each site that has reported on its version.
+    pub(crate) activities: Vec<(Fqdn, VersionActivity)>,
     /// Set if the version that was left behind may be in production.
     pub(crate) second: Option<SecondVersion>,
     /// Whether the site with that version has reported on it.
@@ -232,12 +234,14 @@ pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> C
     let (here, there) = tokio::join!(Box::pin(here), Box::pin(query_other_version(node, &state, vm, other)));
     if let Some(((activity, second), site)) = here.zip(state.cap()) {
         comparison.lines.push(describe_activity(site, &activity));
+        comparison.activities.push((site.clone(), activity));
         comparison.second = second;
         comparison.is_reported = has_left;
     }
     match there {
         Ok(SiteAnswer::Activity(_, activity, second)) => {
             comparison.lines.push(describe_activity(other, &activity));
+            comparison.activities.push((other.clone(), activity));
             comparison.second = if has_left { comparison.second } else { second };
             comparison.is_reported |= !has_left;
             if let Some(promotion) = record.promotion.filter(|_| record.peer() == Some(other)) {

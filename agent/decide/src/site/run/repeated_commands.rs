@@ -148,13 +148,22 @@ pub fn cancel_command(state: &State, vm: VmId) -> String {
     }
 }
 
+/// Returns true if `run` is in progress, or has started a failover that is not final.
+fn has_open_work(state: &State, run: &SiteRun) -> bool {
+    let is_open =
+        |row| failover_started_by(state, run, row).is_some_and(|entry| entry.state == PromotionState::Running);
+    run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
+}
+
+/// Returns true if this site would accept `site cancel` for `run`, and is not already cancelling it.
+pub fn can_cancel(state: &State, run: &SiteRun) -> bool {
+    let is_cancelling = run.cancelled && run.ended_at.is_none();
+    !is_cancelling && has_open_work(state, run) && state.refuse_released(run).is_ok()
+}
+
 /// Returns the run that `site cancel` cancels. Without a `number`, only the latest real run is considered.
 pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
-    let is_cancellable = |run: &SiteRun| {
-        let is_open =
-            |row| failover_started_by(state, run, row).is_some_and(|entry| entry.state == PromotionState::Running);
-        run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
-    };
+    let is_cancellable = |run: &SiteRun| has_open_work(state, run);
     let all = || state.site.runs.iter().map(|(number, run)| (*number, run));
     let runs = || all().filter(|(_, run)| !is_selftest_run(state, run));
     // Skip finished drills, which may have been scheduled since and leave nothing to cancel.

@@ -1,0 +1,46 @@
+//! Describes the settings for forms, so that a client does not repeat their defaults and limits.
+
+use landfall_api::shapes::settings::SettingDeclaration;
+use landfall_store::settings::{DECLARATIONS, Declaration, Kind};
+
+/// The settings whose numbers have a unit.
+const UNITS: [(&str, &str); 5] = [
+    ("application_points", "hours"),
+    ("bandwidth_limit", "Mbit/s"),
+    ("failover_reserve", "GiB"),
+    ("keep_days", "days"),
+    ("scrub_rate", "MiB/s"),
+];
+
+/// Describes all settings, in display order.
+pub fn describe_all() -> Vec<SettingDeclaration> {
+    DECLARATIONS.iter().map(describe).collect()
+}
+
+fn describe(declaration: &Declaration) -> SettingDeclaration {
+    let mut described = SettingDeclaration::default();
+    described.key = declaration.key.to_owned();
+    described.default = declaration.default.map(str::to_owned);
+    described.unit = UNITS.into_iter().find(|(key, _)| *key == declaration.key).map(|(_, unit)| unit.to_owned());
+    described.allowed = declaration.kind.allowed();
+    described.description = declaration.prose.to_owned();
+    if let Kind::Choice { allowed, .. } = declaration.kind {
+        described.choices = allowed.iter().map(|word| (*word).to_owned()).collect();
+    }
+    described
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_unit_belongs_to_a_setting_whose_description_names_it() {
+        let all = describe_all();
+        for (key, unit) in UNITS {
+            let setting = all.iter().find(|setting| setting.key == key).unwrap();
+            assert_eq!(setting.unit.as_deref(), Some(unit));
+            assert!(setting.description.contains(unit), "{key}");
+        }
+    }
+}

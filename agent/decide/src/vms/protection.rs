@@ -1,0 +1,63 @@
+//! Decides how a VM's data is protected in each phase, so that user interfaces can count protected VMs.
+
+use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::vm::{ReplicationState, VmStatus};
+use landfall_api::shapes::vm_summary::VmProtection;
+use landfall_proto::internal::is_selftest;
+use landfall_store::State;
+use landfall_store::internal::awaits_choice;
+
+use crate::codes;
+
+/// Health codes which mean that no new recovery points arrive, whatever the replication state says.
+const NO_NEW_POINTS: [&str; 7] = [
+    codes::POINT_LATE,
+    codes::POINTS_STOPPED,
+    codes::PRIMARY_SILENT,
+    codes::PRIMARY_STUCK,
+    codes::HOLDER_SILENT,
+    codes::NO_SENDER,
+    codes::VM_GONE,
+];
+
+/// Returns the protection of the VM whose status is `vm`.
+pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
+    match vm.phase {
+        _ if is_selftest(vm.uuid) => VmProtection::NotApplicable,
+        Some(Phase::Test) => VmProtection::NotApplicable,
+        Some(Phase::Unprotected) => VmProtection::Unprotected,
+        // A sender that is down or has just started does not know which points the replica has.
+        Some(Phase::Sending) => replicated(vm, VmProtection::Unknown),
+        Some(Phase::Receiving) => replicated(vm, VmProtection::Unprotected),
+        Some(Phase::FailedOver | Phase::Reversing) => {
+            let has_second_copy = state.makes_own_points(vm.uuid) && vm.in_sync.len() > 1;
+            match has_second_copy && vm.recoverable_rpo_seconds.is_some() && !lacks_new_points(vm) {
+                true => VmProtection::Local,
+                false => VmProtection::Unprotected,
+            }
+        }
+        // This site's version may be in production, and nothing replicates it.
+        Some(Phase::Branched) if awaits_choice(state, vm.uuid) => VmProtection::Unprotected,
+        Some(Phase::Branched | Phase::Left) => VmProtection::Elsewhere,
+        Some(Phase::Leaving | Phase::Cancelling) => VmProtection::Moving,
+        Some(Phase::Returning) => VmProtection::Pending,
+        Some(Phase::RightUnknown | Phase::Other) | None => VmProtection::Unknown,
+    }
+}
+
+fn lacks_new_points(vm: &VmStatus) -> bool {
+    vm.health_details.iter().any(|detail| NO_NEW_POINTS.contains(&detail.code.as_str()))
+}
+
+/// Returns the protection of a VM that is in no failover. `without_point` applies if a point is expected but not known.
+fn replicated(vm: &VmStatus, without_point: VmProtection) -> VmProtection {
+    use ReplicationState::{
+        InitialReplication, Moving, ReadyForInitialReplication, Replicating, Resynchronizing, Seeding,
+    };
+    match (vm.recoverable_rpo_seconds, vm.state) {
+        (None, ReadyForInitialReplication | InitialReplication | Seeding | Resynchronizing) => VmProtection::Pending,
+        (None, _) => without_point,
+        (Some(_), Replicating | Moving | Resynchronizing) if !lacks_new_points(vm) => VmProtection::Protected,
+        (Some(_), _) => VmProtection::Stale,
+    }
+}

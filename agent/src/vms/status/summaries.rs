@@ -1,0 +1,31 @@
+//! Extends each row of `vm list` with what a table of VMs shows. Sends no more requests than that list does.
+
+use landfall_api::shapes::vm::{VmRole, VmState, VmStatus};
+use landfall_api::shapes::vm_summary::VmSummary;
+
+use super::list_with_inventory;
+use crate::decide::replica_host::unusual_change::warning_status;
+use crate::decide::vms::protection::protection;
+use crate::vms::context::AgentContext;
+
+/// Returns the summary of every VM of this site, sorted by name.
+pub(crate) async fn list(context: &AgentContext) -> Vec<VmSummary> {
+    let (statuses, inventory) = Box::pin(list_with_inventory(context)).await;
+    let state = context.node.state();
+    let now = context.node.outside.clock.wall();
+    let summarize = |status: VmStatus| {
+        let id = status.uuid;
+        let local = inventory.vms.get(&id).map(|(_, local)| local);
+        let spec = state.vm(id).spec().or(local.map(|local| &local.vm));
+        let host =
+            if status.role == VmRole::Replica { status.replica_host.clone() } else { status.primary_host.clone() };
+        let protection = protection(&state, &status);
+        let mut summary = VmSummary::new(status, protection);
+        summary.bytes = spec.iter().flat_map(|spec| &spec.disks).map(|disk| disk.bytes).fold(0, u64::saturating_add);
+        summary.host = host;
+        summary.vm_state = local.map(|local| if local.running { VmState::Running } else { VmState::Stopped });
+        summary.unusual_change = warning_status(&state, id, now);
+        summary
+    };
+    statuses.into_iter().map(summarize).collect()
+}
