@@ -32,6 +32,7 @@ mod seed;
 mod silent;
 mod site;
 mod site_kept;
+mod site_views;
 mod stage;
 mod steps;
 mod test;

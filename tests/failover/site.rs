@@ -57,7 +57,7 @@ fn all(list: &Value, count: usize, is_so: impl Fn(&Value) -> bool) -> bool {
 }
 
 /// The three VMs, running at home and protected in their order. `wrapper` starts the guest of the first one.
-fn protected(r: &Cluster, p: &Cluster, wrapper: &[&str]) -> [PathBuf; 3] {
+pub fn protected(r: &Cluster, p: &Cluster, wrapper: &[&str]) -> [PathBuf; 3] {
     let folders = VMS.map(|vm| make(p.first(), vm, if vm == VMS[0] { wrapper } else { &[] }));
     eventually(LONG, "the guests", || VMS.iter().all(|(_, pause)| running(p, pause) == 1));
     until(p.first(), &["site", "status"], "three VMs", |site| all(&site["unprotected"], 3, |vm| vm["fault"].is_null()));

@@ -6,6 +6,7 @@ use landfall_kit::process::{Cluster, pair};
 use serde_json::{Value, json};
 
 use crate::site::{spec, until};
+use crate::site_views::get;
 use crate::stage::{LANDFALL, P_CAP, R_CAP, WORK, authorize, enable, points, runs, workload};
 
 const MIB: usize = 1 << 20;
@@ -40,7 +41,13 @@ fn the_point_before_an_overwrite_outlasts_retention_an_acknowledgement_and_a_dis
     let shown = until(r1, &show, "the warning", |shown| notes(shown).contains("its previous maximum was"));
     assert!(r1.call(["doctor", "-o", "json"]).stdout.contains("\"unusual_change\""));
     assert!(p1.try_cli(["vm", "acknowledge", WORK]).is_err(), "the primary site can silence nothing");
+    let warning = |node| get(node, "/v1/site/vms").unwrap()[0]["unusual_change"].clone();
+    let figures = warning(r1);
+    assert!(warning(p1).is_null(), "the primary site is not told");
     let held = r1.cli(["vm", "acknowledge", WORK])["held_points"][0].as_u64().unwrap();
+    assert_eq!(figures["point"], held, "{figures}");
+    assert!(figures["bytes"].as_u64() > figures["previous_maximum_bytes"].as_u64(), "{figures}");
+    assert!(warning(r1).is_null());
     assert!(notes(&shown).contains(&format!("--point {held}`")), "{shown}");
     assert!(!r1.call(["doctor", "-o", "json"]).stdout.contains("\"unusual_change\""));
 
