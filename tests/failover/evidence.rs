@@ -82,6 +82,9 @@ fn a_cancel_takes_back_only_what_its_run_began_and_keeps_the_writes_for_a_week()
         plan["warnings"][0].as_str().unwrap().starts_with("These VMs will be stopped at this site: web."),
         "{plan}"
     );
+    let text = away.call(["site", "cancel", "--dry-run", "-o", "table"]).stdout;
+    assert!(text.contains("After the cancellation, start the VMs at"), "{text}");
+    assert!(!["came up here", "Recovery time", "lost"].iter().any(|words| text.contains(words)), "{text}");
     let cancelled = away.cli(["site", "cancel", "--yes", "--wait"]);
     let kept = run_images(away, "branch");
     assert!(kept.len() == 1 && kept[0].join("vda.raw").exists(), "{kept:?}");

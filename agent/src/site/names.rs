@@ -83,3 +83,14 @@ pub(super) fn unknown_site_error(state: &State, site: &str) -> Refusal {
         false => format!("specify the site to fail over from: {}", join_caps(others.into_iter().chain(state.cap()))),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_site_at_a_site_without_peers_says_that_none_is_paired() {
+        let remedy = unknown_site_error(&State::default(), "Home").remedy.unwrap();
+        assert!(remedy.starts_with("no site is paired"), "{remedy}");
+    }
+}

@@ -1,6 +1,8 @@
 //! The short forms of a terminal, and peers by their names.
 
+use landfall_api::shapes::loss::LossIfDied;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
+use landfall_api::shapes::run::{Goal, RunStatus};
 use landfall_api::shapes::vm::ReplicationState;
 use landfall_api::shapes::{Utc, samples};
 use landfall_proto::id::UnixMillis;
@@ -142,4 +144,39 @@ fn vms_are_counted_and_listed_by_their_phase() {
     );
     assert_eq!(vms.text(&terminal()).matches("replicating").count(), 1);
     assert_eq!(crate::noun::status::format_phase_counts(&[vm(None)]), "1", "an agent of 0.1.0 reports no phase");
+}
+
+#[test]
+fn a_recovery_time_is_shown_only_for_a_drill_or_failover_and_not_above_a_prompt() {
+    let shows_time = |run: &RunStatus| run.text(&terminal()).contains("Recovery time: 50s.");
+    let run = |goal| RunStatus { goal, ..samples::run_status() };
+    let goals = [Goal::Drill, Goal::Failover, Goal::Move, Goal::Failback, Goal::Restore];
+    assert_eq!(goals.map(|goal| shows_time(&run(goal))), [true, true, false, false, false]);
+    assert!(!shows_time(&RunStatus { confirm_with: Some(samples::run_status().from), ..run(Goal::Failover) }));
+}
+
+#[test]
+fn a_long_data_loss_is_given_in_days_and_only_once_if_both_estimates_read_the_same() {
+    let mut status = samples::failover_status();
+    status.loss_seconds = Some(961 * 3600 + 20);
+    status.loss_if_died = Some(LossIfDied { at: samples::at(), seconds: 961 * 3600 });
+    let shown = status.text(&Style::default());
+    assert!(shown.contains(" 40d01h\n") && !shown.contains("if only the link is down"), "{shown}");
+    status.loss_if_died = Some(LossIfDied { at: samples::at(), seconds: 14 });
+    let shown = status.text(&Style::default());
+    assert!(shown.contains(" 14s if the VM's site failed") && shown.contains("; 40d01h if only the link"), "{shown}");
+}
+
+#[test]
+fn site_protect_says_that_replicated_vms_keep_their_site_and_when_its_wait_has_ended() {
+    let agent = Agent::start();
+    let output = |line| words(&agent.ask_as(Reader::Terminal, &words(line)).out).join(" ");
+    let shown = output("site protect --yes");
+    assert!(shown.contains("Unchanged: 1 VM with a replica, whose site and options stay as they are."), "{shown}");
+    assert!(shown.contains("Next: follow initial replication"), "{shown}");
+    // The sample site only receives VMs.
+    let shown = output("site protect --yes --wait");
+    assert!(shown.ends_with("there is nothing to wait for.") && !shown.contains("Next:"), "{shown}");
+    let json = agent.ask(&words("site protect --yes --wait -o json"));
+    assert!(serde_json::from_str::<serde_json::Value>(&json.out).is_ok() && json.err.is_empty(), "{json:?}");
 }

@@ -93,3 +93,14 @@ pub fn format_seconds(seconds: u64) -> String {
         _ => format!("{} h", seconds.div_ceil(3600)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_is_rounded_up_and_given_in_days_from_two_days_on() {
+        let shown = [119, 121, 7201, 47 * 3600, 48 * 3600 - 1, 961 * 3600].map(format_seconds);
+        assert_eq!(shown, ["119 s", "3 min", "3 h", "47 h", "2 days", "40 days 1 h"]);
+    }
+}

@@ -410,6 +410,20 @@ mod tests {
     }
 
     #[test]
+    fn a_vm_problem_without_a_remedy_does_not_refer_to_doctor_itself() {
+        let detail = HealthDetail {
+            code: "cannot_send".into(),
+            severity: Health::Critical,
+            message: "no answer".into(),
+            command: "landfall doctor".into(),
+            remedy: None,
+        };
+        let mut facts = well();
+        facts.vms[0].1 = vec![detail];
+        assert_eq!(findings(&facts)[0].remedy, "try first: landfall event tail --no-follow");
+    }
+
+    #[test]
     fn the_worst_comes_first() {
         let mut facts = well();
         facts.timed_out = vec!["a".into()];

@@ -235,4 +235,13 @@ mod tests {
         assert!(notice.text.len() < 3600 && notice.text.contains("What to do"), "{}", notice.text);
         assert!(notice.findings.iter().map(|one| one.message.len() + one.remedy.len()).sum::<usize>() < 64_000);
     }
+
+    #[test]
+    fn an_alert_that_ends_because_its_vm_is_no_longer_replicated_is_not_called_resolved() {
+        let resolved = ["no_sender db", "no_sender vm1", "node_down r2"].map(|name| (name.to_owned(), 39));
+        let Notice { subject, text, .. } = notice(Vec::new(), resolved.to_vec());
+        assert!(subject.starts_with("[R] db: no longer replicated"), "{subject}");
+        assert!(!text.contains("db: the alert") && text.contains("vm1: the alert no_sender is resolved"), "{text}");
+        assert!(text.contains("r2: the alert node_down is resolved after 39 s"), "{text}");
+    }
 }

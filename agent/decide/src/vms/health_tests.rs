@@ -294,3 +294,20 @@ proptest! {
         prop_assert_eq!(after.health, after.details.first().map_or(Health::Normal, |first| first.severity));
     }
 }
+
+#[test]
+fn a_late_point_at_the_primary_site_names_its_cause_and_does_not_refer_to_doctor() {
+    let late = |primary: &Primary, sender: SenderFigures| {
+        let details = of_primary(primary, Some(&sender), NOW).details;
+        let detail = details.into_iter().find(|detail| detail.code == "point_late").unwrap();
+        format!("{}; {}", detail.message, detail.remedy.unwrap())
+    };
+    let paused = late(&Primary { paused: Some(NOW), ..primary() }, sender(961 * 3600));
+    assert!(paused.contains("40 days 1 h old, because replication is paused; run `landfall vm resume"), "{paused}");
+    let fault = Some(Refusal::new(Class::Failed, "disk_full", "the disk is full"));
+    let failing = late(&primary(), SenderFigures { fault, ..sender(200) });
+    assert!(failing.contains("4 min old") && failing.contains("the disk is full"), "{failing}");
+    let unexplained = late(&primary(), sender(200));
+    assert!(unexplained.contains("`landfall event tail"), "{unexplained}");
+    assert!([paused, failing, unexplained].iter().all(|text| !text.contains("doctor")));
+}

@@ -23,7 +23,8 @@ impl History {
     async fn replace_away(&mut self) {
         self.lose(1).await;
         self.pass(A_WHILE).await;
-        self.expect(0, &format!("site protect --to {} --yes --wait", cap(2)), 0).await;
+        let said = self.expect(0, &format!("site protect --to {} --yes --wait", cap(2)), 0).await;
+        assert!(said.contains("Initial replication is complete") && !said.contains("follow initial"), "{said}");
         self.repair(1, true).await;
         self.pass(A_WHILE).await;
     }

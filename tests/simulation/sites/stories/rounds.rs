@@ -18,7 +18,9 @@ fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
             history.pass(A_WHILE).await;
             assert_eq!(history.images_of_db(), own);
             assert!(said.contains("is kept at away.example.com as branch"), "{said}");
-            assert!(said.contains("The longest downtime was"), "{said}");
+            assert!(said.contains("The longest downtime was") && !said.contains("Recovery time"), "{said}");
+            let report = history.world.read(1, "site report").await["html"].to_string();
+            assert!(report.contains("<th>Downtime") && !report.contains("Recovery time"), "{report}");
             let run = history.world.read(0, "site status last").await;
             assert!(run["downtime_seconds"].as_u64() > Some(0), "{run}");
             let branch = run["vms"][0]["branch"].as_str().unwrap();

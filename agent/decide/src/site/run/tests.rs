@@ -5,7 +5,7 @@ use landfall_api::shapes::run::RunState;
 
 use super::*;
 use crate::codes;
-use crate::site::run_view::run_status;
+use crate::site::run_view::{cancel_summary, run_status};
 use crate::vms::two_sites_tests::{Sites, VM};
 
 const MINUTE: u64 = 60_000;
@@ -289,4 +289,24 @@ fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
         let refusal = answer(asked).expect_err("it only watches the other run");
         assert!(refusal.message.contains(says) && refusal.remedy.unwrap().contains("site cancel 9"), "{says}");
     }
+}
+
+#[test]
+fn a_percentage_that_restarts_is_labelled_as_that_of_one_pass() {
+    let words = |goal, step| {
+        let mut run = run(goal, vec![row(1, 5, step)]);
+        run.vms[0].progress.percent = Some(25);
+        run_status(&State::default(), Some(1), &run, None).vms.remove(0).words
+    };
+    assert_eq!(words(Goal::Failback, RunStep::Writing), "writing disk images in passes (this pass: 25 %)");
+    assert_eq!(words(Goal::Restore, RunStep::Released), "writing disk images in passes (this pass: 25 %)");
+    assert_eq!(words(Goal::Move, RunStep::Writing), "writing disk images: 25 %");
+}
+
+#[test]
+fn the_preview_of_a_cancellation_says_what_would_happen_instead_of_the_result_of_the_run() {
+    let summary = |goal| cancel_summary(&run(goal, vec![row(1, 5, RunStep::Booted)]));
+    assert_eq!(summary(Goal::Failover), "After the cancellation, start the VMs at home.test if they are off there.");
+    assert_eq!(summary(Goal::Drill), "The drill would be cancelled, and its test copies deleted.");
+    assert_eq!(summary(Goal::Failback), "The failback would be cancelled.");
 }
