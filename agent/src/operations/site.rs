@@ -242,6 +242,7 @@ impl SiteOperations for Agent {
         let report = Report {
             run: &run_view::run_status(&state, Some(id), run, None),
             target_seconds: state.resolved_settings().recovery_target.map(|target| target.as_secs()),
+            downtime_seconds: landfall_store::internal::downtime_seconds(&state, id),
             screenshots: &screenshots,
             steps: &Vec::from_iter(state.site.steps_of(id)),
             findings: &findings,

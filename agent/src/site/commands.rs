@@ -374,8 +374,8 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
             vm.notes.extend(Box::pin(versions::compare(context, vm.uuid, &run.peer)).await.lines);
         };
         batching::join_bounded(plan.vms.iter_mut().filter(|_| discards_writes).map(describe).collect()).await;
-        if discards_writes {
-            plan.summary = format!("After the cancellation, start the VMs at {} if they are off there.", run.peer);
+        if !run.cancelled {
+            plan.summary = run_view::cancel_summary(run);
         }
         return Ok(plan);
     }

@@ -155,7 +155,10 @@ impl ToText for RunStatus {
         notes.extend(
             self.start_at.filter(|_| self.ended_at.is_none()).map(|at| format!("The VMs will restart at {at}.")),
         );
-        notes.extend(self.recovery_seconds.map(|duration| format!("Recovery time: {}.", seconds(duration))));
+        // The summary of any other run gives its downtime. A run that awaits confirmation is about to be cancelled.
+        let is_recovery = matches!(self.goal, Goal::Failover | Goal::Drill) && self.confirm_with.is_none();
+        let recovery_time = self.recovery_seconds.filter(|_| is_recovery);
+        notes.extend(recovery_time.map(|duration| format!("Recovery time: {}.", seconds(duration))));
         let summary = Summary::new("")
             .and(notes)
             .each("Warning: ", &self.warnings)

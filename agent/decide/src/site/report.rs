@@ -9,7 +9,7 @@ use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Goal, Moment, StepOutcome};
 
-use super::run_view::{format_duration, goal_noun};
+use super::run_view::{format_duration, goal_noun, has_downtime};
 use crate::codes;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
@@ -26,6 +26,8 @@ pub struct Report<'a> {
     pub run: &'a RunStatus,
     /// The setting `recovery_target`, in seconds.
     pub target_seconds: Option<u64>,
+    /// The longest downtime of a VM, in seconds.
+    pub downtime_seconds: Option<u64>,
     /// The available PNG screenshots, by VM.
     pub screenshots: &'a BTreeMap<VmId, Vec<u8>>,
     /// The results of the hook scripts.
@@ -149,12 +151,16 @@ impl Report<'_> {
             ),
             None => format!("{}; no recovery_target is set", format_duration(took)),
         };
+        let time_row = match has_downtime(self.run.goal) {
+            true => ("Downtime", self.downtime_seconds.map(format_duration)),
+            false => ("Recovery time", self.run.recovery_seconds.map(compare_to_target)),
+        };
         render_table([
             ("Scenario", Some(scenario)),
             ("Points from before", self.run.before.map(format_time)),
             ("Begun", Some(format!("{} by {}", format_time(self.run.begun_at), self.run.by))),
             ("Ended", self.run.ended_at.map(format_time)),
-            ("Recovery time", self.run.recovery_seconds.map(compare_to_target)),
+            time_row,
             ("Written by", Some(format!("Landfall {}", env!("CARGO_PKG_VERSION")))),
         ])
     }

@@ -101,12 +101,28 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         Some(row) => restore_summary(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
         None => run_summary(state, run, &status, is_peer_down),
     };
-    let downtime = id.and_then(|id| downtime_seconds(state, id)).filter(|_| status.state != RunState::Running);
+    let is_timed = has_downtime(run.goal) && status.state != RunState::Running;
+    let downtime = id.filter(|_| is_timed).and_then(|id| downtime_seconds(state, id));
     let qualifier = if run.taking_part().count() > 1 { "longest " } else { "" };
     status
         .summary
         .extend(downtime.map(|seconds| format!(" The {qualifier}downtime was {}.", format_duration(seconds))));
     status
+}
+
+/// Returns true if a run is measured by its downtime, because it stops VMs in order to restart them. A failover or a
+/// drill is measured by its recovery time instead.
+pub fn has_downtime(goal: Goal) -> bool {
+    !matches!(goal, Goal::Failover | Goal::Drill)
+}
+
+/// Returns the summary for the preview of cancelling `run`.
+pub fn cancel_summary(run: &SiteRun) -> String {
+    match run.goal {
+        Goal::Failover => format!("After the cancellation, start the VMs at {} if they are off there.", run.peer),
+        Goal::Drill => "The drill would be cancelled, and its test copies deleted.".to_owned(),
+        goal => format!("The {} would be cancelled.", goal_noun(goal)),
+    }
 }
 
 /// Returns the warnings of a planned failback: which old images it overwrites, and where it saves them first.
