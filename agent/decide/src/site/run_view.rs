@@ -180,7 +180,13 @@ pub fn vm_result(progress: &Progress) -> RunResult {
 
 fn describe_progress(run: &SiteRun, progress: &Progress, ready_seconds: Option<u64>) -> String {
     let fault = progress.fault.as_ref().map_or("", |fault| &fault.message);
-    let percent = progress.percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
+    // A failback and a restore count from 0 again for each round and each disk.
+    let has_passes = matches!(run.goal, Goal::Failback | Goal::Restore);
+    let percent = match progress.percent {
+        Some(percent) if has_passes => format!(" in passes (this pass: {percent} %)"),
+        Some(percent) => format!(": {percent} %"),
+        None => String::new(),
+    };
     let description = match (vm_result(progress), &progress.proof) {
         (RunResult::Failed, _) => format!("failed: {fault}"),
         (RunResult::LeftOut, _) => format!("left out: {fault}"),
