@@ -278,14 +278,21 @@ async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyEx
         console.confirm("Continue?")?;
     }
     let answer = session.request_long(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
+    let limit = waiting.transfer_limit(session.console().can_prompt());
     if session.prints_tables() {
-        let text = site_text::protection_summary(&answer.shape()?, false).text(&session.console().style);
+        let next =
+            "follow initial replication with `landfall vm list`, then run `landfall site drill` at the other site";
+        let summary = site_text::protection_summary(&answer.shape()?, false);
+        let text = summary.each("Next: ", limit.is_none().then_some(next)).text(&session.console().style);
         session.console().write_data(text.as_bytes())?;
     } else {
         session.console().write_data(&answer.line())?;
     }
-    match waiting.transfer_limit(session.console().can_prompt()) {
-        Some(limit) => site_run::wait_for_first_points(limit, session).await,
-        None => Ok(()),
+    let Some(limit) = limit else { return Ok(()) };
+    let vm_count = site_run::wait_for_first_points(limit, session).await?;
+    if session.prints_tables() {
+        let text = site_text::first_points_summary(vm_count).text(&session.console().style);
+        session.console().write_data(text.as_bytes())?;
     }
+    Ok(())
 }

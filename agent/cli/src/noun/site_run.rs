@@ -121,8 +121,8 @@ pub(super) async fn cancel(
     report_result(&outcome, errors, session)
 }
 
-/// Waits until every VM that this site replicates has a recovery point.
-pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+/// Waits until every VM that this site replicates has a recovery point, and returns the number of these VMs.
+pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Session<'_>) -> Result<usize, EarlyExit> {
     let started = Instant::now();
     loop {
         let vms: Vec<VmStatus> = session.fetch("/v1/vms").await?;
@@ -130,7 +130,7 @@ pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Sess
         let is_sent = |vm: &&VmStatus| vm.role == VmRole::Primary && vm.replica_cluster.is_some();
         let vm_without_point = vms.iter().filter(is_sent).find(|vm| vm.last_point_at.is_none());
         let Some(vm) = vm_without_point.or(vms.iter().find(|vm| vm.phase == Some(Phase::Reversing))) else {
-            return Ok(());
+            return Ok(vms.iter().filter(is_sent).count());
         };
         if started.elapsed() >= limit.duration() {
             return Err(timed_out(

@@ -53,6 +53,7 @@ pub(super) fn protection_summary(result: &SiteProtected, is_planned: bool) -> Su
     let vms = name_list.map_or("Every new VM".to_owned(), |names| {
         format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
     });
+    let unchanged = pluralize(result.replicated as usize, "VM");
     Summary::new(format!(
         "{vms} {} replicate {}.",
         if is_planned { "would" } else { "will" },
@@ -60,17 +61,19 @@ pub(super) fn protection_summary(result: &SiteProtected, is_planned: bool) -> Su
     ))
     .and(
         (result.replicated > 0)
-            .then(|| format!("Already replicated: {}.", pluralize(result.replicated as usize, "VM"))),
+            .then(|| format!("Unchanged: {unchanged} with a replica, whose site and options stay as they are.")),
     )
     .each("Without a replica: ", result.unprotected.iter().map(describe_unprotected))
     .each("Warning: ", &result.warnings)
-    .each(
-        "Next: ",
-        (!is_planned).then_some(
-            "follow initial replication with `landfall vm list`, then run `landfall site drill` at the \
-                     other site",
-        ),
-    )
+}
+
+/// Summarizes the end of `site protect --wait`, when all `vm_count` replicated VMs have a recovery point.
+pub(super) fn first_points_summary(vm_count: usize) -> Summary {
+    if vm_count == 0 {
+        return Summary::new("This site replicates no VM, so there is nothing to wait for.");
+    }
+    Summary::new(format!("Initial replication is complete for {}.", pluralize(vm_count, "VM")))
+        .next("run `landfall site drill` at the other site")
 }
 
 fn format_memory(nodes: &[NodeMemory]) -> Option<String> {
