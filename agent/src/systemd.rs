@@ -14,6 +14,8 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::decide::operations::causes::format_seconds;
+
 /// How often the status line in `systemctl status` is updated.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -77,7 +79,7 @@ async fn status_line(operations: &dyn Operations) -> String {
     let worst_rpo = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
         None => String::new(),
         Some((u64::MAX, name)) => format!(", no recovery point of {name}"),
-        Some((seconds, name)) => format!(", worst RPO {seconds} s ({name})"),
+        Some((seconds, name)) => format!(", worst RPO {} ({name})", format_seconds(seconds)),
     };
     let hint = if vms.iter().any(|vm| vm.health > Health::Normal) { "; see `landfall status`" } else { "" };
     format!("{}: {owner}{worst_rpo}{hint}", cluster.cluster)

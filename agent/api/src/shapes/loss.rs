@@ -23,9 +23,9 @@ impl From<model::LossIfDied> for LossIfDied {
 }
 
 /// Describes a data loss of `age` seconds, along with `if_died`, the loss if the VM's unreachable site has failed.
-/// `span` formats a number of seconds.
+/// `span` formats a number of seconds. If it gives the same text for both, that is returned alone.
 pub fn text(age: u64, if_died: Option<LossIfDied>, span: impl Fn(u64) -> String) -> String {
-    match if_died {
+    match if_died.filter(|loss| span(loss.seconds) != span(age)) {
         Some(LossIfDied { at, seconds }) => {
             format!("{} if the VM's site failed at {at}; {} if only the link is down", span(seconds), span(age))
         }

@@ -194,7 +194,7 @@ impl ToText for FailoverPlan {
 }
 
 fn format_lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
-    or_dash(age.map(|age| loss::text(age, if_died, |seconds| format!("{seconds} s"))))
+    or_dash(age.map(|age| loss::text(age, if_died, seconds)))
 }
 
 /// Formats the size of the lost changes. Only replicated changes can be counted, so zero may mean unknown.

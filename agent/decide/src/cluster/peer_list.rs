@@ -10,6 +10,7 @@ use landfall_proto::model::Peer;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
+use crate::operations::causes::format_seconds;
 
 /// How long an unconfirmed member list is trusted. Lists are exchanged hourly, so this is a day of failed attempts.
 pub const LIST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -27,8 +28,9 @@ pub fn is_expired(peer: &Peer, now: UnixMillis) -> bool {
 /// Returns the error for requests from `peer` if its member list has expired.
 pub fn expired_error(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
     is_expired(peer, now).then(|| {
-        let (cap, hours) = (&peer.list.cap, age(peer, now).as_secs() / 3600);
-        let message = format!("the host list of {cap} was last confirmed {hours} h ago, so its hosts are refused");
+        let cap = &peer.list.cap;
+        let elapsed = format_seconds(age(peer, now).as_secs());
+        let message = format!("the host list of {cap} was last confirmed {elapsed} ago, so its hosts are refused");
         Refusal::new(Class::Refused, codes::PEER_LIST_OLD, message).remedy(format!(
             "check that the agents of both sites can reach each other's control addresses and that their clocks \
              are correct; if both sites have new addresses, run `landfall peer connect {cap} ADDRESS`; \

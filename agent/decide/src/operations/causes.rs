@@ -87,10 +87,13 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
 
 /// Formats a duration for display. Rounds up, so that data loss is never understated.
 pub fn format_seconds(seconds: u64) -> String {
+    let hours = seconds.div_ceil(3600);
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds.div_ceil(60)),
-        _ => format!("{} h", seconds.div_ceil(3600)),
+        _ if hours < 48 => format!("{hours} h"),
+        _ if hours % 24 == 0 => format!("{} days", hours / 24),
+        _ => format!("{} days {} h", hours / 24, hours % 24),
     }
 }
 

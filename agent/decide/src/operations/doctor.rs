@@ -12,6 +12,7 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use crate::cluster::peer_list::LIST_LIFETIME;
 use crate::cluster::{disable_notice, duplicate_keys, flapping, levels, rollback};
 use crate::codes;
+use crate::operations::causes::format_seconds;
 use crate::operations::leftover_findings;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::replica_host::placement::RESERVE_BYTES;
@@ -250,8 +251,8 @@ fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, findings:
         _ => return,
     };
     let message = format!(
-        "that site's host list was last confirmed {} h ago, and its hosts are refused after 24 h",
-        age.as_secs() / 3600
+        "that site's host list was last confirmed {} ago, and its hosts are refused after 24 h",
+        format_seconds(age.as_secs())
     );
     let remedy =
         "check that the agents of both sites can reach each other's control addresses (see `landfall peer list`)";
