@@ -88,7 +88,12 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     for (name, details) in &facts.vms {
         for detail in details {
             let level = if detail.severity == Health::Critical { Level::Critical } else { Level::Warning };
-            let remedy = detail.remedy.clone().unwrap_or_else(|| format!("try first: {}", detail.command));
+            // The reader of a finding has already run `doctor`.
+            let command = match detail.command.as_str() {
+                "landfall doctor" => "landfall event tail --no-follow",
+                command => command,
+            };
+            let remedy = detail.remedy.clone().unwrap_or_else(|| format!("try first: {command}"));
             findings.add(level, &detail.code, name, detail.message.clone(), remedy);
         }
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
-use landfall_proto::id::{MemberId, NodeName, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{HolderFigures, Point, PointState, RunFigures, SenderFigures};
 use landfall_proto::model::{Primary, Replica, Side};
 use landfall_proto::{Class, Code, Refusal};
@@ -21,6 +21,7 @@ use super::health_rules as rules;
 pub use super::reason::Verdict;
 use super::reason::{Reasons, missing_copy_remedy};
 use crate::codes;
+use crate::operations::causes::format_seconds;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
@@ -35,14 +36,39 @@ const SILENT_HOST_REMEDY: &str =
 const MISSING_VM_REMEDY: &str =
     "start the VM's host if `landfall node list` shows it as down, or define the VM again if it was removed by mistake";
 
-fn check_point_age(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis) {
-    if let Some(age) = rules::age_if_late(point.taken_at, interval, now) {
-        let command = reasons.vm_command("show");
-        reasons.warning(codes::POINT_LATE, format!("the newest recovery point is {} s old", age.as_secs()), command);
-        reasons.set_remedy(Some(
-            "run `landfall doctor` at the VM's primary site to find the cause of the delay".to_owned(),
-        ));
-    }
+/// What a site knows about why a VM's recovery points would be late.
+#[derive(Clone, Copy)]
+enum Delay<'a> {
+    /// This site has paused replication.
+    Paused,
+    /// The sender at this site has this error.
+    Error(&'a Refusal),
+    /// The sender at this site reports no error.
+    Unexplained,
+    /// Only this primary site can know.
+    AtPrimary(&'a Fqdn),
+}
+
+fn check_point_age(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis, delay: Delay<'_>) {
+    let Some(age) = rules::age_if_late(point.taken_at, interval, now) else { return };
+    let mut message = format!("the newest recovery point is {} old", format_seconds(age.as_secs()));
+    let remedy = match delay {
+        Delay::Paused => {
+            message += ", because replication is paused";
+            format!("run `{}` to resume replication", reasons.vm_command("resume"))
+        }
+        Delay::Error(error) => {
+            message += &format!(", because of this problem: {}", error.message);
+            "replication catches up once that problem is fixed".to_owned()
+        }
+        Delay::Unexplained => {
+            "look for errors with `landfall event tail --no-follow` on the VM's host, and check the link's bandwidth"
+                .to_owned()
+        }
+        Delay::AtPrimary(site) => format!("run `landfall doctor` at {site} to find the cause of the delay"),
+    };
+    reasons.warning(codes::POINT_LATE, message, reasons.vm_command("show"));
+    reasons.advise(remedy);
 }
 
 /// Adds warnings from the sender's statistics: missed cycles, high latency, clock skew and long VM pauses.
@@ -167,7 +193,7 @@ fn add_sender_error(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&st
 fn data_port_remedy(receiver: &str) -> String {
     format!(
         "start {receiver} if it is down; otherwise allow UDP to this address (the data port) through the \
-         firewalls of both sites; run `landfall doctor` to test every connection"
+         firewalls of both sites"
     )
 }
 
@@ -245,8 +271,12 @@ pub fn primary_health<N: Display>(
     let interval = sender
         .testing_interval_ms
         .map_or_else(|| Duration::from_secs(u32::from(primary.frequency).into()), Duration::from_millis);
+    let delay = match primary.paused {
+        Some(_) => Delay::Paused,
+        None => sender.fault.as_ref().map_or(Delay::Unexplained, Delay::Error),
+    };
     match &sender.acknowledged {
-        Some(point) => check_point_age(&mut reasons, point, interval, now),
+        Some(point) => check_point_age(&mut reasons, point, interval, now, delay),
         None => add_missing_point(&mut reasons, primary, sender, now),
     }
     if sender.unconfirmed.is_some() {
@@ -364,7 +394,9 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
             let newest_point = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
             match newest_point {
                 Some(point) => {
-                    check_point_age(&mut reasons, point, Duration::from_secs(u32::from(replica.frequency).into()), now);
+                    let interval = Duration::from_secs(u32::from(replica.frequency).into());
+                    let delay = replica.paused.map_or(Delay::AtPrimary(&replica.primary), |_| Delay::Paused);
+                    check_point_age(&mut reasons, point, interval, now, delay);
                     if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {
                         reasons.add_clock_skew("the sending host's", ahead);
                     }

@@ -30,7 +30,13 @@ impl ReadinessInputs<'_> {
                 }
                 reported.push(key);
                 let message = format!("{}: {message}", verdict.sentence);
-                findings.push(Finding { level: Level::Warning, message, ..reason });
+                // These reasons refer to this site's `doctor`, which is what prints the finding.
+                let remedy = match reason.code.as_str() {
+                    codes::NO_POINT => "run `landfall vm show VM` for the cause".to_owned(),
+                    codes::MISSING_HERE if receives => "add what is missing; each VM's own finding names it".to_owned(),
+                    _ => reason.remedy.clone(),
+                };
+                findings.push(Finding { level: Level::Warning, message, remedy, ..reason });
             }
         }
         findings
