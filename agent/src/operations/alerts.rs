@@ -168,7 +168,8 @@ pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryRe
 /// Returns the names of the VMs that this site sends or receives.
 fn vm_names(context: &AgentContext) -> BTreeSet<String> {
     let state = context.node.state();
-    let received = state.replicas.values().map(|replica| replica.vm.name.to_string());
+    let current = state.replicas.values().filter(|replica| !state.site.ended.contains(&replica.vm.id));
+    let received = current.map(|replica| replica.vm.name.to_string());
     received.chain(state.primaries.values().map(|primary| primary.vm.name.to_string())).collect()
 }
 

@@ -6,6 +6,7 @@ use landfall_api::shapes::delivery::HeartbeatDue;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::notice::Notice;
 use landfall_api::shapes::readiness::{Readiness, Verdict};
+use landfall_proto::model::notified::Notified;
 
 use super::causes::format_seconds;
 use super::notice::AlertUpdate;
@@ -23,6 +24,23 @@ const SENTENCE_MAX: usize = 700;
 const NAME_MAX: usize = 130;
 /// How many of the affected VMs or hosts are named.
 const NAMES_MAX: usize = 3;
+/// The alerts about one VM's replication, which also end if that replication is disabled.
+const REPLICATION_CODES: [&str; 14] = [
+    codes::AUTHORIZATION_REMOVED,
+    codes::BEHIND_REPLICA,
+    codes::CANNOT_SEND,
+    codes::HOLDER_SILENT,
+    codes::NO_SENDER,
+    codes::ON_SEVERAL_NODES,
+    codes::PEER_REMOVED,
+    codes::POINT_DAMAGED,
+    codes::POINT_LATE,
+    codes::PRIMARY_SILENT,
+    codes::PRIMARY_STUCK,
+    codes::REPLICA_FAULT,
+    codes::SENDER_SILENT,
+    codes::VM_GONE,
+];
 
 /// The sender of a notification.
 pub struct Origin {
@@ -92,10 +110,31 @@ fn group_by_cause(findings: &[Finding]) -> Vec<Cause<'_>> {
     causes
 }
 
-/// Returns one line for each code among the `resolved` conditions.
-fn describe_resolved(resolved: &[(String, u64)]) -> Vec<String> {
-    let conditions: Vec<_> =
-        resolved.iter().map(|(name, seconds)| (name.split_once(' ').unwrap_or_default(), *seconds)).collect();
+/// Returns true if the condition `name` is about the replication of a VM that is not among the replicated `vms`.
+fn is_about_former_vm(name: &str, vms: &BTreeSet<String>) -> bool {
+    let (code, about) = name.split_once(' ').unwrap_or_default();
+    // A long name was cut at a character boundary.
+    let may_be_cut = name.len() + 4 > Notified::MAX;
+    REPLICATION_CODES.contains(&code) && !vms.iter().any(|vm| vm == about || (may_be_cut && vm.starts_with(about)))
+}
+
+/// Returns one line for the VMs whose alerts have ended with their replication, and one for each code among the other
+/// `resolved` conditions.
+fn describe_resolved(resolved: &[(String, u64)], vms: &BTreeSet<String>) -> Vec<String> {
+    let mut former_vms = BTreeSet::new();
+    let mut conditions = Vec::new();
+    for (name, seconds) in resolved {
+        let (code, about) = name.split_once(' ').unwrap_or_default();
+        if is_about_former_vm(name, vms) {
+            former_vms.insert(about);
+        } else {
+            conditions.push(((code, about), *seconds));
+        }
+    }
+    let former_line = former_vms.first().map(|first| {
+        let others = if former_vms.len() > 1 { " and others" } else { "" };
+        format!("{first}{others}: no longer replicated (disabled, or renamed), so the alerts have ended")
+    });
     // The conditions are sorted by name, which begins with the code. They have no total, because only some of the
     // conditions of a large alert are recorded.
     let lines = conditions.chunk_by(|a, b| a.0.0 == b.0.0).filter_map(|group| {
@@ -103,7 +142,7 @@ fn describe_resolved(resolved: &[(String, u64)]) -> Vec<String> {
         let others = if group.len() > 1 { " and others" } else { "" };
         Some(format!("{about}{others}: the alert {code} is resolved after {}", format_seconds(*seconds)))
     });
-    lines.collect()
+    former_line.into_iter().chain(lines).collect()
 }
 
 /// Returns the first `parts` that fit into `bytes`, followed by the number of the others.
@@ -131,7 +170,7 @@ pub(super) fn shorten(text: &str, bytes: usize) -> String {
     line
 }
 
-/// Builds the notification for an alert update. `vms` has the names of the site's VMs.
+/// Builds the notification for an alert update. `vms` has the names of the site's replicated VMs.
 pub fn alert_notice(from: &Origin, update: AlertUpdate, vms: &BTreeSet<String>) -> Notice {
     let AlertUpdate { mut open, new, resolved } = update;
     for finding in &mut open {
@@ -140,7 +179,7 @@ pub fn alert_notice(from: &Origin, update: AlertUpdate, vms: &BTreeSet<String>) 
         finding.remedy = shorten(&finding.remedy, SENTENCE_MAX);
     }
     let causes = group_by_cause(&open);
-    let resolved = describe_resolved(&resolved);
+    let resolved = describe_resolved(&resolved, vms);
     let more = |count: usize| if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
     let subject = match (causes.first(), resolved.first()) {
         (Some(first), _) if new > 0 => first.headline(vms) + &more(causes.len()),
