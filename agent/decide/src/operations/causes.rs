@@ -92,7 +92,7 @@ pub fn format_seconds(seconds: u64) -> String {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds.div_ceil(60)),
         _ if hours < 48 => format!("{hours} h"),
-        _ if hours % 24 == 0 => format!("{} days", hours / 24),
+        _ if hours.is_multiple_of(24) => format!("{} days", hours / 24),
         _ => format!("{} days {} h", hours / 24, hours % 24),
     }
 }
