@@ -42,8 +42,7 @@ fn the_pages_of_real_guests_have_a_proof_and_a_screenshot_and_their_site_dies_an
     let mut report = Command::new(LANDFALL);
     let sockets = folder.path().read_dir().unwrap().map(|own| own.unwrap().path().join("r1/landfall.sock"));
     let report = outcome(report.arg("--socket").args(sockets).args(["site", "report"]));
-    let is_back =
-        demo.stdin.as_mut().unwrap().write_all(b"\n\n").is_ok() && says("Cluster-P is down") && says("Enter cuts");
+    let is_back = demo.stdin.as_mut().unwrap().write_all(b"\n\n").is_ok() && says("Home is down") && says("Enter cuts");
     kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
     assert!(demo.wait().unwrap().success() && is_up && is_back);
     assert_eq!(report.unwrap().matches("data:image/png;base64,iVBOR").count(), 2);

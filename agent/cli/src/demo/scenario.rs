@@ -21,9 +21,9 @@ use landfall_api::shapes::vm::{VmDetail, VmLocation};
 use landfall_vm::guest::Region;
 
 /// The client access point of the primary's site.
-pub const P_CAP: &str = "p-broker-cap.contoso.com";
+pub const HOME_CAP: &str = "home.example.com";
 /// The client access point of the replica's site.
-pub const R_CAP: &str = "r-broker-cap.contoso.com";
+pub const AWAY_CAP: &str = "away.example.com";
 
 /// The state that the steps share.
 #[derive(Debug)]

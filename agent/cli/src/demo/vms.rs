@@ -15,9 +15,9 @@ use landfall_replica::image::{Readable, Source};
 use landfall_vm::service::{Image, ImageFormat};
 
 /// The VM that most steps use.
-pub const WORKLOAD: &str = "VirtualMachine_Workload";
+pub const WORKLOAD: &str = "intranet";
 /// A second VM, whose replica is placed after the leader has failed.
-pub const SECOND_VM: &str = "VirtualMachine_Second";
+pub const SECOND_VM: &str = "wiki";
 /// The number of small VMs that are placed while one host's VM service is suspended.
 pub const SMALL_VM_COUNT: usize = 20;
 /// The disks to which the guest writes, in order.

@@ -6,7 +6,7 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use super::libvirt::{Lab, STEP_TIMEOUT};
-use super::scenario::{P_CAP, R_CAP, Scenario, describe_activity};
+use super::scenario::{AWAY_CAP, HOME_CAP, Scenario, describe_activity};
 use super::steps::{clusters, site};
 use super::until::until;
 use super::vms::{self, WORKLOAD};
@@ -22,7 +22,7 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         None => output.step("Two sites are paired, and one replicates its VMs to the other", set_up(scenario)).await?,
     }
     scenario.run::<Value>("r1", &["settings", "set", "keep_days=14", "rewind=1h"]).await?;
-    for (site, node) in [("Cluster-P runs the VMs:", "p1"), ("Cluster-R keeps their replicas:", "r1")] {
+    for (site, node) in [("Home runs the VMs:", "p1"), ("Away keeps their replicas:", "r1")] {
         let page = Page::open(scenario.nodes.node_named(node)?.client(), 0).await?;
         output.explain(site);
         output.result(&page.address);
@@ -35,12 +35,12 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| thread_sender.blocking_send(()))
     });
     loop {
-        output.explain("Enter cuts the power of Cluster-P. Ctrl-C ends the demo and removes everything.");
+        output.explain("Enter cuts the power of Home. Ctrl-C ends the demo and removes everything.");
         presses.recv().await;
         lab.map_or_else(|| p1.cut_power(), |lab| lab.kill_primary_site(scenario))?;
         output.explain(
-            "Cluster-P is down. Cluster-R's web interface shows this within 30 seconds. Press Enter to restart \
-             Cluster-P.",
+            "Home is down. Away's web interface shows this within 30 seconds. Press Enter to restart \
+             Home.",
         );
         presses.recv().await;
         match lab {
@@ -62,8 +62,8 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
         node.start()?;
         node.wait_until_ready().await?;
     }
-    clusters::create_site(scenario, "Cluster-P", P_CAP, "p1", &[]).await?;
-    clusters::create_site(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]).await?;
+    clusters::create_site(scenario, "Home", HOME_CAP, "p1", &[]).await?;
+    clusters::create_site(scenario, "Away", AWAY_CAP, "r1", &[("r2", false), ("rw", true)]).await?;
     clusters::pair(scenario).await?;
     clusters::authorize_both(scenario).await?;
     tokio::try_join!(clusters::wait_for_hosts(scenario, "p1", 1, 1), clusters::wait_for_hosts(scenario, "r1", 3, 2))?;
@@ -71,7 +71,7 @@ async fn set_up(scenario: &Scenario) -> Result<(), Refusal> {
         scenario
             .run::<Value>(
                 "p1",
-                &["vm", "enable", vm, "--to", R_CAP, "--frequency", "5", "--recovery-points", "12", "--wait"],
+                &["vm", "enable", vm, "--to", AWAY_CAP, "--frequency", "5", "--recovery-points", "12", "--wait"],
             )
             .await?;
         scenario.run::<Value>("p1", &["vm", "set", vm, "--order", order]).await?;

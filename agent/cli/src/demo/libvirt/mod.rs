@@ -15,7 +15,7 @@ use super::node::NodeRole;
 use super::nodes::Nodes;
 use super::output::{Output, bytes};
 use super::scale::Scale;
-use super::scenario::{P_CAP, R_CAP, Scenario, describe_activity};
+use super::scenario::{AWAY_CAP, HOME_CAP, Scenario, describe_activity};
 use super::steps::{clusters, site};
 use super::until::{check, until};
 use super::vms::WORKLOAD;
@@ -87,8 +87,8 @@ impl Lab {
             scenario.output.explain(&format!("p1$ virsh start {vm}"));
             self.hosts.virsh("p1", &["start", vm]).await?;
         }
-        clusters::create_site(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false)]).await?;
-        clusters::create_site(scenario, "Cluster-R", R_CAP, "r1", &[]).await?;
+        clusters::create_site(scenario, "Home", HOME_CAP, "p1", &[("p2", false)]).await?;
+        clusters::create_site(scenario, "Away", AWAY_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
         clusters::authorize_both(scenario).await?;
         self.ping(scenario, "p1", HOME_ADDRESS).await
@@ -151,7 +151,7 @@ impl Lab {
         self.ping(scenario, "p2", HOME_ADDRESS).await
     }
 
-    /// Kills everything on the hosts of Cluster-P.
+    /// Kills everything on the hosts of Home.
     pub fn kill_primary_site(&self, scenario: &Scenario) -> Result<(), Refusal> {
         ["p1", "p2"].into_iter().try_for_each(|host| {
             scenario.nodes.node_named(host)?.kill()?;
@@ -159,7 +159,7 @@ impl Lab {
         })
     }
 
-    /// Starts the hosts of Cluster-P again.
+    /// Starts the hosts of Home again.
     pub async fn restart_primary_site(&self, scenario: &Scenario) -> Result<(), Refusal> {
         tokio::try_join!(self.power_on(scenario, "p1"), self.power_on(scenario, "p2")).map(drop)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_proto::{Class, Refusal};
 
 use super::placement::ENABLE;
-use crate::demo::scenario::{P_CAP, Scenario};
+use crate::demo::scenario::{HOME_CAP, Scenario};
 use crate::demo::until::{check, until};
 use landfall_api::shapes::authorization::Authorization;
 use landfall_api::shapes::settings::Settings;
@@ -18,7 +18,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("For now, each replica has one copy. A later step adds the second one.");
     let words = ["settings", "set", "replication_enabled=true", "copies=1", "--wait"];
     let _: Settings = scenario.run("r1", &words).await?;
-    scenario.output.explain("Cluster-R has not authorized any site yet, so it refuses Cluster-P:");
+    scenario.output.explain("Away has not authorized any site yet, so it refuses Home:");
     let refusal = scenario.expect_refusal("p1", ENABLE).await?;
     scenario.output.result(&format!("refused: {refusal}"));
     check(refusal.class == Class::Refused, || {
@@ -27,11 +27,11 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     check(list_authorizations(scenario, "r1").await?.is_empty(), || {
         "the authorization table has an entry before one was added".to_owned()
     })?;
-    let _: Authorization = scenario.run("r1", &["authorization", "add", P_CAP, "--storage", "default"]).await?;
+    let _: Authorization = scenario.run("r1", &["authorization", "add", HOME_CAP, "--storage", "default"]).await?;
     let entry = until("the entry at r2", APPLY_TIMEOUT, async || {
         let table = list_authorizations(scenario, "r2").await?;
         match table.as_slice() {
-            [only] if only.primary.to_string() == P_CAP => Ok(only.clone()),
+            [only] if only.primary.to_string() == HOME_CAP => Ok(only.clone()),
             other => Err(format!("{other:?}").into()),
         }
     })

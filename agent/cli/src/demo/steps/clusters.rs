@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use landfall_proto::Refusal;
 
-use crate::demo::scenario::{P_CAP, R_CAP, Scenario};
+use crate::demo::scenario::{AWAY_CAP, HOME_CAP, Scenario};
 use crate::demo::until::until;
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::node::{MemberRole, NodeState, VmServiceState};
@@ -25,8 +25,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     nodes.iter().try_for_each(|node| node.start())?;
     join_all(nodes.iter().map(|node| node.wait_until_ready())).await.into_iter().collect::<Result<(), Refusal>>()?;
     tokio::try_join!(
-        create_site(scenario, "Cluster-P", P_CAP, "p1", &[("p2", false), ("p3", false)]),
-        create_site(scenario, "Cluster-R", R_CAP, "r1", &[("r2", false), ("rw", true)]),
+        create_site(scenario, "Home", HOME_CAP, "p1", &[("p2", false), ("p3", false)]),
+        create_site(scenario, "Away", AWAY_CAP, "r1", &[("r2", false), ("rw", true)]),
     )?;
     pair(scenario).await?;
     try_join_all([wait_for_hosts(scenario, "p1", 3, 3), wait_for_hosts(scenario, "r1", 3, 2)]).await?;
@@ -36,7 +36,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Lets each site keep replicas of the other.
 pub async fn authorize_both(scenario: &Scenario) -> Result<(), Refusal> {
-    for (node, peer_cap) in [("r1", P_CAP), ("p1", R_CAP)] {
+    for (node, peer_cap) in [("r1", HOME_CAP), ("p1", AWAY_CAP)] {
         scenario.run::<serde_json::Value>(node, &["settings", "set", "replication_enabled=true"]).await?;
         scenario.run::<serde_json::Value>(node, &["authorization", "add", peer_cap, "--storage", "default"]).await?;
     }
@@ -47,7 +47,7 @@ pub async fn authorize_both(scenario: &Scenario) -> Result<(), Refusal> {
 pub async fn pair(scenario: &Scenario) -> Result<(), Refusal> {
     let invitation: PeerInvited = scenario.run("r1", &["peer", "invite"]).await?;
     let peer: PeerStatus = scenario.run_secret("p1", &["peer", "accept", "--wait"], &invitation.code, "CODE").await?;
-    scenario.output.result(&format!("Cluster-P is paired with {}", peer.cap));
+    scenario.output.result(&format!("Home is paired with {}", peer.cap));
     Ok(())
 }
 

@@ -26,15 +26,15 @@ pub async fn migrate_within_site(scenario: &Scenario) -> Result<(), Refusal> {
 /// Joins p4 to the primary site and migrates the VM from p2 to p4.
 pub async fn migrate_to_new_node(scenario: &Scenario) -> Result<(), Refusal> {
     let before = format_authorizations(&list_authorizations(scenario, "r1").await?);
-    scenario.output.result(&format!("authorization table of Cluster-R before: {before}"));
+    scenario.output.result(&format!("authorization table of Away before: {before}"));
     scenario.nodes.node_named("p4")?.start()?;
     scenario.nodes.node_named("p4")?.wait_until_ready().await?;
     clusters::join(scenario, "p1", "p4", false).await?;
     clusters::wait_for_hosts(scenario, "p1", 4, 4).await?;
     migrate(scenario, "p2", "p4").await?;
     let after = format_authorizations(&list_authorizations(scenario, "r1").await?);
-    check(before == after, || format!("the authorization table of Cluster-R has changed to: {after}"))?;
-    scenario.output.result(&format!("authorization table of Cluster-R after: {after}"));
+    check(before == after, || format!("the authorization table of Away has changed to: {after}"))?;
+    scenario.output.result(&format!("authorization table of Away after: {after}"));
     Ok(())
 }
 
@@ -71,12 +71,11 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
     })?;
     let (new_location, new_entries) = (scenario.locate("r1").await?, list_authorizations(scenario, "r1").await?);
     check(new_location == location && new_entries == entries, || {
-        format!("Cluster-R has changed: {new_location:?} instead of {location:?}, {new_entries:?}")
+        format!("Away has changed: {new_location:?} instead of {location:?}, {new_entries:?}")
     })?;
-    scenario.output.result(&format!(
-        "Cluster-R is unchanged: the replica is on {}, epoch {}",
-        new_location.node, new_location.epoch
-    ));
+    scenario
+        .output
+        .result(&format!("Away is unchanged: the replica is on {}, epoch {}", new_location.node, new_location.epoch));
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use landfall_proto::Refusal;
 
 use super::clusters;
 use super::placement::{holder, reasons};
-use crate::demo::scenario::{R_CAP, Scenario};
+use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::check;
 use crate::demo::vms::SECOND_VM;
 use landfall_api::shapes::broker::BrokerStatus;
@@ -34,7 +34,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.result(&format!("{elapsed_ms} ms later, {leader} is the leader"));
     check(leader == survivor, || format!("{leader} is the leader instead of {survivor}"))?;
     let second_vm: VmDetail =
-        scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", R_CAP, "--timeout", "30s"]).await?;
+        scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", AWAY_CAP, "--timeout", "30s"]).await?;
     let replica_host = holder(&second_vm)?;
     check(replica_host == survivor, || {
         format!("{SECOND_VM} was placed on {replica_host}, although only {survivor} is up")

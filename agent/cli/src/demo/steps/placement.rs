@@ -2,14 +2,15 @@
 
 use landfall_proto::Refusal;
 
-use crate::demo::scenario::{R_CAP, Scenario, short_host_name};
+use crate::demo::scenario::{AWAY_CAP, Scenario, short_host_name};
 use crate::demo::until::{check, io_error, step_failed};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::vm::{PassedOver, VmDetail};
 use landfall_vm::service::VmService;
 
 /// The command that enables replication of the main VM.
-pub const ENABLE: &[&str] = &["vm", "enable", WORKLOAD, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4"];
+pub const ENABLE: &[&str] =
+    &["vm", "enable", WORKLOAD, "--to", AWAY_CAP, "--frequency", "30", "--recovery-points", "4"];
 
 /// Enables replication of the VM and checks the chosen host.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {

@@ -58,7 +58,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 /// Exports all points concurrently and verifies the guest's records in each, using a newer point for any that is
 /// deleted meanwhile. Returns pairs of point number and last record.
 pub async fn check_every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u64, u64)>, Refusal> {
-    scenario.output.command(node, "point list VirtualMachine_Workload");
+    scenario.output.command(node, &format!("point list {WORKLOAD}"));
     let mut verified_points: BTreeMap<u64, u64> = BTreeMap::new();
     for attempt in 1..=MAX_ATTEMPTS {
         let points = scenario.list_points(node).await?;

@@ -30,7 +30,7 @@ pub async fn protect_site(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Cuts the power of all primary hosts and fails the VMs over to the other site.
 pub async fn lose_site(scenario: &Scenario) -> Result<(), Refusal> {
-    scenario.output.explain("All hosts of Cluster-P lose power, and their VMs with them.");
+    scenario.output.explain("All hosts of Home lose power, and their VMs with them.");
     PRIMARY_HOSTS.iter().try_for_each(|name| scenario.nodes.node_named(name)?.cut_power())?;
     bring_up(scenario).await
 }
@@ -71,7 +71,7 @@ pub async fn lose_host(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Restarts the primary site and fails the VMs back.
 pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
-    scenario.output.explain("Cluster-P has power again, and starts its old copies.");
+    scenario.output.explain("Home has power again, and starts its old copies.");
     for name in PRIMARY_HOSTS {
         scenario.nodes.node_named(name)?.start()?;
     }
@@ -82,7 +82,7 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Waits until Cluster-P lists `count` unprotected VMs, protects them, and waits for their initial replication.
+/// Waits until Home lists `count` unprotected VMs, protects them, and waits for their initial replication.
 /// `orders` pairs VM names with the boot order to set.
 pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)]) -> Result<(), Refusal> {
     until("the new VMs to be listed", STEP_TIMEOUT, async || {
@@ -114,12 +114,12 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
     Ok(())
 }
 
-/// Fails over the VMs of Cluster-P, which is down, to the other site.
+/// Fails over the VMs of Home, which is down, to the other site.
 pub async fn bring_up(scenario: &Scenario) -> Result<(), Refusal> {
-    print_run(scenario, &scenario.run("r1", &["site", "failover", "Cluster-P", "--yes"]).await?)
+    print_run(scenario, &scenario.run("r1", &["site", "failover", "Home", "--yes"]).await?)
 }
 
-/// Fails the VMs back as soon as Cluster-P is ready.
+/// Fails the VMs back as soon as Home is ready.
 pub async fn fail_back_site(scenario: &Scenario) -> Result<(), Refusal> {
     until("nothing to be in the way", STEP_TIMEOUT, async || {
         let plan: RunStatus = scenario.run_quietly("p1", &["site", "failback", "--dry-run"]).await?;

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use rustix::process::Signal;
 
 use super::placement::holder;
-use crate::demo::scenario::{R_CAP, Scenario};
+use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::{check, until};
 use crate::demo::vms::{SMALL_VM_COUNT, small_vm_name};
 use landfall_api::shapes::disabled::VmDisabled;
@@ -56,10 +56,12 @@ async fn place_replicas(scenario: &Scenario, started: Instant) -> Result<(), Ref
         .result(&format!("{elapsed_ms} ms later, the VM service of {SUSPENDED_HOST} is shown as stopped: {reason}"));
     scenario.output.command(
         "p3",
-        &format!("vm enable {} --to {R_CAP}   (the same for {SMALL_VM_COUNT} small VMs)", small_vm_name(1)),
+        &format!("vm enable {} --to {AWAY_CAP}   (the same for {SMALL_VM_COUNT} small VMs)", small_vm_name(1)),
     );
     let placed_vms: Vec<VmDetail> = stream::iter(1..=SMALL_VM_COUNT)
-        .map(async |number| scenario.run_quietly("p3", &["vm", "enable", &small_vm_name(number), "--to", R_CAP]).await)
+        .map(async |number| {
+            scenario.run_quietly("p3", &["vm", "enable", &small_vm_name(number), "--to", AWAY_CAP]).await
+        })
         .buffer_unordered(CONCURRENCY)
         .try_collect()
         .await?;
