@@ -18,6 +18,7 @@ mod steps;
 mod until;
 mod vms;
 mod web;
+mod web_setup;
 
 use landfall_proto::{Class, Refusal};
 use tokio::signal::unix::{SignalKind, signal};
@@ -45,7 +46,7 @@ async fn run_steps(options: &Demo) -> Result<(), Refusal> {
     let stop = stop_signal()?;
     let scale = Scale::from_options(options);
     let (scenario, lab) = match options.libvirt {
-        true => libvirt::prepare(scale).await.map(|(scenario, lab)| (scenario, Some(lab)))?,
+        true => libvirt::prepare(scale, options.web).await.map(|(scenario, lab)| (scenario, Some(lab)))?,
         false => (Scenario::new(Output::open().into(), Nodes::create(&scale)?, scale)?, None),
     };
     let all_steps = async {

@@ -43,7 +43,7 @@ impl Nodes {
     /// Creates the directories and configuration files of all hosts, without starting any process.
     pub fn create(scale: &Scale) -> Result<Self, Refusal> {
         let mut nodes = Self::empty()?;
-        let sender = NodeRole { interval_ms: Some(scale.interval_ms), ..NodeRole::default() };
+        let sender = NodeRole { interval_ms: scale.interval_ms, ..NodeRole::default() };
         let hosts = [
             ("p1", sender.clone()),
             ("p2", sender.clone()),

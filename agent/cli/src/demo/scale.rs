@@ -20,8 +20,8 @@ pub struct Scale {
     pub guest_bytes: u64,
     /// Microseconds between the guest's writes. Keeps the data written during a migration well below 2 % of the disks.
     pub pause_us: u64,
-    /// The replication interval in milliseconds. Production uses 30 s or more.
-    pub interval_ms: u64,
+    /// A replication interval in milliseconds that overrides the frequency of every VM.
+    pub interval_ms: Option<u64>,
 }
 
 impl Scale {
@@ -29,13 +29,23 @@ impl Scale {
     pub fn from_options(options: &Demo) -> Self {
         let disk = options.disk.clone();
         if options.web {
-            // The web demo may run for hours, and its timestamps should change slowly enough to read.
-            return Self { interval_ms: 5_000, ..Self::from_options(&Demo { web: false, ..options.clone() }) };
+            // The web demo may run for hours, and its pages should show the frequency that is in effect.
+            return Self {
+                pause_us: 200_000,
+                interval_ms: None,
+                ..Self::from_options(&Demo { web: false, ..options.clone() })
+            };
         }
         if options.fast {
-            return Self { disk, image_bytes: 24 * MIB, guest_bytes: 4 * MIB, pause_us: 50_000, interval_ms: 250 };
+            return Self {
+                disk,
+                image_bytes: 24 * MIB,
+                guest_bytes: 4 * MIB,
+                pause_us: 50_000,
+                interval_ms: Some(250),
+            };
         }
-        Self { disk, image_bytes: 52 * MIB, guest_bytes: 6 * MIB, pause_us: 40_000, interval_ms: 400 }
+        Self { disk, image_bytes: 52 * MIB, guest_bytes: 6 * MIB, pause_us: 40_000, interval_ms: Some(400) }
     }
 
     /// Returns the maximum number of bytes that the guest writes in `time`.

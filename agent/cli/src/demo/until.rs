@@ -34,6 +34,16 @@ impl From<Refusal> for Unexpected {
 pub async fn until<T>(
     what: &str,
     limit: Duration,
+    poll: impl AsyncFnMut() -> Result<T, Unexpected>,
+) -> Result<T, Refusal> {
+    until_every(POLL_INTERVAL, what, limit, poll).await
+}
+
+/// Like [`until`], but pauses for `interval` between attempts.
+pub async fn until_every<T>(
+    interval: Duration,
+    what: &str,
+    limit: Duration,
     mut poll: impl AsyncFnMut() -> Result<T, Unexpected>,
 ) -> Result<T, Refusal> {
     let started_at = Instant::now();
@@ -45,7 +55,7 @@ pub async fn until<T>(
                 let limit_seconds = limit.as_secs();
                 return Err(step_failed(format!("waited {limit_seconds} s for {what}; last seen: {observation}")));
             }
-            Err(_) => sleep(POLL_INTERVAL).await,
+            Err(_) => sleep(interval).await,
         }
     }
 }

@@ -78,23 +78,27 @@ pub fn create_other_vms(vms: &Path) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Creates a VM with the given memory size, whose guest writes at a low rate.
-pub fn create_service_vm(vms: &Path, name: &str, memory_mib: u64) -> Result<(), Refusal> {
+/// The size and write rate of a VM with one disk.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceSize {
+    /// The memory that a failover must find. The guest process does not use it.
+    pub memory_mib: u64,
+    /// The size of the sparse disk. The guest writes only to the first MiB.
+    pub disk_mib: u64,
+    /// Milliseconds between the guest's writes.
+    pub pause_ms: u64,
+}
+
+/// Creates a VM with one disk, to which its guest writes.
+pub fn create_service_vm(vms: &Path, name: &str, size: ServiceSize) -> Result<(), Refusal> {
     let folder = create_vm_dir(vms, name)?;
-    create_blank_disk(&folder.join("vda.raw"), SINGLE_DISK_BYTES)?;
+    create_blank_disk(&folder.join("vda.raw"), size.disk_mib << 20)?;
     let program = std::env::current_exe().map_err(|error| io_error(Path::new("/proc/self/exe"), &error))?;
-    let command = [
-        &program.to_string_lossy(),
-        "guest",
-        "write",
-        "--disk",
-        "vda.raw",
-        "--length",
-        "1048576",
-        "--pause-us",
-        "200000",
-    ];
-    write_vm_file(&folder, name, &command.map(str::to_owned), &[("vda", "vda.raw".to_owned())], memory_mib).map(drop)
+    let mut command = vec![program.to_string_lossy().into_owned()];
+    command.extend(["guest", "write", "--disk", "vda.raw"].map(str::to_owned));
+    command.extend(["--length".to_owned(), SINGLE_DISK_BYTES.to_string()]);
+    command.extend(["--pause-us".to_owned(), (size.pause_ms * 1000).to_string()]);
+    write_vm_file(&folder, name, &command, &[("vda", "vda.raw".to_owned())], size.memory_mib).map(drop)
 }
 
 /// Creates a VM with one disk that runs a shell `script` as its guest. Returns the VM's directory.

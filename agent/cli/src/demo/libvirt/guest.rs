@@ -21,6 +21,11 @@ pub const RECOVERY_ADDRESS: &str = "10.77.0.60";
 /// The name and IP address of a second VM, on which the main guest depends.
 pub const DNS: &str = "dns";
 const DNS_ADDRESS: &str = "10.77.0.53";
+/// A third VM, which only the web demo starts.
+pub const WIKI: &str = "wiki";
+/// The name, MAC address and IP address of each guest that has a small disk and serves a page on port 80.
+const SMALL_GUESTS: [(&str, &str, &str); 2] =
+    [(DNS, "52:54:00:aa:bb:02", DNS_ADDRESS), (WIKI, "52:54:00:aa:bb:03", "10.77.0.54")];
 
 /// The directory that holds the guests' files.
 #[derive(Debug)]
@@ -33,20 +38,12 @@ impl Guest {
         let mut disk = vec![0; DISK_BYTES as usize];
         blake3::Hasher::new().finalize_xof().fill(&mut disk[4096..]);
         let network_args = format!("{HOME_ADDRESS}/24 landfall.needs={DNS_ADDRESS}");
-        let dns = guest.domain_xml(
-            DNS,
-            uuid::Uuid::new_v4(),
-            DNS,
-            "52:54:00:aa:bb:02",
-            &format!("{DNS_ADDRESS}/24 landfall.page=dns"),
-        );
         let write_result = fs::create_dir_all(guest.file("root/bin"))
             .and_then(|()| fs::write(guest.file("root/init"), include_str!("init")))
             .and_then(|()| fs::write(guest.file("root/bin/writer"), include_str!("writer")))
             .and_then(|()| {
-                fs::write(guest.file("domain.xml"), guest.domain_xml(WORKLOAD, id, "vda", MAC, &network_args))
+                fs::write(guest.definition(WORKLOAD), guest.domain_xml(WORKLOAD, id, "vda", MAC, &network_args))
             })
-            .and_then(|()| fs::write(guest.file("dns.xml"), dns))
             .and_then(|()| fs::write(guest.file("vda.raw"), disk));
         write_result.map_err(|error| io_error(&guest.0, &error))?;
         let system = std::env::var(SYSTEM_ROOT_VAR).unwrap_or_else(|_| "/".to_owned());
@@ -61,7 +58,12 @@ impl Guest {
         )?;
         run(&["qemu-img", "convert", "-f", "raw", "-O", "qcow2", &guest.file("vda.raw"), &guest.file("vda.qcow2")])
             .await?;
-        run(&["qemu-img", "create", "-f", "qcow2", &guest.file("dns.qcow2"), "8M"]).await?;
+        for (name, mac, address) in SMALL_GUESTS {
+            let network_args = format!("{address}/24 landfall.page={name}");
+            let xml = guest.domain_xml(name, uuid::Uuid::new_v4(), name, mac, &network_args);
+            fs::write(guest.definition(name), xml).map_err(|error| io_error(&guest.0, &error))?;
+            run(&["qemu-img", "create", "-f", "qcow2", &guest.file(&format!("{name}.qcow2")), "8M"]).await?;
+        }
         Ok((
             guest,
             Workload {
@@ -74,6 +76,11 @@ impl Guest {
     /// Returns the path of a file in the guests' directory.
     pub fn file(&self, name: &str) -> String {
         self.0.join(name).to_string_lossy().into_owned()
+    }
+
+    /// Returns the path of the domain XML of `vm`.
+    pub fn definition(&self, vm: &str) -> String {
+        self.file(&format!("{vm}.xml"))
     }
 
     fn domain_xml(&self, name: &str, id: uuid::Uuid, disk: &str, mac: &str, address: &str) -> String {

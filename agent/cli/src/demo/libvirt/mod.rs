@@ -8,6 +8,7 @@ mod hosts;
 use std::cell::Cell;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
@@ -19,10 +20,9 @@ use super::scenario::{AWAY_CAP, HOME_CAP, Scenario, describe_activity};
 use super::steps::{clusters, site};
 use super::until::{check, until};
 use super::vms::WORKLOAD;
-use guest::{DISK_BYTES, DNS, Guest, HOME_ADDRESS, MAC, RECOVERY_ADDRESS};
+use guest::{DISK_BYTES, DNS, Guest, HOME_ADDRESS, MAC, RECOVERY_ADDRESS, WIKI};
 use hosts::Hosts;
 
-const HOSTS: [&str; 3] = ["p1", "p2", "r1"];
 /// The timeout for any step that involves an emulated guest, which is slow on a busy machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -31,43 +31,55 @@ pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Lab {
     hosts: Hosts,
     guest: Guest,
+    /// The hosts of Home. Away has only r1.
+    home_hosts: &'static [&'static str],
+    /// The names of the guests. The others depend on the first.
+    pub vms: &'static [&'static str],
     /// The guest's counter in the most recently exported recovery point.
     last_count: Cell<u64>,
 }
 
 /// Creates the guests, the hosts and their configuration files.
-pub async fn prepare(scale: Scale) -> Result<(Scenario, Lab), Refusal> {
+pub async fn prepare(scale: Scale, is_web: bool) -> Result<(Scenario, Lab), Refusal> {
     hosts::check_machine()?;
     let (output, mut nodes) = (Output::open(), Nodes::empty()?);
     // libvirt waits for a killed QEMU to be reaped. Leave orphans to init, since this process would not reap them.
     _ = rustix::process::set_child_subreaper(None);
     let (guest, workload) = Guest::create(nodes.folder().join("guest")).await?;
-    let hosts = Hosts::create(nodes.folder().join("hosts"), &HOSTS).await?;
-    for (name, number) in HOSTS.into_iter().zip(1..) {
+    // Only the scripted demo migrates a guest. A site of two hosts has no spare vote, and `doctor` warns about that.
+    let home_hosts: &[&str] = if is_web { &["p1"] } else { &["p1", "p2"] };
+    let vms: &[&str] = if is_web { &[DNS, WORKLOAD, WIKI] } else { &[DNS, WORKLOAD] };
+    let names = [home_hosts, &["r1"]].concat();
+    let hosts = Hosts::create(nodes.folder().join("hosts"), &names).await?;
+    let interval_ms = (!is_web).then_some(2000);
+    for (name, number) in names.into_iter().zip(1..) {
         let host = Some((format!("10.77.0.{number}"), hosts.command_prefix(name)));
-        nodes.add(name, &NodeRole { interval_ms: Some(2000), host, ..NodeRole::default() }, (7443, 7444))?;
+        nodes.add(name, &NodeRole { interval_ms, host, ..NodeRole::default() }, (7443, 7444))?;
     }
-    Ok((Scenario { output: output.into(), nodes, scale, workload }, Lab { hosts, guest, last_count: Cell::new(0) }))
+    let lab = Lab { hosts, guest, home_hosts, vms, last_count: Cell::new(0) };
+    Ok((Scenario { output: output.into(), nodes, scale, workload }, lab))
 }
 
 impl Lab {
-    /// Pairs the sites, starts the guests and enables replication.
+    /// Pairs the sites and starts the guests.
     pub async fn set_up(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         output.explain(&format!(
-            "Landfall demo: three hosts, each with its own libvirt in namespaces on this machine, and two \
+            "Landfall demo: {} hosts, each with its own libvirt in namespaces on this machine, and {} \
              emulated Linux guests that write a counter to their disks. {WORKLOAD} opens port 80 once it reaches \
              {DNS}. All files are in {} and are removed at the end.",
+            self.home_hosts.len() + 1,
+            self.vms.len(),
             scenario.nodes.folder().display()
         ));
-        output.step("Two sites are paired, and the guests start", self.create_sites(scenario)).await?;
-        output.step("The guests are replicated while they write", self.replicate(scenario)).await
+        output.step("Two sites are paired, and the guests start", self.create_sites(scenario)).await
     }
 
     /// Runs all steps.
     pub async fn run(&self, scenario: &Scenario) -> Result<(), Refusal> {
         let output = &scenario.output;
         self.set_up(scenario).await?;
+        output.step("The guests are replicated while they write", self.replicate(scenario)).await?;
         output.step("One guest live-migrates, and only its changes are read", self.migrate(scenario)).await?;
         output
             .step(
@@ -79,15 +91,16 @@ impl Lab {
     }
 
     async fn create_sites(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        for host in HOSTS {
+        for host in [self.home_hosts, &["r1"]].concat() {
             self.power_on(scenario, host).await?;
         }
-        for (vm, file) in [(DNS, "dns.xml"), (WORKLOAD, "domain.xml")] {
-            self.hosts.virsh("p1", &["define", &self.guest.file(file)]).await?;
+        for &vm in self.vms {
+            self.hosts.virsh("p1", &["define", &self.guest.definition(vm)]).await?;
             scenario.output.explain(&format!("p1$ virsh start {vm}"));
             self.hosts.virsh("p1", &["start", vm]).await?;
         }
-        clusters::create_site(scenario, "Home", HOME_CAP, "p1", &[("p2", false)]).await?;
+        let others: Vec<(&str, bool)> = self.home_hosts.iter().skip(1).map(|host| (*host, false)).collect();
+        clusters::create_site(scenario, "Home", HOME_CAP, "p1", &others).await?;
         clusters::create_site(scenario, "Away", AWAY_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
         clusters::authorize_both(scenario).await?;
@@ -153,15 +166,15 @@ impl Lab {
 
     /// Kills everything on the hosts of Home.
     pub fn kill_primary_site(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        ["p1", "p2"].into_iter().try_for_each(|host| {
+        self.home_hosts.iter().try_for_each(|host| {
             scenario.nodes.node_named(host)?.kill()?;
-            self.hosts.cut_power(host, &[DNS, WORKLOAD])
+            self.hosts.cut_power(host, self.vms)
         })
     }
 
     /// Starts the hosts of Home again.
     pub async fn restart_primary_site(&self, scenario: &Scenario) -> Result<(), Refusal> {
-        tokio::try_join!(self.power_on(scenario, "p1"), self.power_on(scenario, "p2")).map(drop)
+        try_join_all(self.home_hosts.iter().map(|host| self.power_on(scenario, host))).await.map(drop)
     }
 
     async fn power_on(&self, scenario: &Scenario, host: &str) -> Result<(), Refusal> {

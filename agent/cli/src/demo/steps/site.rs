@@ -22,7 +22,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Adds two VMs and enables replication for the whole site.
 pub async fn protect_site(scenario: &Scenario) -> Result<(), Refusal> {
     let p2 = scenario.nodes.node_named("p2")?;
-    EXTRA_VMS.iter().try_for_each(|(name, _)| vms::create_service_vm(&p2.vms(), name, 64))?;
+    let size = vms::ServiceSize { memory_mib: 64, disk_mib: 1, pause_ms: 200 };
+    EXTRA_VMS.iter().try_for_each(|(name, _)| vms::create_service_vm(&p2.vms(), name, size))?;
     scenario.output.explain("Two more VMs start: dns and db. Each site may keep replicas of the other.");
     clusters::authorize_both(scenario).await?;
     protect(scenario, 1 + EXTRA_VMS.len(), &EXTRA_VMS).await
@@ -85,6 +86,16 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
 /// Waits until Home lists `count` unprotected VMs, protects them, and waits for their initial replication.
 /// `orders` pairs VM names with the boot order to set.
 pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)]) -> Result<(), Refusal> {
+    protect_with(scenario, count, orders, &["--frequency", "30", "--recovery-points", "4"]).await
+}
+
+/// Like [`protect`], with the given `options` of `site protect`.
+pub async fn protect_with(
+    scenario: &Scenario,
+    count: usize,
+    orders: &[(&str, &str)],
+    options: &[&str],
+) -> Result<(), Refusal> {
     until("the new VMs to be listed", STEP_TIMEOUT, async || {
         let site: SiteStatus = scenario.run_quietly("p1", &["site", "status"]).await?;
         let ready_count = site.unprotected.iter().filter(|vm| vm.fault.is_none()).count();
@@ -95,7 +106,7 @@ pub async fn protect(scenario: &Scenario, count: usize, orders: &[(&str, &str)])
         }
     })
     .await?;
-    let words = ["site", "protect", "--frequency", "30", "--recovery-points", "4"];
+    let words = [&["site", "protect"][..], options].concat();
     let protected: SiteProtected = scenario.run("p1", &words).await?;
     check(protected.enabled.len() == count, || format!("not protected: {:?}", protected.unprotected))?;
     for (vm, order) in orders {
