@@ -1,6 +1,8 @@
 //! `landfall demo` checks each of its steps itself, so its exit code is the verdict. This test also checks that it leaves
 //! nothing behind.
 
+mod web;
+
 use std::process::Command;
 use std::time::Instant;
 

@@ -2,12 +2,24 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use landfall_kit::process::eventually;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use crate::guest::{PACKAGES, System};
 use crate::site::outcome;
 use crate::stage::LANDFALL;
+
+/// Interrupts a demo when it is dropped, so that a failed test leaves no guests running.
+struct Interrupt(Pid);
+
+impl Drop for Interrupt {
+    fn drop(&mut self) {
+        _ = kill_process(self.0, Signal::INT);
+    }
+}
 
 #[test]
 fn the_demo_holds_with_a_real_guest_and_leaves_nothing_behind() {
@@ -35,17 +47,31 @@ fn the_pages_of_real_guests_have_a_proof_and_a_screenshot_and_their_site_dies_an
     let mut demo = Command::new(LANDFALL);
     demo.args(["demo", "--libvirt", "--web"]).env("TMPDIR", folder.path()).env("LANDFALL_GUEST_SYSTEM", PACKAGES);
     let mut demo = demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let interrupt = Interrupt(Pid::from_child(&demo));
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines().map_while(Result::ok);
     let mut says = |words: &str| lines.by_ref().inspect(|line| println!("{line}")).any(|line| line.contains(words));
     let is_up = says("(port 80)") && says("Enter cuts the power");
 
-    let mut report = Command::new(LANDFALL);
-    let sockets = folder.path().read_dir().unwrap().map(|own| own.unwrap().path().join("r1/landfall.sock"));
-    let report = outcome(report.arg("--socket").args(sockets).args(["site", "report"]));
+    let run_at = |host: &str, words: &[&str]| {
+        let sockets = folder.path().read_dir().unwrap().map(|own| own.unwrap().path().join(host).join("landfall.sock"));
+        outcome(Command::new(LANDFALL).arg("--socket").args(sockets).args(words))
+    };
+    let report = run_at("r1", &["site", "report"]);
+    assert!(is_up, "the demo ended before it opened its pages");
+    for host in ["p1", "r1"] {
+        eventually(Duration::from_secs(120), "a ready site without findings", || {
+            let status: Value = serde_json::from_str(&run_at(host, &["-o", "json", "site", "status"])?).unwrap();
+            if status["readiness"][0]["verdict"] == "ready" {
+                run_at(host, &["doctor"])
+            } else {
+                Err(status.to_string())
+            }
+        });
+    }
     let is_back = demo.stdin.as_mut().unwrap().write_all(b"\n\n").is_ok() && says("Home is down") && says("Enter cuts");
-    kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
-    assert!(demo.wait().unwrap().success() && is_up && is_back);
-    assert_eq!(report.unwrap().matches("data:image/png;base64,iVBOR").count(), 2);
+    drop(interrupt);
+    assert!(demo.wait().unwrap().success() && is_back);
+    assert_eq!(report.unwrap().matches("data:image/png;base64,iVBOR").count(), 3);
     assert_eq!(crate::hosts::processes_of(crate::machine::path(folder.path())), [""; 0]);
 }
 
