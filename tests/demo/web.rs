@@ -37,8 +37,11 @@ fn rows(list: &Value) -> &[Value] {
 }
 
 fn check_history(away: &Path) {
-    let vms = get(away, "/v1/vms");
-    assert_eq!(rows(&vms).len(), 12, "{vms}");
+    // The list may still have the drill's copies.
+    let vms = eventually(SETTLE_TIMEOUT, "twelve VMs", || {
+        let vms = get(away, "/v1/vms");
+        if rows(&vms).len() == 12 { Ok(vms) } else { Err(vms) }
+    });
     let orders: BTreeSet<u64> = rows(&vms).iter().filter_map(|vm| vm["order"].as_u64()).collect();
     assert_eq!(Vec::from_iter(orders), [1, 2, 3, 5]);
     for name in rows(&vms).iter().map(|vm| vm["name"].as_str().unwrap()) {
