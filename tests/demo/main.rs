@@ -1,6 +1,8 @@
 //! `landfall demo` checks each of its steps itself, so its exit code is the verdict. This test also checks that it leaves
 //! nothing behind.
 
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
+
 mod web;
 
 use std::process::Command;

@@ -67,20 +67,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
         check_certificate(host, *until, facts.now, &mut findings);
     }
     for (host, ahead) in &facts.clocks {
-        if let Some(ahead) = excessive_skew(*ahead) {
-            let (seconds, word) = (ahead.unsigned_abs() / 1000, if ahead < 0 { "behind" } else { "ahead of" });
-            let message = format!(
-                "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are \
-                 inaccurate"
-            );
-            findings.add(
-                Level::Warning,
-                codes::CLOCK_SKEW,
-                host,
-                message,
-                "synchronize both clocks with NTP, and check them with `timedatectl status`",
-            );
-        }
+        check_clock(host, *ahead, &mut findings);
     }
     for (cap, confirmed) in &facts.peers {
         check_peer_list(cap, *confirmed, facts.now, &mut findings);
@@ -119,6 +106,16 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     }
     findings.0.sort_by(|a, b| (std::cmp::Reverse(a.level), a).cmp(&(std::cmp::Reverse(b.level), b)));
     findings.0
+}
+
+fn check_clock(host: &str, ahead_ms: i64, findings: &mut Findings) {
+    let Some(ahead) = excessive_skew(ahead_ms) else { return };
+    let (seconds, word) = (ahead.unsigned_abs() / 1000, if ahead < 0 { "behind" } else { "ahead of" });
+    let message = format!(
+        "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are inaccurate"
+    );
+    let remedy = "synchronize both clocks with NTP, and check them with `timedatectl status`";
+    findings.add(Level::Warning, codes::CLOCK_SKEW, &host, message, remedy);
 }
 
 fn check_cluster(cluster: &ClusterFact, findings: &mut Findings) {
