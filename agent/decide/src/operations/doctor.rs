@@ -115,7 +115,7 @@ fn check_clock(host: &str, ahead_ms: i64, findings: &mut Findings) {
         "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are inaccurate"
     );
     let remedy = "synchronize both clocks with NTP, and check them with `timedatectl status`";
-    findings.add(Level::Warning, codes::CLOCK_SKEW, &host, message, remedy);
+    findings.add(Level::Warning, codes::CLOCK_SKEW, host, message, remedy);
 }
 
 fn check_cluster(cluster: &ClusterFact, findings: &mut Findings) {
