@@ -21,6 +21,7 @@ fn home(retired: &str, machine: Machine) -> Case {
     (case.terms.retired, case.terms.left_from_here, case.wanted.seed) = (Some(retired.to_owned()), true, None);
     case.wanted.name = Element::domain(retired).unwrap().ensure("name").text.clone();
     case.host.guests.get_mut("x86_64").unwrap().machines.insert("pc-q35-10.0".to_owned());
+    case.host.version = (11, 3);
     case.host.bridges.extend(["br0", "br-lab"].map(str::to_owned));
     case.host.networks.insert("backup".to_owned());
     case
