@@ -93,7 +93,11 @@ fn make(initrd: &Path) {
 impl Machine<'_> {
     /// Defines and starts it with a guest; `words` go to the guest's first process.
     pub fn boot(&self, system: &System, disks: &[Disk<'_>], devices: &str, words: &str) {
-        let serial = format!("<serial type='file'><source path='{}'/></serial>", self.console().display());
+        // QEMU gets this file already open. A migration's destination would find it in use if libvirt changed its owner.
+        let serial = format!(
+            "<serial type='file'><source path='{}'><seclabel model='dac' relabel='no'/></source></serial>",
+            self.console().display()
+        );
         // Beside its disks, where QEMU's own user gets to them.
         let [kernel, initrd] = [(&system.kernel, "kernel"), (&system.initrd, "initrd")].map(|(file, name)| {
             fs::copy(file, self.folder.join(name)).map(|_| self.folder.join(name)).expect("a folder of this test")
