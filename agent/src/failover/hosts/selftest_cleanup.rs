@@ -61,7 +61,8 @@ fn has_image_in(report: &VmReport, folders: &[PathBuf]) -> bool {
 impl Failover {
     /// Starts the worker that deletes the remains of self-tests.
     pub(in crate::failover) fn start_selftest_cleanup(&self) {
-        let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= feature::SELFTESTS);
+        // A self-test that is cancelled at once has rows for less than the interval.
+        let wake = Wake::on_commit(CHECK_INTERVAL).only_if(|state| state.level >= feature::SELFTESTS);
         self.node
             .start_worker("selftest-cleanup", wake, self, |this, watched| Box::pin(this.clean_up_selftests(watched)));
     }
