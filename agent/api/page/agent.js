@@ -1,13 +1,16 @@
-// The way to the agent: through Cockpit if the page runs there, else through `landfall web` with its token.
+// Sends requests to the agent: through Cockpit if the page runs there, otherwise through `landfall web` with its token.
 
-/** @import {AgentEvent, Refusal} from "./shapes.js" */
+// tests/operations generates the module "Api" from docs/openapi.json, and checks the page against it.
+/** @import {ErrorBody, Event} from "Api" */
+/** An error that the page creates has no code. @typedef {Pick<ErrorBody, "message"> & Partial<ErrorBody>} Refusal */
 /** @typedef {{stream: (take: (piece: string) => void) => {then: (done: (value: unknown) => void, failed: (cause: unknown, text?: string) => void) => void}}} Request */
 /** @typedef {{http: (socket: string, options: object) => {request: (options: object) => Request}}} Cockpit */
 
 const { cockpit } = /** @type {{cockpit?: Cockpit}} */ (window);
 const channel = cockpit?.http("/run/landfall/landfall.sock", { superuser: "try" });
 
-function token() {
+/** Moves the token out of the address, which the page needs for its views. */
+export function token() {
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
   if (given) {
     sessionStorage.setItem("token", given);
@@ -22,7 +25,7 @@ function refusal(body, cause) {
     const { error } = JSON.parse(body);
     if (error) return error;
   } catch {
-    // It is not the agent that has answered.
+    // The response is not from the agent.
   }
   const problem = cause instanceof Object && "problem" in cause && cause.problem;
   const access = "click “Limited access” at the top, or join the group `landfall`";
@@ -61,7 +64,7 @@ async function exchange(method, path, body, take) {
 }
 
 /**
- * The answer to a request of docs/api.md; throws a Refusal.
+ * Returns the response to a request of docs/api.md, or throws a Refusal.
  * @template T @param {string} path @param {object} [body] @returns {Promise<T>}
  */
 export async function ask(path, method = "GET", body = undefined) {
@@ -74,12 +77,15 @@ export async function ask(path, method = "GET", body = undefined) {
   }
 }
 
-/** Passes on the agent's events until their stream ends. @param {(event: AgentEvent) => void} take */
-export function follow(take) {
-  let rest = "";
-  return exchange("GET", "/v1/events?recent=50", "", piece => {
-    const lines = (rest + piece).split("\n");
-    rest = lines.pop() ?? "";
-    lines.filter(line => line.startsWith("data:")).forEach(line => take(JSON.parse(line.slice(5))));
+/** Returns the host's latest events, newest first. @param {number} count @returns {Promise<Event[]>} */
+export async function recentEvents(count) {
+  let text = "";
+  await exchange("GET", `/v1/events?recent=${count}&follow=false`, "", piece => (text += piece)).catch(cause => {
+    throw refusal(text, cause);
   });
+  const lines = text.split("\n").filter(line => line.startsWith("data:"));
+  return lines
+    .map(line => JSON.parse(line.slice(5)))
+    .filter(event => event.at)
+    .reverse();
 }

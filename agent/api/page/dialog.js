@@ -1,54 +1,96 @@
-// The one dialog of the page.
+// The page's one dialog, which shows a plan, asks for confirmation, and reports the result.
 
-import { choice, make, part, refused } from "./elements.js";
+import { byId, make } from "./dom.js";
+import { icon } from "./icons.js";
+import { refresh } from "./store.js";
+import { alert, button, command, named, refused, sentence, status } from "./widgets.js";
 
-/** @import {Child} from "./elements.js" */
+/** @import {Child} from "./dom.js" */
 
-const dialog = /** @type {HTMLDialogElement} */ (part("dialog"));
-/** Counts what the dialog has shown: a late answer must not replace something newer. */
-let shown = 0;
+const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
+/** Counts the dialog's contents, so that a late answer cannot replace newer content. */
+let turn = 0;
 
 export const close = () => dialog.close();
 
-/** @param {string} title @param {Child[]} content @param {Child[]} buttons */
-export const view = (title, content, ...buttons) =>
+/** Builds the dialog's content. @param {string} title @param {Child[]} content @param {Child[]} buttons */
+export const sheet = (title, content, ...buttons) =>
   make(
     "form",
     { onsubmit: event => event.preventDefault() },
     make("h2", { id: "dialog-title", tabIndex: -1 }, title),
-    ...content,
-    make("div", { className: "buttons" }, ...buttons, choice("Close", close)),
+    make("div", { className: "dialog-body", tabIndex: 0 }, ...content),
+    make("div", "dialog-foot", ...buttons, button("Close", close, { className: "link" })),
   );
 
-/**
- * Shows `doing` until `task` has the next view, or closes the dialog if it has none.
- * @param {string} name @param {string} doing @param {() => Promise<HTMLElement | void>} task @param {Child} [again] offered if it fails
- */
-export async function work(name, doing, task, again) {
-  const turn = ++shown;
-  const show = (/** @type {HTMLElement} */ content) => {
-    dialog.replaceChildren(content);
-    part("dialog-title").focus();
-  };
+/** @param {HTMLElement} content */
+export function show(content) {
+  turn++;
+  dialog.replaceChildren(content);
   if (!dialog.open) dialog.showModal();
-  show(view(`${name}: ${doing}`, []));
-  const result = await task().catch(refusal => view(`${name}: not completed`, [refused(refusal)], again));
-  if (turn !== shown) return;
+  // The focus starts on the title, so that a stray Enter confirms nothing.
+  byId("dialog-title").focus();
+}
+
+/**
+ * Shows `doing` until `task` returns the next content, or closes the dialog if it returns none.
+ * @param {string} title @param {string} doing @param {() => Promise<HTMLElement | void>} task
+ * @param {() => void} [back] offered if the task fails
+ */
+export async function work(title, doing, task, back) {
+  show(sheet(title, [make("p", "empty", icon("busy"), ` ${doing}`)]));
+  const mine = turn;
+  let hasFailed = false;
+  const result = await task().catch(refusal => {
+    hasFailed = true;
+    return sheet(title, [refused(refusal)], back && button("Back", back));
+  });
+  refresh();
+  // A failure reopens a dialog that was closed meanwhile, because nothing else would report it.
+  if (mine !== turn || !(dialog.open || hasFailed)) return;
   if (result) show(result);
   else close();
 }
 
 /**
- * The button that does it, and the field for the name that must be typed first, if there is one.
- * @param {string} label @param {string | null} name @param {string} prompt @param {(typed: string | null) => void} act
+ * Returns the field in which `name` must be typed, if any, and the button that then acts.
+ * @param {string} label @param {string | null} name @param {(typed: string | null) => void} act @returns {Child[]}
  */
-export function confirmation(label, name, prompt, act) {
-  const go = make("button", { className: name ? "danger" : "main", disabled: Boolean(name) }, label);
-  const input = make("input", { autocomplete: "off", autocapitalize: "off", spellcheck: false });
-  input.oninput = () => void (go.disabled = input.value.trim() !== name);
+export function confirmation(label, name, act) {
+  const go = make("button", { className: name ? "danger" : "primary", disabled: Boolean(name) }, label);
+  const input = make("input", { autocomplete: "off", autocapitalize: "off", spellcheck: false, dir: "auto" });
+  input.oninput = () => void (go.disabled = input.value.trim() !== name?.trim());
   go.onclick = event => {
     event.preventDefault();
-    act(name && input.value.trim());
+    act(name);
   };
-  return { go, field: name && make("p", {}, make("label", {}, prompt, input)) };
+  return [name && make("label", "confirm", make("span", "", "To confirm, type ", make("strong", "", named(name))), input), go];
 }
+
+/** @param {string[]} all */
+export const warnings = all =>
+  all.length > 0 && alert("warning", "Before you continue", make("ul", "bullets", ...all.map(text => make("li", "", sentence(text)))));
+
+/** Explains that an action belongs to another site. @param {string} title @param {string} site @param {string} why @param {string} line */
+export const elsewhere = (title, site, why, line) =>
+  show(
+    sheet(title, [
+      alert("info", `Do this at ${site}`, make("p", "", why)),
+      make("p", "", "Open Landfall at ", named(site), ", or run this on any of its hosts:"),
+      make("p", "command", command(line)),
+    ]),
+  );
+
+/**
+ * Applies `change` to each VM in turn, and closes the dialog unless some fail.
+ * @template {{name: string}} Vm @param {string} title @param {Vm[]} vms @param {(vm: Vm) => Promise<unknown>} change
+ */
+export const forEachVm = (title, vms, change) =>
+  work(title, "Working…", async () => {
+    /** @type {Child[]} */
+    const failures = [];
+    for (const vm of vms)
+      await change(vm).catch(refusal => failures.push(make("div", "", make("h3", "", named(vm.name)), refused(refusal))));
+    if (failures.length > 0)
+      return sheet(title, [make("p", "", status("warning", `${failures.length} of ${vms.length} failed.`)), ...failures]);
+  });

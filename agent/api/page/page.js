@@ -1,95 +1,84 @@
-// Keeps the page current. Each part is drawn when its answer comes: beside a dead node some take seconds.
+// The frame of the page: its header, its theme, and the choice of a view from the address.
 
-import { ask, follow } from "./agent.js";
-import { draw, make, part, pause, refused, sentence, sign, time } from "./elements.js";
-import { drawNow, drawSites, drawVms } from "./overview.js";
-import { drawSettings } from "./settings.js";
-import { drawVm } from "./vm.js";
+import { token } from "./agent.js";
+import { byId, draw, make } from "./dom.js";
+import { time } from "./format.js";
+import { icon } from "./icons.js";
+import { load } from "./known.js";
+import { overview } from "./overview.js";
+import { runsView } from "./runs.js";
+import { settingsView } from "./settings.js";
+import { situations } from "./situation.js";
+import { storageView } from "./storage.js";
+import { redraw, start, trouble } from "./store.js";
+import { strip } from "./verdict.js";
+import { vmList } from "./vm-list.js";
+import { vmView } from "./vm.js";
+import { advice, alert, closeMenus, faint, named, pending, refused } from "./widgets.js";
 
-const EVENTS_MAX = 100;
-/** An agent that hangs counts as gone after so many seconds. */
-const PATIENCE = 15;
+/** @import {Child} from "./dom.js" */
+/** @import {Known} from "./known.js" */
 
-/** @type {import("./shapes.js").Known} */
-const known = {};
-/** Why a part is not current, by part. */
-const failures = new Map();
-let current = "";
+/** The address is `#VIEW` or `#VIEW/ITEM`, so a reload and the Back button keep the view. @type {Record<string, [string, (known: Known, item: string) => Child[]]>} */
+const VIEWS = {
+  overview: ["Overview", overview],
+  vms: ["VMs", (known, uuid) => (uuid ? vmView(known, uuid) : vmList(known))],
+  runs: ["Runs", runsView],
+  storage: ["Storage and hosts", storageView],
+  settings: ["Settings", settingsView],
+};
 
-function drawAll() {
-  const [failure] = failures.values();
-  if (!failure) current = new Date().toISOString();
-  document.body.classList.toggle("stale", Boolean(failure));
-  draw("trouble", failure && refused(failure, current && make("p", {}, `This page was last updated ${time(current)}.`)));
-  drawNow(failure ? {} : known);
-  drawSites(known);
-  drawVms(known);
+/** @param {Known | undefined} known @param {string} current */
+function drawHeader(known, current) {
+  const tabs = Object.entries(VIEWS).map(([name, [title]]) =>
+    make("a", { id: `tab-${name}`, href: `#${name}`, ariaCurrent: name === current ? "page" : null }, title),
+  );
+  draw(
+    "header",
+    make("h1", "", icon("logo"), "Landfall", known && make("span", "", named(known.cluster.cluster))),
+    make("nav", { ariaLabel: "Views" }, ...tabs),
+    known && make("p", "wide", faint(`${known.cluster.cap} · host ${known.cluster.node}`)),
+  );
+  document.title = [trouble() && "Disconnected", VIEWS[current][0], known?.cluster.cluster, "Landfall"].filter(Boolean).join(" – ");
 }
 
-/** @param {keyof typeof known} name @param {number} seconds */
-async function poll(name, seconds) {
-  for (; ; await pause(seconds)) {
-    const late = setTimeout(() => {
-      failures.set(name, { message: "the agent is not responding" });
-      drawAll();
-    }, PATIENCE * 1000);
-    try {
-      Object.assign(known, { [name]: await ask(name) });
-      failures.delete(name);
-    } catch (refusal) {
-      failures.set(name, refusal);
-    }
-    clearTimeout(late);
-    drawAll();
-  }
-}
-
-async function followEvents() {
-  for (const list = part("events"); ; await pause(3)) {
-    // Each stream begins with the past events again. That it has ended, the other parts report.
-    let count = 0;
-    await follow(({ at, severity, message }) => {
-      if (!at) return;
-      if (count++ === 0) list.replaceChildren();
-      list.prepend(
-        make("li", {}, make("small", {}, `${time(at)} `), severity !== "info" && sign(severity, `${severity} `), ...sentence(message)),
-      );
-      list.children[EVENTS_MAX]?.remove();
-    }).catch(() => {});
-  }
-}
-
-const shownVm = () => /^#vm=([0-9a-f-]{36})$/.exec(location.hash)?.[1] ?? "";
-
-/** The address says which view is shown, so a reload and the browser's Back keep it. */
-function chooseView() {
-  const chosen = shownVm() ? "vm-view" : location.hash === "#settings" ? "settings-view" : "overview";
-  for (const id of ["overview", "vm-view", "settings-view"]) part(id).hidden = id !== chosen;
-  if (chosen === "settings-view") drawSettings();
-  drawVm(shownVm());
-  scrollTo(0, 0);
-}
-
-async function followVm() {
-  for (; ; await drawVm(shownVm())) await pause(5);
+function drawPage() {
+  const [name, item = ""] = location.hash.slice(1).split("/");
+  const current = Object.hasOwn(VIEWS, name) ? name : "overview";
+  const { known, fault } = load();
+  const lost = trouble();
+  document.body.classList.toggle("stale", Boolean(lost));
+  drawHeader(known, current);
+  const why = lost && make("p", "", advice([lost.fault.message, lost.fault.remedy].filter(Boolean).join("; ")), ". The page keeps trying.");
+  draw(
+    "trouble",
+    lost ? alert("critical", `Connection lost. This page was last updated ${time(lost.since)}.`, why) : fault && refused(fault),
+  );
+  if (!known) return draw("view", !fault && pending());
+  draw("spoken", !lost && situations(known)[0]?.title);
+  draw("view", current !== "overview" && strip(known), ...VIEWS[current][1](known, item));
 }
 
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
-function chooseColours() {
-  // Cockpit's own switch.
+function chooseTheme() {
+  // Cockpit stores its own switch under this key.
   const style = localStorage.getItem("shell:style") ?? "auto";
   document.documentElement.classList.toggle("dark", style === "auto" ? prefersDark.matches : style === "dark");
 }
 
-prefersDark.onchange = window.onstorage = chooseColours;
-chooseColours();
-part("filter").oninput = drawAll;
-window.onhashchange = chooseView;
-poll("cluster", 3);
-poll("peers", 3);
-poll("site", 2);
-poll("vms", 3);
-poll("doctor", 10);
-followEvents();
-chooseView();
-followVm();
+function navigate() {
+  token();
+  redraw();
+  scrollTo(0, 0);
+  // The link that was followed may be gone. Keyboard users then continue from the new view.
+  if (document.activeElement === document.body) Object.assign(byId("view"), { tabIndex: -1 }).focus({ preventScroll: true });
+}
+
+prefersDark.onchange = window.onstorage = chooseTheme;
+window.onhashchange = navigate;
+// Menus close first, so that a dialog returns the focus to the menu's title.
+document.addEventListener("click", closeMenus, { capture: true });
+document.addEventListener("keydown", event => event.key === "Escape" && closeMenus(event));
+chooseTheme();
+token();
+start(drawPage);

@@ -1,143 +1,181 @@
-// The settings in groups, with one Save. The agent judges the values, as it does for the command line.
+// The site's settings, grouped by task. The agent supplies units and defaults, and judges the values.
 
 import { ask } from "./agent.js";
-import { make, part, refused, sign, time } from "./elements.js";
+import { make } from "./dom.js";
+import { form } from "./form.js";
+import { clock, isolate } from "./format.js";
+import { need, want } from "./store.js";
+import { advice, alert, card, pending } from "./widgets.js";
 
-/** @import {Revision, Settings} from "./shapes.js" */
-/** A label, a line of help, and the choices or an example. @typedef {[string, string, (string[] | string)?]} About */
+/** @import {DeliveryStatus, SettingDeclaration, Settings, SettingsRevision} from "Api" */
+/** @import {Refusal} from "./agent.js" */
+/** @import {Known} from "./known.js" */
+/** A label, a line of help, and an example. @typedef {[string, string, string?]} About */
 
-/** @type {Record<string, Record<string, About>>} */
+/** @type {Record<string, [string, Record<string, About>]>} */
 const GROUPS = {
-  "Drills and history": {
-    drill: ["Drill schedule", "When to start all replicas on a test network. Leave empty for no scheduled drills.", "sun 03:00"],
-    recovery_target: ["Recovery target", "Recovery time objective (RTO) for a failover to this site, used in reports.", "30m"],
-    keep_days: ["Retention in days", "How long to keep recovery points that the other site cannot remove. 0 deletes these points."],
-    rewind: ["Rewind", "How long to keep a rewind point for every replication cycle. Leave empty to disable.", "24h"],
-    failover_reserve: ["Reserve for failovers", "Disk space in GiB that replication leaves free. The default is 5 %, up to 20 GiB.", "20"],
-    point_interval: ["Recovery point interval", "Time between older recovery points."],
-    application_points: [
-      "Application-consistent points",
-      "Hours between recovery points taken with the guest's file systems frozen. 0 disables them.",
-    ],
-  },
-  Alerts: {
-    notify_mail: ["Email recipients", "Where to send alerts.", "ops@example.com"],
-    notify_after: ["Alert after", "How long a problem must last before an alert is sent."],
-    heartbeat: ["Heartbeat", "How often the alert hook is run for a dead man's switch. Leave empty to disable.", "5m"],
-    time_zone: ["Time zone", "The time zone for all schedules.", "Europe/Berlin"],
-    monitoring_interval: ["Statistics period", "How often the statistics are reset."],
-    monitoring_start_time: ["Statistics start time", "The time of day, in UTC, at which a period starts."],
-  },
-  Sending: {
-    bandwidth_limit: ["Bandwidth limit", "Total Mbit/s for all VMs, or a schedule such as 08:00-18:00=5, else=50."],
-    compression: ["Compression", "With auto, data is compressed when that reduces its size.", ["auto", "off"]],
-    maximum_active_transfers: ["Concurrent transfers", "How many change sets a host sends at once."],
-    maximum_initial_copies: ["Concurrent initial replications", "How many initial replications a host runs at once."],
-    auto_resync: ["Resync window", "When a full resync may start automatically."],
-  },
-  Receiving: {
-    replication_enabled: ["Accept replicas", "Whether authorized sites may replicate to this one."],
-    allowed_from_any_server: ["Accept every paired site", "Also accept replicas from paired sites that have no authorization entry."],
-    default_storage_location: [
-      "Default storage location",
-      "Where to store replicas from sites that have no authorization entry.",
-      "default",
-    ],
-    authentication: ["Authentication", "How other sites authenticate.", ["certificate"]],
-    apply_disk_limit: ["Concurrent disks", "How many disks of one VM are written at once."],
-    apply_vm_limit: ["Concurrent VMs", "How many VMs of one site are written at once. 0 means unlimited."],
-  },
-  "Redundancy and verification": {
-    copies: ["Copies", "How many hosts store each replica.", ["1", "2"]],
-    placement: ["Placement", "How the host of a new replica is chosen.", ["random"]],
-    node_down_after: ["Mark host as down after", "How long a host can be unreachable before other hosts take over its replicas."],
-    rehome_without_copy_after: [
-      "Rebuild replica after",
-      "How long to wait for a failed host before rebuilding a replica that has no second copy.",
-    ],
-    scrub_interval: ["Verification interval", "How often all replica data is verified against its checksums."],
-    scrub_rate: ["Verification rate", "Read rate in MiB/s. 0 disables periodic verification."],
-  },
+  drills: [
+    "Drills",
+    {
+      drill: ["Drill schedule", "When to boot all replicas on a test network.", "sun 03:00"],
+      recovery_target: ["Recovery target", "The recovery time objective (RTO) against which reports judge a run.", "30m"],
+      time_zone: ["Time zone", "The time zone of all schedules.", "Europe/Berlin"],
+    },
+  ],
+  retention: [
+    "Retention and ransomware",
+    {
+      rewind: ["Rewind", "How long to keep a point from every replication cycle.", "24h"],
+      keep_days: ["Protected retention", "How long to keep points that the other site cannot remove. 0 deletes these points."],
+      point_interval: ["Recovery point interval", "The time between older recovery points."],
+      application_points: [
+        "Application-consistent points",
+        "The time between points taken with the guest's file systems frozen. 0 disables them.",
+      ],
+      unusual_change: ["Unusual change", "Warns and holds a point when a VM changes this many times more data than usual."],
+      failover_reserve: ["Failover reserve", "Disk space that replication leaves free. If empty: 5 %, up to 20 GiB.", "20"],
+    },
+  ],
+  alerts: [
+    "Alerts",
+    {
+      notify_mail: ["Email recipients", "Where to send alerts. Separate addresses with commas.", "ops@example.com"],
+      notify_after: ["Alert after", "How long a problem must last before an alert is sent."],
+      heartbeat: ["Heartbeat", "How often the alert hook is run for a dead man's switch.", "5m"],
+      monitoring_interval: ["Statistics period", "How often the statistics are reset."],
+      monitoring_start_time: ["Statistics start time", "The time of day, in UTC, at which a period starts."],
+    },
+  ],
+  sending: [
+    "Sending",
+    {
+      bandwidth_limit: ["Bandwidth limit", "The total for all VMs, or a schedule such as 08:00-18:00=5, else=50."],
+      compression: ["Compression", "With auto, data is compressed when that reduces its size."],
+      maximum_active_transfers: ["Concurrent transfers", "How many change sets a host sends at once."],
+      maximum_initial_copies: ["Concurrent initial replications", "How many initial replications a host runs at once."],
+      auto_resync: ["Resync window", "When a full resync may start automatically: always, never, or a daily window."],
+    },
+  ],
+  receiving: [
+    "Receiving",
+    {
+      replication_enabled: ["Accept replicas", "Whether authorized sites may replicate to this one."],
+      allowed_from_any_server: ["Accept every paired site", "Also accept replicas from paired sites that have no authorization entry."],
+      default_storage_location: [
+        "Default storage location",
+        "Where to store replicas from sites that have no authorization entry.",
+        "default",
+      ],
+      authentication: ["Authentication", "How other sites authenticate."],
+      apply_disk_limit: ["Concurrent disks", "How many disks of one VM are written at once."],
+      apply_vm_limit: ["Concurrent VMs", "How many VMs of one site are written at once. 0 means unlimited."],
+    },
+  ],
+  redundancy: [
+    "Redundancy and verification",
+    {
+      copies: ["Copies", "How many hosts store each replica."],
+      placement: ["Placement", "How the host of a new replica is chosen."],
+      node_down_after: ["Mark host as down after", "How long a host can be unreachable before other hosts take over its replicas."],
+      rehome_without_copy_after: [
+        "Rebuild replica after",
+        "How long to wait for a failed host before rebuilding a replica that has no second copy.",
+      ],
+      scrub_interval: ["Verification interval", "How often all replica data is verified against its checksums."],
+      scrub_rate: ["Verification rate", "How fast the data is read. 0 disables periodic verification."],
+    },
+  ],
 };
 
-/** @param {string} id @param {Settings["settings"][string]} value @param {About[2]} hint */
-function control(id, value, hint) {
-  if (Array.isArray(hint)) return make("select", { id }, ...hint.map(one => make("option", { selected: one === `${value}` }, one)));
-  if (typeof value === "boolean") return make("input", { id, type: "checkbox", checked: value });
-  return make("input", {
-    id,
-    type: typeof value === "number" ? "number" : "text",
-    min: "0",
-    value: `${value ?? ""}`,
-    placeholder: hint ? `e.g. ${hint}` : "",
-  });
-}
-
-/** @param {HTMLInputElement | HTMLSelectElement} input */
-const valueOf = input => (input instanceof HTMLInputElement && input.type === "checkbox" ? `${input.checked}` : input.value.trim());
-
-/** @param {Settings} settings @param {Revision[]} history the newest first */
-function form({ settings, revision }, history) {
-  const known = Object.values(GROUPS).flatMap(Object.keys);
-  const newer = Object.keys(settings)
-    .filter(key => !known.includes(key))
-    .map(key => [key, [key, ""]]);
-  /** @type {Map<string, HTMLInputElement | HTMLSelectElement>} */
-  const inputs = new Map();
-  const line = (/** @type {[string, About]} */ [key, [label, help, hint]]) => {
-    const [input, last] = [
-      control(`setting-${key}`, settings[key], hint),
-      history.find(({ changes }) => changes.some(one => one.key === key)),
-    ];
-    inputs.set(key, input);
-    return make(
-      "div",
-      { className: "setting" },
-      make("label", { htmlFor: input.id }, label),
-      input,
-      make("small", {}, `${help} `, make("code", {}, key), last && ` Set by ${last.who}, ${time(last.when)}.`),
-    );
-  };
-  const groups = Object.entries({ ...GROUPS, Other: /** @type {Record<string, About>} */ (Object.fromEntries(newer)) }).map(
-    ([name, group]) => {
-      const lines = Object.entries(group)
-        .filter(([key]) => key in settings)
-        .map(line);
-      return lines.length > 0 && make("fieldset", { className: "card" }, make("legend", {}, name), ...lines);
-    },
+/** @param {ReturnType<typeof form>["control"]} control @param {SettingDeclaration} declared @param {About} about @param {unknown} value @param {SettingsRevision} [last] */
+function row(control, { key, default: standard, unit, choices, allowed }, [title, help, example], value, last) {
+  const more = { placeholder: example ? `e.g. ${example}` : "", title: allowed };
+  const isSwitch = typeof value === "boolean";
+  const input = control(
+    key,
+    `${value ?? ""}`,
+    isSwitch ? { type: "checkbox" } : choices.length > 0 ? { choices: choices.map(one => [one, one]) } : { more },
   );
-  const onsubmit = async (/** @type {Event} */ event) => {
-    event.preventDefault();
-    const changed = [...inputs]
-      .filter(([key, input]) => valueOf(input) !== `${settings[key] ?? ""}`)
-      .map(([key, input]) => [key, valueOf(input) || null]);
-    if (changed.length === 0) return part("saved").replaceChildren("No changes to save.");
-    const saved = ask("settings", "PATCH", { settings: Object.fromEntries(changed), expect: revision });
-    const outcome = await saved.then(drawSettings).then(() => sign("good", "Saved"), refused);
-    part("saved").replaceChildren(outcome);
-    part("save").focus();
-  };
+  input.setAttribute("aria-describedby", `help-${key}`);
+  const fallback = isSwitch
+    ? standard === "true"
+      ? "on"
+      : "off"
+    : standard === null
+      ? "not set"
+      : [standard, unit].filter(Boolean).join(" ");
   return make(
-    "form",
-    { onsubmit },
-    ...groups,
+    "div",
+    { id: `row-${key}`, className: "setting" },
+    make("div", "lines", make("label", { htmlFor: input.id }, title), make("small", { id: `help-${key}` }, help)),
     make(
       "div",
-      { className: "save" },
-      make("button", { id: "save", className: "main" }, "Save"),
-      make("div", { id: "saved", role: "status" }),
+      "lines",
+      make("div", "tools", input, unit && make("span", "unit", unit)),
+      make("small", "", `Default: ${fallback}`, last && ` · set ${clock(last.when)} by ${isolate(last.who)}`),
     ),
+    make("code", "wide", key),
   );
 }
 
-export async function drawSettings() {
-  try {
-    const [settings, history] = await Promise.all([
-      /** @type {Promise<Settings>} */ (ask("settings")),
-      /** @type {Promise<Revision[]>} */ (ask("settings/history")),
-    ]);
-    part("settings-form").replaceChildren(form(settings, history.reverse()));
-  } catch (refusal) {
-    part("settings-form").replaceChildren(refused(refusal));
-  }
+/** The notifier is a separate service on each host, so the API cannot make it send an alert. */
+function alertNotes() {
+  /** @type {DeliveryStatus | undefined} */
+  const deliveries = want("site/deliveries", 15).value;
+  return [
+    ...(deliveries?.failing ?? []).map(channel => alert("critical", `The last delivery by ${channel} failed on this host`)),
+    alert(
+      "info",
+      "Send a test alert",
+      make("p", "", advice("each host sends its own alerts. Save, then run `landfall notify --test` on every host.")),
+    ),
+  ];
+}
+
+/** @param {Known} known @param {string} chosen the group to show */
+export function settingsView({ cluster }, chosen) {
+  /** @type {{value?: Settings, fault?: Refusal}} */
+  const { value: current, fault } = need("settings", 5);
+  /** @type {{value?: SettingDeclaration[], fault?: Refusal}} */
+  const { value: declarations, fault: missing } = need("settings/declarations", 600);
+  /** @type {SettingsRevision[]} */
+  const history = [...(want("settings/history", 30).value ?? [])].reverse();
+  if (!current || !declarations) return [card("settings", "Settings", [], pending(fault ?? missing))];
+  const { control, element } = form("setting", changes => {
+    const settings = Object.fromEntries(Object.entries(changes).map(([key, value]) => [key, value || null]));
+    return ask("settings", "PATCH", { settings, expect: current.revision });
+  });
+  const newer = declarations.filter(({ key }) => !Object.values(GROUPS).some(([, group]) => key in group));
+  /** @type {typeof GROUPS} */
+  const groups = {
+    ...GROUPS,
+    ...(newer.length > 0 && { other: ["Other", Object.fromEntries(newer.map(one => [one.key, [one.key, one.description]]))] }),
+  };
+  const shown = Object.hasOwn(groups, chosen) ? chosen : "drills";
+  const [title, group] = groups[shown];
+  const rows = Object.entries(group).map(([key, about]) => {
+    const declared = declarations.find(one => one.key === key);
+    return (
+      declared &&
+      row(
+        control,
+        declared,
+        about,
+        current.settings[key],
+        history.find(({ changes }) => changes.some(change => change.key === key)),
+      )
+    );
+  });
+  const links = Object.entries(groups).map(([name, [text]]) =>
+    make("li", "", make("a", { id: `group-${name}`, href: `#settings/${name}`, ariaCurrent: name === shown ? "true" : null }, text)),
+  );
+  const scope = make(
+    "p",
+    "faint",
+    `These settings apply to every host of ${cluster.cluster}. Times take a unit: s, m, h or d. An empty field means the default.`,
+  );
+  const content = element("Save settings", ...rows, ...(shown === "alerts" ? alertNotes() : []));
+  return [
+    make("div", "split", card("groups", "Settings", [], make("ul", "picker", ...links)), card("settings", title, [], scope, content)),
+  ];
 }

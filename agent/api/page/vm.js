@@ -1,178 +1,202 @@
-// The view of one VM: its points, its trail, its last day, its last screen, and what can be changed of it.
+// The view of one VM: its state and actions, its timeline, and its disks and branches.
 
-import { ask } from "./agent.js";
-import { chart, timeLine } from "./charts.js";
-import { choice, draw, make, part, refused, sentence, sign, size, span, time } from "./elements.js";
-import { button, fromPoint } from "./failover.js";
-import { bootField, loss } from "./overview.js";
-import { drawTrail } from "./trail.js";
+import { make } from "./dom.js";
+import { clock, lossText, size, span, sum, time } from "./format.js";
+import { offered, siteName } from "./known.js";
+import { disable, pause, protect, resume } from "./protect-dialogs.js";
+import { screenshot } from "./runs.js";
+import { situations } from "./situation.js";
+import { need, trouble, want } from "./store.js";
+import { timeline } from "./timeline.js";
+import { STEPS, acknowledge, startVm, stopVm, takeStep, toggleDisk } from "./vm-dialogs.js";
+import { addressesCard, optionsCard } from "./vm-options.js";
+import { isReplicated, sparkline, stateOf } from "./vm-state.js";
+import {
+  actionButton,
+  advice,
+  alert,
+  button,
+  card,
+  empty,
+  facts,
+  faint,
+  label,
+  menu,
+  named,
+  pending,
+  refused,
+  sentence,
+  status,
+  table,
+} from "./widgets.js";
 
-/** @import {Network, Point, Sample, Screenshot, VmDetail} from "./shapes.js" */
+/** @import {BranchStatus, FailoverStatus, VmDetail, VmSummary} from "Api" */
+/** @import {Refusal} from "./agent.js" */
+/** @import {Known} from "./known.js" */
+/** @import {Action} from "./widgets.js" */
 
-const FREQUENCIES = [5, 15, 30, 300, 900];
+/** The health codes whose remedy is the next step of the whole site. */
+const FOLLOW_FROM_SITE = new Set(["peer_silent", "peer_unreachable", "branched", "runs_twice", "failed_over"]);
 
-/** The VM that is shown, and the point that is chosen of it. */
-let shown = { uuid: "", point: 0 };
-
-/** Shows how a change has ended. @param {Promise<unknown>} change */
-async function say(change) {
-  part("vm-saved").replaceChildren(await change.then(() => sign("good", "Saved"), refused));
-  await drawVm(shown.uuid);
+/** The harmless actions have buttons. Those that cannot be undone are in the menu. @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
+function actions(known, vm, detail) {
+  const steps = offered(vm).filter(name => STEPS[name]);
+  const step = (/** @type {string} */ name) => ({ label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) });
+  const runsHere = vm.role !== "replica" && vm.protection !== "elsewhere";
+  /** @type {(Action | false)[]} */
+  const direct = [
+    vm.phase === "unprotected" && { label: "Protect…", kind: "primary", act: () => protect(known, [vm]) },
+    ...steps.filter(name => name === "stop_test").map(step),
+    runsHere && detail.vm_state === "stopped" && { label: "Start", act: () => startVm(vm) },
+    runsHere && detail.vm_state === "running" && { label: "Shut down…", act: () => stopVm(vm) },
+    isReplicated(vm) && (detail.paused_since ? { label: "Resume", act: () => resume([vm]) } : { label: "Pause…", act: () => pause([vm]) }),
+  ];
+  const more = steps.filter(name => name !== "stop_test").map(step);
+  if (vm.connection_point) more.push({ label: "Disable replication…", act: () => disable(known, vm) });
+  return [...direct.map(action => action && actionButton("vm", action)), menu("vm-more", "More", more)];
 }
 
-/** @param {VmDetail} vm @param {Point[]} points */
-function drawPoints(vm, points) {
-  if (points.length === 0) {
-    return draw(
-      "vm-points",
-      make(
-        "p",
-        {},
-        vm.role === "primary" && vm.connection_point
-          ? `The recovery points are stored at ${vm.connection_point}. Open that site's page to choose one.`
-          : "This VM has no recovery points.",
+/** @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
+function problems(known, vm, detail) {
+  const { next, unusual_change: change } = vm;
+  // The site's headline, above the view, has the next step for all of its VMs.
+  const isLed = situations(known).some(({ peer, isNormal }) => peer.cap === vm.connection_point && !isNormal);
+  const details = vm.health_details.filter(({ code }) => code !== "unusual_change");
+  const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) =>
+    !(code === "paused" && detail.paused_since) &&
+    !(isLed && FOLLOW_FROM_SITE.has(code)) &&
+    make("p", "", advice(remedy ?? `run \`${command}\``));
+  return [
+    change &&
+      alert(
+        "warning",
+        `Unusual change: ${size(change.bytes)} in an hour since ${clock(change.since)}, and at most ${size(change.previous_maximum_bytes)} before`,
+        make("p", "", "This can be ransomware. A point from before the change is held: test it, or recover files from it."),
+        make(
+          "p",
+          "",
+          button("Accept the change…", () => acknowledge(vm), { id: "acknowledge" }),
+        ),
       ),
-    );
-  }
-  const chosen = (points.find(({ point }) => point === shown.point) ?? points[points.length - 1]).point;
-  const choose = (/** @type {number} */ point) => {
-    shown.point = point;
-    drawPoints(vm, points);
-  };
-  const options = points.map(({ point, taken_at: at, state, kept_at: kept }) =>
-    make("option", { value: `${point}` }, `${time(at)}${kept ? ", kept" : ""}${state === "listed" ? "" : `, ${state}`}`),
-  );
-  const select = make(
-    "select",
-    { id: "vm-point", onchange: ({ target }) => choose(Number(/** @type {HTMLSelectElement} */ (target).value)) },
-    ...options,
-  );
-  draw(
-    "vm-points",
-    timeLine(points, chosen, choose),
-    make("label", {}, make("small", {}, "Recovery point"), select),
-    vm.phase === "receiving" &&
+    ...details.map(one => alert(one.severity === "critical" ? "critical" : "warning", sentence(one.message), remedyOf(one))),
+    details.length === 0 && detail.fault && refused(detail.fault),
+    details.length === 0 && !isLed && next && next.need !== "optional" && alert("info", sentence(next.sentence)),
+  ];
+}
+
+/** @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
+function summary(known, vm, detail) {
+  const other = siteName(known, vm.connection_point);
+  const age = vm.recoverable_rpo_seconds;
+  const isAway = vm.role === "replica" || vm.protection === "elsewhere";
+  const power = detail.vm_state === "running" ? "Running" : detail.vm_state === "stopped" ? "Off" : "State unknown";
+  const { copy } = vm;
+  const left = copy?.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
+  return facts([
+    ["VM", isAway ? `At ${other}` : `${power} on ${vm.host ?? "an unknown host"}`],
+    [
+      "Replica",
+      isReplicated(vm) &&
+        `At ${vm.role === "replica" ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
+    ],
+    ["RPO", isReplicated(vm) && (trouble() || age === null ? "Unknown" : lossText(age, vm.loss_if_died))],
+    ["Lag, up to 24 h", isReplicated(vm) && sparkline(vm)],
+    ["Copied", copy && `${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`],
+    ["Size", detail.disks.length > 0 && size(sum(detail.disks.map(disk => disk.bytes)))],
+    ["Last booted in a drill", vm.proven_at ? time(vm.proven_at) : "Never"],
+  ]);
+}
+
+/** @param {VmSummary} vm @param {VmDetail} detail */
+function disksCard(vm, { disks, excluded_disks: excluded, notes }) {
+  const targets = [...new Set([...disks.map(disk => disk.target), ...excluded])];
+  const row = (/** @type {string} */ target) => {
+    const disk = disks.find(one => one.target === target);
+    const isExcluded = excluded.includes(target);
+    const verb = isExcluded ? "Include" : "Exclude";
+    const toggle = button(`${verb}…`, () => toggleDisk(vm, target, isExcluded), {
+      id: `disk-${target}`,
+      className: "link inline",
+      ariaLabel: `${verb} ${target}`,
+    });
+    return [
+      make("div", "lines", target, disk?.path && make("small", "", named(disk.path))),
+      disk ? size(disk.bytes) : "–",
       make(
         "div",
-        { className: "buttons" },
-        fromPoint(vm, "test", () => chosen),
-        fromPoint(vm, "unplanned", () => chosen),
+        "tools",
+        isExcluded ? status("idle", "Excluded") : vm.connection_point ? "Included" : faint("No replica"),
+        vm.phase === "sending" && targets.length > 1 && toggle,
       ),
-  );
-  /** @type {HTMLSelectElement} */ (part("vm-point")).value = `${chosen}`;
-}
-
-/** @param {VmDetail} vm */
-function drawOptions(vm) {
-  if (!vm.connection_point) return draw("vm-options", make("p", {}, "This VM is not replicated."));
-  const options = FREQUENCIES.map(seconds =>
-    make("option", { value: `${seconds}`, defaultSelected: seconds === vm.interval_seconds }, `every ${span(seconds)}`),
-  );
-  const onchange = (/** @type {Event} */ { target }) =>
-    say(ask(`vms/${vm.uuid}/replication`, "PATCH", { frequency_seconds: Number(/** @type {HTMLSelectElement} */ (target).value) }));
-  const isOwn = vm.role === "primary";
-  draw(
-    "vm-options",
-    make(
-      "label",
-      {},
-      make("small", {}, isOwn ? "Frequency" : "Frequency (set at the primary site)"),
-      make("select", { id: "vm-frequency", disabled: !isOwn, onchange }, ...options),
-    ),
-    bootField(vm, "order", "vm"),
-    bootField(vm, "port", "vm"),
-    choice(vm.paused_since ? "Resume" : "Pause", () => say(ask(`vms/${vm.uuid}/${vm.paused_since ? "resume" : "pause"}`, "POST")), {
-      id: "vm-pause",
-    }),
-  );
-}
-
-/** @param {string} uuid @param {Network["adapters"][number]} adapter */
-function addresses(uuid, { adapter, mac, set }) {
-  const fields = Object.entries({ addresses: "Addresses", gateways: "Gateways", dns: "DNS servers" }).map(([key, label]) => ({
-    key,
-    label,
-    input: make("input", {
-      value: set[/** @type {keyof typeof set} */ (key)]?.join(", ") ?? "",
-      placeholder: key === "addresses" ? "10.9.0.5/24" : "",
-    }),
-  }));
-  const onsubmit = (/** @type {Event} */ event) => {
-    event.preventDefault();
-    const given = Object.fromEntries(fields.map(({ key, input }) => [key, input.value.split(/[\s,;]+/).filter(Boolean)]));
-    const isEmpty = Object.values(given).every(list => list.length === 0);
-    say(isEmpty ? ask(`vms/${uuid}/network/clear`, "POST", { adapter }) : ask(`vms/${uuid}/network`, "PUT", { adapter, ...given }));
+    ];
   };
-  return make(
-    "form",
-    { onsubmit },
-    make("p", {}, `${adapter} (${mac})`),
+  const list = targets.length > 0 ? table(["Disk", ["Size", "number"], "Replication"], targets.map(row)) : empty("No disks are known.");
+  return card("disks", "Disks", [], list, ...notes.map(note => make("p", "", status("info", sentence(note)))));
+}
+
+/** @param {VmSummary} vm */
+function branchesCard(vm) {
+  /** @type {BranchStatus[]} */
+  const branches = want(`vms/${vm.uuid}/branches`, 15).value ?? [];
+  const row = (/** @type {BranchStatus} */ { branch, node, expires_at: until }) => {
+    const step = (/** @type {string} */ name, /** @type {string} */ text) =>
+      button(`${text}…`, () => takeStep(vm, name, { branch }), {
+        id: `${name}-${branch}`,
+        className: "link inline",
+        ariaLabel: `${text} branch ${branch}`,
+      });
+    return [
+      make("code", { title: branch }, branch.slice(0, 8)),
+      node,
+      until ? clock(until) : "Deleted by hand",
+      make("div", "tools", step("test", "Test"), step("discard", "Delete")),
+    ];
+  };
+  const says = "A branch is a saved version of the disks, left by a cancelled failover or a split brain.";
+  return card(
+    "branches",
+    "Branches",
+    [],
+    branches.length > 0 ? table(["Branch", ["Host", "wide"], "Kept until", "Actions"], branches.map(row)) : empty(`None. ${says}`),
+  );
+}
+
+/** @param {VmSummary} vm */
+function testAlert(vm) {
+  /** @type {FailoverStatus | undefined} */
+  const failover = offered(vm).includes("stop_test") ? want(`vms/${vm.uuid}/failover`, 5).value : undefined;
+  return (
+    failover?.test &&
+    alert(
+      "info",
+      `A test copy exists${failover.node ? ` on ${failover.node}` : ""}, without a network. Stop the test when you have finished.`,
+    )
+  );
+}
+
+/** @param {Known} known @param {string} uuid */
+export function vmView(known, uuid) {
+  const crumbs = make("p", "crumbs", make("a", { id: "back", href: "#vms" }, "‹ All VMs"));
+  const vm = known.vms.find(one => one.uuid === uuid);
+  if (!vm) return [crumbs, alert("info", "This site does not know this VM")];
+  /** @type {{value?: VmDetail, fault?: Refusal}} */
+  const { value: detail, fault } = need(`vms/${uuid}`, 3);
+  const title = make("span", "title", named(vm.name), label(...stateOf(known, vm)));
+  if (!detail) return [crumbs, card("vm", title, [], pending(fault))];
+  const screen = vm.role !== "primary" && screenshot(vm);
+  const isPaired = Boolean(vm.connection_point);
+  return [
+    crumbs,
+    card("vm", title, actions(known, vm, detail), summary(known, vm, detail), testAlert(vm), ...problems(known, vm, detail)),
+    isPaired && timeline(known, vm),
     make(
       "div",
-      { className: "fields" },
-      ...fields.map(({ label, input }) => make("label", {}, make("small", {}, label), input)),
-      make("button", { ariaLabel: `Save the addresses of ${adapter}` }, "Save"),
+      "columns even",
+      disksCard(vm, detail),
+      isPaired && optionsCard(known, detail),
+      isPaired && branchesCard(vm),
+      isPaired && addressesCard(vm),
+      screen && card("screen", "Latest screenshot", [], screen),
     ),
-  );
-}
-
-/** What is drawn once, so that nobody's typing is lost. @param {string} uuid */
-function open(uuid) {
-  shown = { uuid, point: 0 };
-  drawTrail(null);
-  for (const id of ["vm-head", "vm-points", "vm-trail", "vm-charts", "vm-screen", "vm-options", "vm-saved", "vm-addresses"])
-    part(id).replaceChildren();
-  const fill = (/** @type {string} */ id, /** @type {(Node | string)[]} */ ...content) =>
-    shown.uuid === uuid && part(id).replaceChildren(...content);
-  /** @type {Promise<Network>} */ (ask(`vms/${uuid}/network`)).then(
-    ({ adapters }) =>
-      fill(
-        "vm-addresses",
-        ...adapters.map(adapter => addresses(uuid, adapter)),
-        adapters.length === 0 ? "This VM has no network adapter." : "",
-      ),
-    refusal => fill("vm-addresses", refusal.message),
-  );
-  /** @type {Promise<Screenshot>} */ (ask(`vms/${uuid}/screenshot`)).then(
-    ({ png, started_at: at }) =>
-      fill(
-        "vm-screen",
-        make("img", { alt: "Screenshot of the VM's console", src: `data:image/png;base64,${png}` }),
-        make("small", {}, `Started ${time(at)}`),
-      ),
-    () => fill("vm-screen", "No screenshot is available at this site. A drill takes one if the VM has a display."),
-  );
-}
-
-/** Draws the view of a VM, or forgets it. @param {string} uuid */
-export async function drawVm(uuid) {
-  if (!uuid) return void (shown.uuid = "");
-  if (uuid !== shown.uuid) open(uuid);
-  try {
-    /** @type {[VmDetail, Point[], Sample[]]} */
-    const [vm, points, samples] = await Promise.all([
-      /** @type {Promise<VmDetail>} */ (ask(`vms/${uuid}`)),
-      /** @type {Promise<Point[]>} */ (ask(`vms/${uuid}/points`)).catch(() => []),
-      /** @type {Promise<Sample[]>} */ (ask(`vms/${uuid}/history`)).catch(() => []),
-    ]);
-    if (uuid !== shown.uuid) return;
-    draw(
-      "vm-head",
-      make("h2", {}, vm.name),
-      make(
-        "div",
-        { className: "card lines" },
-        ...loss(vm),
-        make("small", {}, vm.proven_at ? `Last booted in a drill on ${time(vm.proven_at)}.` : "No drill has verified that this VM boots."),
-        ...vm.health_details.map(({ message }) => make("p", {}, ...sentence(message))),
-        make("p", {}, button(vm, "vm", "")),
-      ),
-    );
-    drawPoints(vm, points);
-    draw("vm-charts", chart("Lag", samples, "lag_seconds", span), chart("Sent", samples, "bytes", size));
-    drawOptions(vm);
-    drawTrail(vm);
-  } catch (refusal) {
-    draw("vm-head", refused(refusal));
-  }
+  ];
 }

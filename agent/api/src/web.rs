@@ -23,22 +23,50 @@ use crate::server::request::read_proxied_body;
 use crate::server::response::ErrorResponse;
 
 const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
+/// Expands to the path, content type and content of a file in `page`.
+macro_rules! page_file {
+    ($name:literal, $kind:expr) => {
+        (concat!("/", $name), $kind, include_str!(concat!("../page/", $name)))
+    };
+}
+
 /// The path, content type and content of each static file. The Cockpit package uses the same files.
-const STATIC_FILES: [(&str, &str, &str); 14] = [
+const STATIC_FILES: [(&str, &str, &str); 35] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
-    ("/page.css", "text/css", include_str!("../page/page.css")),
-    ("/page.js", JAVASCRIPT_TYPE, include_str!("../page/page.js")),
-    ("/agent.js", JAVASCRIPT_TYPE, include_str!("../page/agent.js")),
-    ("/elements.js", JAVASCRIPT_TYPE, include_str!("../page/elements.js")),
-    ("/failover.js", JAVASCRIPT_TYPE, include_str!("../page/failover.js")),
-    ("/overview.js", JAVASCRIPT_TYPE, include_str!("../page/overview.js")),
-    ("/charts.js", JAVASCRIPT_TYPE, include_str!("../page/charts.js")),
-    ("/dialog.js", JAVASCRIPT_TYPE, include_str!("../page/dialog.js")),
-    ("/site.js", JAVASCRIPT_TYPE, include_str!("../page/site.js")),
-    ("/vm.js", JAVASCRIPT_TYPE, include_str!("../page/vm.js")),
-    ("/trail.js", JAVASCRIPT_TYPE, include_str!("../page/trail.js")),
-    ("/settings.js", JAVASCRIPT_TYPE, include_str!("../page/settings.js")),
     ("/base1/cockpit.js", JAVASCRIPT_TYPE, ""),
+    page_file!("agent.js", JAVASCRIPT_TYPE),
+    page_file!("base.css", "text/css; charset=utf-8"),
+    page_file!("diagram.js", JAVASCRIPT_TYPE),
+    page_file!("dialog.js", JAVASCRIPT_TYPE),
+    page_file!("dom.js", JAVASCRIPT_TYPE),
+    page_file!("form.js", JAVASCRIPT_TYPE),
+    page_file!("format.js", JAVASCRIPT_TYPE),
+    page_file!("icons.js", JAVASCRIPT_TYPE),
+    page_file!("known.js", JAVASCRIPT_TYPE),
+    page_file!("overview.js", JAVASCRIPT_TYPE),
+    page_file!("page.js", JAVASCRIPT_TYPE),
+    page_file!("point-dialogs.js", JAVASCRIPT_TYPE),
+    page_file!("problems.js", JAVASCRIPT_TYPE),
+    page_file!("protect-dialogs.js", JAVASCRIPT_TYPE),
+    page_file!("resolve-dialog.js", JAVASCRIPT_TYPE),
+    page_file!("run-dialogs.js", JAVASCRIPT_TYPE),
+    page_file!("run-table.js", JAVASCRIPT_TYPE),
+    page_file!("runs.js", JAVASCRIPT_TYPE),
+    page_file!("settings.js", JAVASCRIPT_TYPE),
+    page_file!("situation.js", JAVASCRIPT_TYPE),
+    page_file!("storage.js", JAVASCRIPT_TYPE),
+    page_file!("store.js", JAVASCRIPT_TYPE),
+    page_file!("timeline-chart.js", JAVASCRIPT_TYPE),
+    page_file!("timeline.js", JAVASCRIPT_TYPE),
+    page_file!("verdict.js", JAVASCRIPT_TYPE),
+    page_file!("views.css", "text/css; charset=utf-8"),
+    page_file!("vm-dialogs.js", JAVASCRIPT_TYPE),
+    page_file!("vm-list.js", JAVASCRIPT_TYPE),
+    page_file!("vm-options.js", JAVASCRIPT_TYPE),
+    page_file!("vm-state.js", JAVASCRIPT_TYPE),
+    page_file!("vm.js", JAVASCRIPT_TYPE),
+    page_file!("widgets.css", "text/css; charset=utf-8"),
+    page_file!("widgets.js", JAVASCRIPT_TYPE),
 ];
 const SECURITY_POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'";
 
@@ -148,6 +176,15 @@ mod tests {
         format!(
             "POST /v1/cluster HTTP/1.1\r\nHost: {host}:1\r\nAuthorization: Bearer {token}\r\nContent-Length: 10\r\n\r\n"
         )
+    }
+
+    #[test]
+    fn every_file_of_the_page_is_served() {
+        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/page")).unwrap() {
+            let path = format!("/{}", entry.unwrap().file_name().to_str().unwrap());
+            let is_served = STATIC_FILES.iter().any(|(served, ..)| *served == path);
+            assert!(is_served || path == "/index.html" || path == "/manifest.json", "{path} is not in STATIC_FILES");
+        }
     }
 
     #[tokio::test]

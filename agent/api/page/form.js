@@ -1,0 +1,83 @@
+// Forms within views. What the user has typed is kept as a draft until it is saved, so no update can clear it.
+
+import { make } from "./dom.js";
+import { redraw, refresh } from "./store.js";
+import { button, refused, status } from "./widgets.js";
+
+/** @import {Child} from "./dom.js" */
+/** A choice is a value and its text. @typedef {{type?: string, choices?: [string, string][], more?: Partial<HTMLInputElement>}} Kind */
+
+/** @typedef {{drafts: Map<string, string>, outcome?: "saving" | "saved" | "unchanged" | {refusal: unknown}}} State */
+/** @type {Map<string, State>} */
+const states = new Map();
+
+/** @param {[string, string][]} choices */
+export const options = choices => choices.map(([value, text]) => make("option", { value }, text));
+
+/** A control below its label. @param {string} title @param {HTMLElement} control @param {Child} [help] */
+export const field = (title, control, help) =>
+  make("div", "field", make("label", { htmlFor: control.id }, title), control, help && make("small", "", help));
+
+/** @param {string} id @param {(changes: Record<string, string>) => Promise<unknown>} save receives the changed values by key */
+export function form(id, save) {
+  const state = states.get(id) ?? { drafts: new Map() };
+  states.set(id, state);
+  const { drafts, outcome } = state;
+
+  /** @param {string} key @param {string} saved @param {Kind} kind */
+  function control(key, saved, { type = "text", choices, more } = {}) {
+    // Once the agent reports the drafted value, the field follows the agent again.
+    if (drafts.get(key) === saved) drafts.delete(key);
+    const value = drafts.get(key) ?? saved;
+    const oninput = (/** @type {Event} */ { target }) => {
+      const input = /** @type {HTMLInputElement} */ (target);
+      drafts.set(key, type === "checkbox" ? `${input.checked}` : input.value);
+      state.outcome = undefined;
+      redraw();
+    };
+    const common = { id: `${id}-${key}`, oninput };
+    if (choices) return make("select", { ...common, value, disabled: Boolean(more?.disabled) }, ...options(choices));
+    return make("input", { ...common, type, ...(type === "checkbox" ? { checked: value === "true" } : { value }), ...more });
+  }
+
+  /** @param {Event} event */
+  async function onsubmit(event) {
+    event.preventDefault();
+    if (state.outcome === "saving") return;
+    const sent = [...drafts];
+    state.outcome = sent.length > 0 ? "saving" : "unchanged";
+    redraw();
+    if (sent.length === 0) return;
+    try {
+      await save(Object.fromEntries(sent.map(([key, value]) => [key, value.trim()])));
+      for (const [key, value] of sent) if (drafts.get(key) === value) drafts.delete(key);
+      state.outcome = "saved";
+    } catch (refusal) {
+      state.outcome = { refusal };
+    }
+    refresh();
+  }
+
+  function result() {
+    if (typeof outcome === "object") return refused(outcome.refusal);
+    if (outcome) return { saving: "Saving…", saved: status("good", "Saved"), unchanged: "No changes to save" }[outcome];
+    return drafts.size > 0 && status("info", "Unsaved changes");
+  }
+
+  const discard = () => (states.delete(id), redraw());
+  /** @param {string} name the Save button's accessible name @param {Child[]} content */
+  const element = (name, ...content) =>
+    make(
+      "form",
+      { id, onsubmit },
+      ...content,
+      make(
+        "div",
+        "save",
+        make("button", { id: `${id}-save`, className: drafts.size > 0 ? "primary" : "", ariaLabel: name }, "Save"),
+        drafts.size > 0 && button("Discard", discard, { id: `${id}-discard`, className: "link" }),
+        make("div", { role: "status" }, result()),
+      ),
+    );
+  return { control, element };
+}

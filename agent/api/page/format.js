@@ -1,0 +1,56 @@
+// Times, durations, sizes and names as text.
+
+/** @import {LossIfDied} from "Api" */
+
+const FULL = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+const TODAY = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
+const OTHER_DAY = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" });
+
+/** The local date and time. @param {string | number} utc */
+export const time = utc => FULL.format(new Date(utc));
+
+/** The local time, with the date unless it is today. @param {string | number} utc */
+export function clock(utc) {
+  const date = new Date(utc);
+  return (date.toDateString() === new Date().toDateString() ? TODAY : OTHER_DAY).format(date);
+}
+
+/** A duration, rounded up so that a loss never looks smaller than it is. @param {number} seconds */
+export function span(seconds) {
+  if (seconds < 120) return `${Math.ceil(seconds)} s`;
+  if (seconds < 7200) return `${Math.ceil(seconds / 60)} min`;
+  return seconds < 172_800 ? `${Math.ceil(seconds / 3600)} h` : `${Math.ceil(seconds / 86_400)} days`;
+}
+
+/** @param {string} utc */
+export function ago(utc) {
+  const seconds = (Date.now() - Date.parse(utc)) / 1000;
+  return seconds < 60 ? "Just now" : `${seconds < 120 ? "1 min" : span(seconds)} ago`;
+}
+
+/** @param {number} age the age of the recovery point @param {LossIfDied?} dead the loss if the unreachable site has failed */
+export const lossText = (age, dead) =>
+  dead ? `${span(dead.seconds)} if the VM's site failed at ${time(dead.at)}; ${span(age)} if only the link is down` : span(age);
+
+/** @param {number} bytes */
+export function size(bytes) {
+  const power = [4, 3, 2, 1].find(power => bytes >= 1024 ** power);
+  if (!power) return `${Math.round(bytes)} B`;
+  const value = bytes / 1024 ** power;
+  return `${Number(value.toFixed(value < 100 ? 1 : 0))} ${"KMGT"[power - 1]}iB`;
+}
+
+/** @param {number} number @param {string} noun */
+export const count = (number, noun = "VM") => `${number.toLocaleString()} ${noun}${number === 1 ? "" : "s"}`;
+
+/** Isolates a user's text within a string, so that a right-to-left name cannot reorder its neighbours. @param {string} text */
+export const isolate = text => `\u2068${text}\u2069`;
+
+/** Lists the first few names. @param {string[]} all */
+export const names = all => all.slice(0, 8).map(isolate).join(", ") + (all.length > 8 ? ` and ${all.length - 8} more` : "");
+
+/** @param {string} text */
+export const capital = text => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** @param {number[]} numbers */
+export const sum = numbers => numbers.reduce((total, number) => total + number, 0);

@@ -1,0 +1,40 @@
+// What every view knows about the site, and the names by which it refers to sites and VMs.
+
+import { need, want } from "./store.js";
+
+/** @import {ClusterStatus, DoctorReport, RunSummary, SiteOverview, VmSummary} from "Api" */
+/** @import {Refusal} from "./agent.js" */
+/** @typedef {{cluster: ClusterStatus, site: SiteOverview, vms: VmSummary[], doctor?: DoctorReport, doctorFault?: Refusal}} Known */
+
+/** @returns {{known?: Known, fault?: Refusal}} */
+export function load() {
+  /** @type {{value?: ClusterStatus, fault?: Refusal}} */
+  const cluster = need("cluster", 5);
+  /** @type {{value?: SiteOverview, fault?: Refusal}} */
+  const site = need("site", 2);
+  /** @type {{value?: VmSummary[], fault?: Refusal}} */
+  const vms = need("site/vms", 3);
+  /** @type {{value?: DoctorReport, fault?: Refusal}} */
+  const doctor = want("doctor?wait_seconds=8", 10);
+  if (!cluster.value || !site.value || !vms.value) return { fault: cluster.fault ?? site.fault ?? vms.fault };
+  // Test copies and the VM of a self-test say nothing about the data at risk.
+  const real = vms.value.filter(vm => vm.protection !== "not_applicable");
+  return { known: { cluster: cluster.value, site: site.value, vms: real, doctor: doctor.value, doctorFault: doctor.fault } };
+}
+
+/** The site's runs, newest first. @returns {{value?: RunSummary[], fault?: Refusal}} */
+export const runs = () => want("site/runs", 3);
+
+/** The display name of the site with this CAP. @param {Known} known @param {string?} cap */
+export const siteName = ({ cluster, site }, cap) =>
+  cap === cluster.cap ? cluster.cluster : (site.peers.find(peer => peer.cap === cap)?.cluster ?? cap ?? "the other site");
+
+/** The VM's name for a command line if it is unique and needs no quoting, otherwise its UUID. @param {Known} known @param {{name: string, uuid: string}} vm */
+export const vmArgument = ({ vms }, { name, uuid }) =>
+  /^\w[\w.-]*$/.test(name) && !vms.some(other => other.name === name && other.uuid !== uuid) ? name : uuid;
+
+/** The VMs of this site that have no replica and could have one. @param {Known} known */
+export const protectable = ({ site }) => site.unprotected.filter(vm => !vm.is_exempt && !vm.fault);
+
+/** The actions that the agent offers for a VM at this site. @param {Pick<VmSummary, "next">} vm */
+export const offered = ({ next }) => (next ? [...(next.site === "here" && next.action ? [next.action] : []), ...next.alternatives] : []);

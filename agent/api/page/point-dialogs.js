@@ -1,0 +1,92 @@
+// What can be done with one point of a VM: test it, restore it, recover files from it, or fail over to it.
+
+import { ask } from "./agent.js";
+import { confirmation, elsewhere, sheet, show, warnings, work } from "./dialog.js";
+import { make } from "./dom.js";
+import { field } from "./form.js";
+import { isolate, time } from "./format.js";
+import { siteName, vmArgument } from "./known.js";
+import { takeStep } from "./vm-dialogs.js";
+import { alert, button, refused, sentence } from "./widgets.js";
+
+/** @import {GuestFiles, RunStatus, VmStatus} from "Api" */
+/** @import {Known} from "./known.js" */
+/** @import {Moment} from "./timeline-chart.js" */
+/** @import {Action} from "./widgets.js" */
+
+/** @param {VmStatus} vm @param {Moment} moment @param {boolean} isStoredHere */
+function restore(vm, moment, isStoredHere) {
+  const title = `Restore ${isolate(vm.name)}`;
+  // Each site numbers its points separately. `before` tells the agent that one of this site's is meant.
+  const request = { point: moment.point, before: isStoredHere ? new Date(moment.at).toISOString() : null };
+  const send = (/** @type {object} */ more) =>
+    /** @type {Promise<RunStatus>} */ (ask(`vms/${vm.uuid}/restore`, "POST", { ...request, ...more }));
+  const again = () => restore(vm, moment, isStoredHere);
+  const act = (/** @type {string?} */ name) =>
+    work(title, "Starting…", async () => void (location.hash = `#runs/${(await send({ name })).id}`), again);
+  work(title, "Checking the plan…", async () => {
+    const plan = await send({ dry_run: true });
+    const lines = [plan.summary, ...plan.vms.flatMap(row => row.notes)].map(line => make("li", "", sentence(line)));
+    return sheet(
+      title,
+      [
+        ...plan.blockers.map(refused),
+        alert("warning", `The VM shuts down, and its disks return to ${time(moment.at)}`),
+        make("ul", "bullets", ...lines),
+        warnings(plan.warnings),
+      ],
+      ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation("Restore", vm.name, act)),
+    );
+  });
+}
+
+/** @param {VmStatus} vm @param {Moment} moment @param {{path: string, dir: string}} typed @param {GuestFiles} [found] @returns {HTMLElement} */
+function files(vm, moment, typed, found) {
+  const title = `Recover files of ${isolate(vm.name)}`;
+  const path = make("input", { id: "path", value: typed.path, required: true });
+  const dir = make("input", { id: "dir", value: typed.dir, placeholder: "/srv/recovered", required: true });
+  const read = (/** @type {boolean} */ copies) => {
+    if (!path.reportValidity() || (copies && !dir.reportValidity())) return;
+    const now = { path: path.value, dir: dir.value };
+    const request = { point: moment.point, path: now.path, dir: copies ? now.dir : null };
+    const task = async () => files(vm, moment, now, await ask(`vms/${vm.uuid}/points/files`, "POST", request));
+    work(title, "Reading the disks…", task, () => show(files(vm, moment, now)));
+  };
+  return sheet(
+    title,
+    [
+      make("p", "", `Reads the disks as they were at ${time(moment.at)}. The VM is not affected.`),
+      field("Path in the guest", path),
+      field("Copy to this directory on the replica host", dir, "A directory of the guest is copied as a tar archive."),
+      found?.file && alert("good", `Copied to ${isolate(found.file)} on ${found.node}`),
+      found && make("pre", { tabIndex: 0 }, [...found.lines, found.left_out ? `and ${found.left_out} more` : ""].join("\n")),
+    ],
+    button("List", () => read(false), { type: "submit", formNoValidate: true, className: "primary" }),
+    button("Copy", () => read(true)),
+  );
+}
+
+/** @param {Known} known @param {VmStatus} vm @param {Moment} moment @param {boolean} isStoredHere @returns {Action[]} */
+export function pointActions(known, vm, moment, isStoredHere) {
+  const { point } = moment;
+  const other = siteName(known, vm.connection_point);
+  const target = `${vmArgument(known, vm)} --point ${point}`;
+  const stored = `${other} stores this point.`;
+  /** @type {(title: string, isHere: boolean, act: () => void, why: string, line: string) => Action} */
+  const action = (title, isHere, act, why, line) =>
+    isHere
+      ? { label: `${title}…`, act }
+      : { label: title, hint: `at ${other}…`, act: () => elsewhere(title, other, why, `landfall ${line}`) };
+  return [
+    action("Test", isStoredHere, () => takeStep(vm, "test", { point }), stored, `failover test ${target} --wait`),
+    action("Recover files", isStoredHere, () => show(files(vm, moment, { path: "/", dir: "" })), stored, `point files ${target} /`),
+    action(
+      "Restore",
+      vm.role !== "replica",
+      () => restore(vm, moment, isStoredHere),
+      `A restore rewrites the VM's disks at ${other}.`,
+      `vm restore ${target}`,
+    ),
+    action("Fail over", isStoredHere, () => takeStep(vm, "unplanned", { point }), stored, `failover unplanned ${target} --wait`),
+  ];
+}

@@ -1,0 +1,69 @@
+// The agent's findings. Where a button does what a remedy says, the button replaces the command.
+
+import { make } from "./dom.js";
+import { clock, count } from "./format.js";
+import { protectable } from "./known.js";
+import { protectAction, drillAction } from "./situation.js";
+import { resume } from "./protect-dialogs.js";
+import { actionButton, advice, card, empty, named, paged, pending, sentence, status, vmLink } from "./widgets.js";
+
+/** @import {DoctorReport, SitePeer} from "Api" */
+/** @import {Known} from "./known.js" */
+/** @import {Action} from "./widgets.js" */
+/** @typedef {DoctorReport["findings"][number]} Finding */
+
+/** The button that carries out a finding's remedy, if there is one. @param {Known} known @param {Finding} finding @param {SitePeer} [peer] @returns {Action | undefined} */
+export function remedyAction(known, { code, about }, peer = known.site.peers.find(({ cap }) => cap === about)) {
+  const vms = known.vms.filter(vm => vm.name === about);
+  const only = peer ?? (known.site.peers.length === 1 ? known.site.peers[0] : undefined);
+  if (code === "paused" && vms.length === 1 && vms[0].role === "primary") return { label: "Resume", act: () => resume(vms) };
+  if (!only) return undefined;
+  if (code === "vm_unproven" || code === "drill_overdue") return drillAction(known, only);
+  const isProtectable = protectable(known).some(vm => vms.length === 0 || vm.name === about);
+  return code === "vm_unprotected" && isProtectable ? protectAction(known, only) : undefined;
+}
+
+/**
+ * The findings that no headline explains. While a site is unreachable or failed over, its VMs' findings follow from that.
+ * @param {Known} known @param {SitePeer[]} explained
+ */
+function open({ doctor, vms }, explained) {
+  const caps = new Set(explained.map(peer => peer.cap));
+  const covered = new Set([...caps, ...vms.filter(vm => caps.has(vm.connection_point ?? "")).map(vm => vm.name)]);
+  const consequences = new Set(["peer_silent", "peer_unreachable", "branched", "runs_twice", "failed_over", "not_protected"]);
+  return (doctor?.causes ?? []).filter(({ about, code }) => !(covered.has(about) && consequences.has(code)));
+}
+
+/** @param {Known} known @param {SitePeer[]} explained the peers whose state has its own headline */
+export function problemsCard(known, explained) {
+  const { doctor, doctorFault, vms } = known;
+  if (!doctor) return card("problems", "Open problems", [], pending(doctorFault));
+  const findings = open(known, explained);
+  const [shown, pager] = paged("problems", findings, 4);
+  const item = (/** @type {Finding} */ finding, /** @type {number} */ index) => {
+    const action = remedyAction(known, finding);
+    const vm = vms.find(({ name }) => name === finding.about);
+    const tone = finding.level === "critical" ? "critical" : "warning";
+    return make(
+      "li",
+      "",
+      status(
+        tone,
+        make("span", "unseen", `${tone}: `),
+        make("strong", "", vm ? vmLink(vm, `problem-${index}`) : named(finding.about)),
+        ": ",
+        sentence(finding.message),
+      ),
+      make("p", "faint", action ? actionButton(`problem-${index}`, action) : advice(finding.remedy)),
+    );
+  };
+  const passed = explained.length > 0 ? status("idle", "No other problems") : status("good", "No problems");
+  return card(
+    "problems",
+    findings.length > 0 ? `Open problems (${findings.length.toLocaleString()})` : "Open problems",
+    [pager],
+    findings.length > 0
+      ? make("ul", "list", ...shown.map(item))
+      : empty(passed, make("small", "", `${count(doctor.checks, "check")} at ${clock(doctor.at)}`)),
+  );
+}

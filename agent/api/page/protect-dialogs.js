@@ -1,0 +1,116 @@
+// The dialogs that start and end the replication of VMs.
+
+import { ask } from "./agent.js";
+import { confirmation, forEachVm, sheet, show, warnings, work } from "./dialog.js";
+import { make } from "./dom.js";
+import { field, options } from "./form.js";
+import { count, isolate, names, size, span, sum } from "./format.js";
+import { siteName, vmArgument } from "./known.js";
+import { advice, alert, named, sentence } from "./widgets.js";
+
+/** @import {SitePeer, SiteProtected, UnprotectedVm, VmDisabled, VmStatus} from "Api" */
+/** @import {Known} from "./known.js" */
+
+/** @type {[string, string][]} */
+export const FREQUENCIES = [5, 15, 30, 300, 900].map(seconds => [`${seconds}`, `Every ${span(seconds)}`]);
+export const PAIRING = "run `landfall peer invite --authorize` at one site, then `landfall peer accept CODE` at the other";
+
+/** @param {UnprotectedVm} vm */
+const whyNot = ({ name, fault }) =>
+  alert(
+    fault ? "warning" : "info",
+    make("span", "", named(name), fault ? " stays without a replica" : " is exempt from protection"),
+    fault && make("p", "", sentence([fault.message, fault.remedy].filter(Boolean).join("; "))),
+  );
+
+/** Protects every VM, including future ones. @param {Known} known @param {SitePeer} peer */
+export function protectAll({ site: { protection: rule } }, peer) {
+  const title = "Protect all VMs";
+  // An existing rule keeps its interval and retention.
+  const send = (/** @type {boolean} */ isDry) =>
+    /** @type {Promise<SiteProtected>} */ (ask("site/protection", "PUT", { ...rule, to: peer.cap, dry_run: isDry }));
+  const act = () =>
+    work(title, "Placing the replicas…", async () => {
+      const { unprotected } = await send(false);
+      return sheet(title, [alert("good", "Initial replication has started"), ...unprotected.map(whyNot)]);
+    });
+  work(title, "Checking the plan…", async () => {
+    const plan = await send(true);
+    const { enabled, protection } = plan;
+    const listed = `${count(enabled.length)} (${names(enabled.map(vm => vm.name))}; ${size(sum(enabled.map(vm => vm.bytes)))}) and every`;
+    const how = `every ${span(protection.frequency_seconds)}, with ${count(protection.recovery_points, "hourly point")}`;
+    const says = `${enabled.length > 0 ? listed : "Every"} new VM would replicate to ${peer.cluster}, ${how}.`;
+    return sheet(
+      title,
+      [make("p", "", says), ...plan.unprotected.map(whyNot), warnings(plan.warnings)],
+      ...confirmation("Protect all", null, act),
+    );
+  });
+}
+
+/** @param {Known} known @param {VmStatus[]} vms */
+export function protect({ site: { peers, protection: rule } }, vms) {
+  const title = `Protect ${vms.length === 1 ? isolate(vms[0].name) : count(vms.length)}`;
+  if (peers.length === 0) return show(sheet(title, [alert("info", "Pair this site with another first", make("p", "", advice(PAIRING)))]));
+  const to = make("select", { id: "to", value: rule?.to ?? peers[0].cap }, ...options(peers.map(peer => [peer.cap, peer.cluster])));
+  const frequency = make("select", { id: "frequency", value: `${rule?.frequency_seconds ?? 300}` }, ...options(FREQUENCIES));
+  const points = make("input", {
+    id: "points",
+    type: "number",
+    min: "0",
+    max: "24",
+    required: true,
+    value: `${rule?.recovery_points ?? 12}`,
+  });
+  const act = () => {
+    const request = { to: to.value, frequency_seconds: Number(frequency.value), recovery_points: Number(points.value) };
+    if (points.reportValidity()) forEachVm(title, vms, vm => ask(`vms/${vm.uuid}/replication`, "PUT", request));
+  };
+  const fields = make("div", "fields", field("Replicate to", to), field("Interval", frequency), field("Hourly points to keep", points));
+  const says = `The disks of ${names(vms.map(vm => vm.name))} are copied once. After that, only changes are sent.`;
+  show(sheet(title, [make("p", "", says), fields], ...confirmation("Protect", null, act)));
+}
+
+/** @param {Known} known @param {VmStatus} vm */
+export function disable(known, vm) {
+  const title = `Disable replication of ${isolate(vm.name)}`;
+  const other = siteName(known, vm.connection_point);
+  const there = `run \`landfall vm disable ${vmArgument(known, vm)}\` at ${other}`;
+  const act = () =>
+    work(title, "Disabling…", async () => {
+      /** @type {VmDisabled} */
+      const { replica_left: why, ends_by_itself: endsByItself } = await ask(`vms/${vm.uuid}/replication?wait_seconds=60`, "DELETE");
+      location.hash = "#vms";
+      const rest = endsByItself ? "that site follows when it reconnects" : there;
+      return sheet(title, [
+        alert("good", "Replication has ended. No files were deleted."),
+        warnings(why ? [`${other} still has the replica: ${why}; ${rest}`] : []),
+        make("p", "", advice(`to free the disk space, run \`landfall storage remove ${vm.uuid}\` on each host that stored the replica`)),
+      ]);
+    });
+  const oneSided =
+    vm.role === "replica" ? [`If ${other} still replicates the VM, it sets up the replica again. To prevent that, ${there}.`] : [];
+  const effect = alert("warning", "The VM will no longer be protected", make("p", "", "It keeps running, and no files are deleted."));
+  show(sheet(title, [effect, warnings(oneSided)], ...confirmation("Disable replication", vm.name, act)));
+}
+
+/** @param {VmStatus[]} vms */
+export function pause(vms) {
+  const title = `Pause replication of ${vms.length === 1 ? isolate(vms[0].name) : count(vms.length)}`;
+  const length = make(
+    "select",
+    { id: "length" },
+    ...options([
+      ["3600", "After 1 hour"],
+      ["28800", "After 8 hours"],
+      ["86400", "After 1 day"],
+      ["", "Only by hand"],
+    ]),
+  );
+  const act = () => forEachVm(title, vms, vm => ask(`vms/${vm.uuid}/pause`, "PUT", { for_seconds: Number(length.value) || null }));
+  const says = `${names(vms.map(vm => vm.name))} will keep running. The data at risk grows until replication resumes.`;
+  show(sheet(title, [make("p", "", says), field("Resume", length)], ...confirmation("Pause", null, act)));
+}
+
+/** @param {VmStatus[]} vms */
+export const resume = vms => forEachVm("Resume replication", vms, vm => ask(`vms/${vm.uuid}/resume`, "POST"));

@@ -1,0 +1,125 @@
+// A run in words and tables: its plan, its progress and its result.
+
+import { make } from "./dom.js";
+import { capital, clock, count, names, size, span, time } from "./format.js";
+import { advice, alert, bar, faint, label, named, paged, sentence, status, table, vmLink } from "./widgets.js";
+
+/** @import {RunStatus, RunSummary, RunVmStatus} from "Api" */
+/** @import {Child} from "./dom.js" */
+/** @import {Column, Tone} from "./widgets.js" */
+
+/** @type {Record<string, Tone>} */
+const RESULTS = { booted: "good", unproven: "warning", failed: "critical" };
+const ROWS_PER_PAGE = 50;
+
+/** @param {Pick<RunStatus, "goal">} run */
+export const goalNoun = ({ goal }) => (goal === "move" ? "planned move" : goal);
+
+/** @param {Pick<RunStatus, "goal" | "id">} run */
+export const runTitle = run => `${capital(goalNoun(run))} ${run.id}`;
+
+/** @param {RunStatus} run */
+const takingPart = run => run.vms.filter(vm => vm.result !== "left_out");
+
+/** @param {RunStatus} run @param {string} result */
+const countOf = (run, result) => run.vms.filter(vm => vm.result === result).length;
+
+/** A drill in which nothing failed may still have confirmed no boot. @param {RunStatus | RunSummary} run @returns {[Tone, string]} */
+export function outcome(run) {
+  if (run.state === "running") return ["busy", "Running"];
+  if (run.state === "cancelled") return ["idle", "Cancelled"];
+  const isJudged =
+    run.goal === "drill" && "vms" in run && countOf(run, "failed") === 0 && (run.fault?.code ?? "nothing_proven") === "nothing_proven";
+  if (isJudged && countOf(run, "unproven") > 0) return ["warning", "Boot not proven"];
+  return run.state === "failed" ? ["critical", "Failed"] : ["good", isJudged ? "Passed" : "Succeeded"];
+}
+
+/** @param {RunStatus | RunSummary} run */
+export const outcomeLabel = run => label(...outcome(run));
+
+/** How many VMs have which result. @param {RunStatus} run */
+export function tally(run) {
+  if (run.state === "cancelled") return count(takingPart(run).length);
+  if (run.state === "running") return `${takingPart(run).length - countOf(run, "pending")} of ${count(takingPart(run).length)} done`;
+  const others = { booted: "booted", unproven: "started without proof of boot", failed: "failed", off: "left off" };
+  const rest = Object.entries(others).flatMap(([result, words]) => (countOf(run, result) > 0 ? `${countOf(run, result)} ${words}` : []));
+  return `${count(takingPart(run).length)}: ${rest.join(", ") || "none started"}`;
+}
+
+/** @param {RunStatus} run */
+export function progressBar(run) {
+  const parts = Object.entries({ ...RESULTS, off: "idle" });
+  return bar(
+    parts.map(([result, tone]) => [tone, countOf(run, result)]),
+    takingPart(run).length,
+  );
+}
+
+/** The reason for a wait or a failure, and the agent's notes. @param {RunVmStatus} vm */
+function notes({ obstacle, fault, result, notes, branch }) {
+  const problem = obstacle ?? (result === "failed" ? fault : null);
+  const isBranchNamed = !branch || notes.some(note => note.includes(branch));
+  return [
+    problem && make("small", "", status(obstacle ? "warning" : "critical", obstacle && "Waiting: ", sentence(problem.message))),
+    problem?.remedy && make("small", "", advice(problem.remedy)),
+    ...notes.map(note => make("small", "", sentence(note))),
+    !isBranchNamed && make("small", "", `The old copy's changes are saved as branch ${branch}.`),
+  ];
+}
+
+/** @param {RunVmStatus} vm */
+const lossOf = vm => vm.loss_if_died?.seconds ?? vm.loss_seconds;
+
+/** Each VM's progress, in boot order. @param {RunStatus} run @param {string} place @returns {Child[]} */
+export function progressTable(run, place) {
+  const earliest = Math.min(...run.vms.filter(vm => vm.result === "pending").map(vm => vm.order));
+  const hasLoss = run.goal === "failover";
+  const row = (/** @type {RunVmStatus} */ vm) => {
+    const isWaiting = vm.result === "pending" && vm.step === "waiting";
+    const tone = RESULTS[vm.result] ?? (vm.result === "pending" && !isWaiting ? "busy" : "idle");
+    const words = isWaiting && !vm.obstacle && vm.order > earliest ? `waiting for the VMs of boot order ${earliest}` : vm.words;
+    const loss = lossOf(vm);
+    const state = make("div", "lines", status(tone, advice(words)), ...notes(vm));
+    return [`${vm.order}`, vmLink(vm, place), state, ...(hasLoss ? [loss === null ? "–" : span(loss)] : []), vm.node ?? "–"];
+  };
+  /** @type {Column[]} */
+  const loss = hasLoss ? [["Data lost", "number"]] : [];
+  const [shown, pager] = paged(`${place}-${run.id}`, run.vms, ROWS_PER_PAGE);
+  return [table([["Order", "narrow wide"], "VM", "Progress", ...loss, ["Host", "wide"]], shown.map(row)), pager];
+}
+
+/** The plan that `--dry-run` prints. @param {RunStatus} run @returns {Child[]} */
+export function planTable(run) {
+  const isLossless = run.goal === "move" || run.goal === "failback";
+  const row = (/** @type {RunVmStatus} */ vm) => {
+    const loss = lossOf(vm);
+    const isPlanned = vm.result === "pending" || vm.result === "unproven";
+    return [
+      `${vm.order}`,
+      make("div", "lines", named(vm.name), !isPlanned && make("small", "", sentence(vm.words)), ...notes(vm)),
+      !isPlanned ? "–" : isLossless ? (loss === null ? "None" : "Old copy's writes") : loss === null ? "–" : span(loss),
+      vm.node ?? "–",
+      vm.memory_bytes === null ? "–" : size(vm.memory_bytes),
+      vm.proven_at ? clock(vm.proven_at) : faint("Never"),
+    ];
+  };
+  /** @type {Column[]} */
+  const columns = [
+    ["Order", "narrow"],
+    "VM",
+    [run.goal === "drill" ? "Point age" : "Data loss", "number"],
+    ["Host", "wide"],
+    ["Memory", "number wide"],
+    ["Last drill", "wide"],
+  ];
+  const ages = run.vms.flatMap(vm => (vm.loss_if_died ? (vm.loss_seconds ?? []) : []));
+  const memory = run.memory.map(host => `${host.node} ${size(host.needed_bytes)} of ${size(host.offered_bytes)}`);
+  return [
+    run.unprotected.length > 0 && alert("warning", `Without a replica, and not started: ${names(run.unprotected)}`),
+    run.vms.length > 0 && table(columns, run.vms.map(row)),
+    ages.length > 0 &&
+      make("p", "", `If only the link is down and the VMs are still running, you lose up to ${span(Math.max(...ages))} of changes.`),
+    memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
+    run.start_at && make("p", "", `The VMs will restart at ${time(run.start_at)}.`),
+  ];
+}

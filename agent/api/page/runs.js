@@ -1,0 +1,106 @@
+// Past and current drills, failovers, failbacks and restores, and the progress of the chosen one.
+
+import { ask } from "./agent.js";
+import { sheet, show } from "./dialog.js";
+import { make } from "./dom.js";
+import { clock, count, isolate, names, span, time } from "./format.js";
+import { runs, siteName } from "./known.js";
+import { cancel, downloadReport } from "./run-dialogs.js";
+import { goalNoun, outcome, outcomeLabel, progressBar, progressTable, runTitle, tally } from "./run-table.js";
+import { drillAction } from "./situation.js";
+import { need, want } from "./store.js";
+import { actionButton, advice, alert, button, card, empty, facts, faint, named, paged, pending, sentence, status } from "./widgets.js";
+
+/** @import {RunDetail, RunSummary, Screenshot} from "Api" */
+/** @import {Refusal} from "./agent.js" */
+/** @import {Known} from "./known.js" */
+
+const RUNS_PER_PAGE = 12;
+const SCREENSHOTS_PER_PAGE = 12;
+
+/** A VM's screen as a thumbnail, if there is one. @param {{uuid: string, name: string}} vm @param {number?} [run] by default the latest */
+export function screenshot({ uuid, name }, run) {
+  /** @type {Screenshot | undefined} */
+  const shot = want(`vms/${uuid}/screenshot${run ? `?run=${run}` : ""}`, 60).value;
+  if (!shot) return null;
+  const image = () => make("img", { alt: `Screen of ${name}`, src: `data:image/png;base64,${shot.png}` });
+  const enlarge = () => show(sheet(`Screen of ${isolate(name)}`, [image(), make("p", "faint", `Started ${time(shot.started_at)}`)]));
+  const thumbnail = make("button", { type: "button", id: `shot-${uuid}`, onclick: enlarge }, image());
+  return make("figure", "shot", thumbnail, make("figcaption", "", named(name), " ", faint(clock(shot.started_at))));
+}
+
+/** @param {RunDetail} run */
+function screenshots(run) {
+  const finished = run.goal === "drill" ? run.vms.filter(vm => vm.started_at && vm.result !== "pending") : [];
+  const [shown, pager] = paged(`shots-${run.id}`, finished, SCREENSHOTS_PER_PAGE);
+  const figures = shown.map(vm => screenshot(vm, run.id));
+  return (
+    (figures.some(Boolean) || pager) &&
+    card(
+      "shots",
+      "Screenshots",
+      [pager],
+      figures.some(Boolean) ? make("div", "gallery", ...figures) : empty("These VMs have no screenshot."),
+    )
+  );
+}
+
+/** @param {Known} known @param {number} id */
+function runCards(known, id) {
+  /** @type {{value?: RunDetail, fault?: Refusal}} */
+  const { value: run, fault } = need(`site/runs/${id}`, 2);
+  if (!run) return [card("run", `Run ${id}`, [], pending(fault))];
+  const tools = [
+    run.state !== "running" && button("Download report", () => downloadReport(run), { id: "report" }),
+    run.cancellable && button(`Cancel the ${goalNoun(run)}…`, () => cancel(known, run), { id: "cancel" }),
+  ];
+  const downtime = run.downtime_seconds ?? null;
+  const route = run.goal !== "restore" && `${siteName(known, run.from)} → ${siteName(known, run.to)}`;
+  const summary = facts([
+    ["Result", tally(run)],
+    ["Sites", route],
+    ["Started", `${time(run.begun_at)} by ${isolate(run.by)}`],
+    ["Points from before", run.before && time(run.before)],
+    ["Restart at", !run.ended_at && run.start_at && time(run.start_at)],
+    downtime !== null ? ["Downtime", span(downtime)] : ["Recovery time", run.recovery_seconds !== null && span(run.recovery_seconds)],
+  ]);
+  const [tone] = outcome(run);
+  const problem =
+    run.fault &&
+    alert(tone === "warning" ? tone : "critical", sentence(run.fault.message), run.fault.remedy && make("p", "", advice(run.fault.remedy)));
+  const title = make("span", "title", runTitle(run), outcomeLabel(run));
+  return [
+    card("run", title, tools, summary, problem, run.state === "running" && progressBar(run), ...progressTable(run, "run")),
+    screenshots(run),
+  ];
+}
+
+/** @param {RunSummary} run @param {boolean} isCurrent */
+function item(run, isCurrent) {
+  // Only a run's rows tell a drill without proof from one that failed.
+  /** @type {RunDetail | undefined} */
+  const detail =
+    run.goal === "drill" && run.ended_at ? want(`site/runs/${run.id} ended`, 600, () => ask(`site/runs/${run.id}`)).value : undefined;
+  const vms = run.vm_count > run.vm_names.length ? count(run.vm_count) : names(run.vm_names);
+  const link = make(
+    "a",
+    { id: `run-${run.id}`, href: `#runs/${run.id}`, ariaCurrent: isCurrent ? "true" : null },
+    make("strong", "", runTitle(run)),
+    status(...outcome(detail ?? run)),
+    make("small", "", `${clock(run.begun_at)} · ${vms}`),
+  );
+  return make("li", { id: `item-${run.id}` }, link);
+}
+
+/** @param {Known} known @param {string} chosen the run's number, by default the latest */
+export function runsView(known, chosen) {
+  const { value: all, fault } = runs();
+  const peers = known.site.peers.filter(peer => peer.received + peer.sent > 0);
+  const start = peers.length === 1 && actionButton("runs", drillAction(known, peers[0]));
+  if (!all) return [card("runs", "Runs", [], pending(fault))];
+  const id = Number(chosen) || all[0]?.id;
+  if (!id) return [card("runs", "Runs", [start], empty("This site has had no drill, failover or restore yet."))];
+  const [shown, pager] = paged("runs", all, RUNS_PER_PAGE);
+  const list = card("runs", "Runs", [start], make("ul", "picker", ...shown.map(run => item(run, run.id === id))), pager);
+  return [make("div", "split", list, make("div", "stack", ...runCards(known, id)))];
+}

@@ -1,0 +1,126 @@
+// The headline of a site: large on the overview, and as one line above every other view.
+
+import { make } from "./dom.js";
+import { clock, span, time } from "./format.js";
+import { icon } from "./icons.js";
+import { remedyAction } from "./problems.js";
+import { PAIRING } from "./protect-dialogs.js";
+import { progressBar, progressTable, runTitle, tally } from "./run-table.js";
+import { cancelAction, siteActions, situations, verdictOf, verdictsFor } from "./situation.js";
+import { trouble } from "./store.js";
+import { rpoOf } from "./vm-state.js";
+import { actionButton, advice, faint, menu, paged, refused, sentence, status, table, vmLink } from "./widgets.js";
+
+/** @import {Readiness, SitePeer} from "Api" */
+/** @import {Child} from "./dom.js" */
+/** @import {Known} from "./known.js" */
+/** @import {Situation} from "./situation.js" */
+/** @import {Tone} from "./widgets.js" */
+
+/** @param {string} id @param {Tone} tone @param {string} title @param {Child[]} text @param {Child[]} buttons @param {Child[]} body */
+const hero = (id, tone, title, text, buttons, ...body) =>
+  make(
+    "section",
+    { id, className: `card hero ${tone}` },
+    make(
+      "div",
+      "hero-head",
+      make("span", "badge", icon(tone)),
+      make("div", "hero-text", make("h2", "", title), ...text),
+      make("div", "buttons", ...buttons),
+    ),
+    ...body,
+  );
+
+/** What each VM would lose in a failover now. @param {Known} known @param {SitePeer} peer */
+function losses({ vms }, peer) {
+  const replicas = vms
+    .filter(vm => vm.connection_point === peer.cap && vm.phase === "receiving")
+    .sort((a, b) => (a.order ?? 0) - (b.order ?? 0));
+  const [shown, pager] = paged(`losses-${peer.cap}`, replicas, 20);
+  const rows = shown.map(vm => {
+    const loss = rpoOf(vm);
+    return [
+      `${vm.order ?? ""}`,
+      vmLink(vm, "loss"),
+      loss === null ? status("critical", "No recovery point") : make("strong", "", span(loss)),
+      vm.last_point_at ? time(vm.last_point_at) : "–",
+      vm.proven_at ? clock(vm.proven_at) : faint("Never"),
+    ];
+  });
+  return [
+    table([["Order", "narrow wide"], "VM", "Data lost in a failover", ["Newest point", "wide"], ["Last booted in a drill", "wide"]], rows),
+    pager,
+  ];
+}
+
+/** Why a site is not ready. A remedy that a button carries out is not repeated. @param {Known} known @param {SitePeer} peer @param {Readiness} verdict @param {string} [shownLabel] */
+const reasons = (known, peer, verdict, shownLabel) =>
+  verdict.reasons.map((reason, index) => {
+    const action = remedyAction(known, reason, peer);
+    const remedy = action
+      ? action.label !== shownLabel && actionButton(`reason-${verdict.from}-${index}`, action)
+      : make("span", "faint", advice(reason.remedy));
+    return make("li", "", status(reason.level === "critical" ? "critical" : "warning", sentence(reason.message)), remedy);
+  });
+
+/** @param {Known} known @param {Situation & {peer: SitePeer}} situation */
+function peerHero(known, { peer, tone, title, text, next, run, isOutage, isNormal }) {
+  const id = `peer-${peer.cap}`;
+  const { host_loss: hostLoss } = known.site;
+  const verdicts = isNormal ? verdictsFor(known, peer) : peer.failed_over > 0 && hostLoss && run?.state !== "running" ? [hostLoss] : [];
+  const why = verdicts.flatMap(verdict => [
+    verdict.sentence !== title && make("li", "", status(verdictOf(verdict)[0], sentence(verdict.sentence))),
+    ...reasons(known, peer, verdict, next?.label),
+  ]);
+  const cancel = isOutage ? undefined : cancelAction(known, peer);
+  const others = siteActions(known, peer).filter(({ label }) => label !== next?.label && label !== cancel?.label);
+  return hero(
+    id,
+    tone,
+    title,
+    [text && make("p", "", advice(text)), why.some(Boolean) && make("ul", "reasons", ...why)],
+    [
+      next && actionButton(id, next),
+      run && make("a", { id: `${id}-run`, className: "button", href: `#runs/${run.id}` }, "View run"),
+      cancel && actionButton(id, cancel),
+      menu(`${id}-more`, next || cancel ? "More" : "Actions", others),
+    ],
+    ...(isOutage ? losses(known, peer) : []),
+    run?.fault && refused(run.fault),
+    run && (run.state === "running" ? progressBar(run) : make("h3", "", `${runTitle(run)} at ${clock(run.begun_at)} · ${tally(run)}`)),
+    ...(run ? progressTable(run, "hero") : []),
+  );
+}
+
+/** @param {Known} known */
+export function heroes(known) {
+  if (trouble())
+    return [
+      hero(
+        "unknown",
+        "unknown",
+        "The site's state is unknown",
+        [make("p", "", "Everything below is from before the connection was lost.")],
+        [],
+      ),
+    ];
+  const { next } = known.site;
+  if (known.site.peers.length > 0) return situations(known).map(situation => peerHero(known, situation));
+  return [hero("alone", "info", "This site is not paired with another", [make("p", "", advice(next?.sentence ?? PAIRING))], [])];
+}
+
+/** The most urgent headline with its button. @param {Known} known */
+export function strip(known) {
+  const [first] = situations(known);
+  if (!first || trouble()) return null;
+  const { tone, title, next, isNormal } = first;
+  const link = make("a", { id: "strip-link", href: "#overview" }, "Details");
+  return make(
+    "div",
+    `strip ${tone}`,
+    status(tone, make("strong", "", title)),
+    tone !== "good" && link,
+    next && !isNormal && actionButton("strip", next),
+  );
+}

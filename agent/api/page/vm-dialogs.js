@@ -1,0 +1,147 @@
+// The dialogs for one VM's failover steps and power. The agent says which steps are possible, and supplies each plan.
+
+import { ask } from "./agent.js";
+import { confirmation, sheet, show, warnings, work } from "./dialog.js";
+import { make } from "./dom.js";
+import { isolate, lossText, time } from "./format.js";
+import { advice, alert, button, refused } from "./widgets.js";
+
+/** @import {FailoverPlan, FailoverRequest, FailoverStatus, VmStatus} from "Api" */
+/** `isFinal` marks a step that stops a VM or cannot be undone. @typedef {{label: string, says: string, request: FailoverRequest, isFinal?: boolean}} Step */
+
+/** @type {Record<string, Step>} */
+export const STEPS = {
+  test: {
+    label: "Test",
+    request: { action: "test" },
+    says: "A copy of the VM starts without a network. Replication continues, and no data is lost.",
+  },
+  stop_test: { label: "Stop test", request: { action: "stop_test" }, says: "The test copy is stopped, and its changes are discarded." },
+  unplanned: {
+    label: "Fail over",
+    request: { action: "unplanned" },
+    isFinal: true,
+    says: "Fail over only if the VM is down at its primary site. If only the link is down, it will run at both sites (split brain).",
+  },
+  planned: {
+    label: "Planned move",
+    request: { action: "planned" },
+    isFinal: true,
+    says: "The VM shuts down here and starts at the other site. No data is lost.",
+  },
+  complete: {
+    label: "Complete failover",
+    request: { action: "complete" },
+    isFinal: true,
+    says: "Check that the VM works first. Afterwards you can neither cancel the failover nor choose an older recovery point.",
+  },
+  cancel: {
+    label: "Cancel failover",
+    request: { action: "cancel" },
+    isFinal: true,
+    says: "The VM returns to the site that ran it before.",
+  },
+  reverse: {
+    label: "Reverse replication",
+    request: { action: "reverse" },
+    isFinal: true,
+    says: "The VM stays at this site and replicates to the other one. This makes its failover final.",
+  },
+  keep_here: {
+    label: "Keep this site's version",
+    request: { action: "resolve", keep: "here" },
+    isFinal: true,
+    says: "The VM is stopped at the other site. What it wrote there remains only as a branch.",
+  },
+  keep_there: {
+    label: "Keep the other site's version",
+    request: { action: "resolve", keep: "there" },
+    isFinal: true,
+    says: "The VM is stopped at this site. What it wrote here remains only as a branch.",
+  },
+  discard: {
+    label: "Delete branch",
+    request: { action: "discard" },
+    isFinal: true,
+    says: "This saved version of the VM's disks is deleted permanently.",
+  },
+};
+const WAIT_SECONDS = 3600;
+const WORKING = "Working… This continues if you close the dialog.";
+
+/** @param {VmStatus} vm @param {string} name a key of STEPS @param {{point?: number, branch?: string}} [choice] */
+export function takeStep(vm, name, choice) {
+  const { label, says, request, isFinal } = STEPS[name];
+  const title = `${label}: ${isolate(vm.name)}`;
+  const again = () => takeStep(vm, name, choice);
+  const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, ...choice, ...more });
+  const act = (/** @type {string?} */ typed) =>
+    work(
+      title,
+      WORKING,
+      async () => {
+        const { fault } = /** @type {FailoverStatus} */ (await send({ name: typed, wait_seconds: WAIT_SECONDS }));
+        if (fault) throw fault;
+      },
+      again,
+    );
+  work(
+    title,
+    "Checking the plan…",
+    async () => {
+      const plan = /** @type {FailoverPlan} */ (await send({ dry_run: true }));
+      const loss =
+        name === "unplanned" &&
+        plan.taken_at &&
+        plan.loss_seconds !== null &&
+        alert(
+          "warning",
+          `All changes after ${time(plan.taken_at)} will be lost`,
+          make("p", "", `Data loss: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`),
+        );
+      const steps = plan.steps.length > 0 && make("ol", "", ...plan.steps.map(step => make("li", "", advice(step))));
+      return sheet(
+        title,
+        [...plan.blockers.map(refused), loss, make("p", "", says), steps, warnings(plan.warnings)],
+        ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation(label, isFinal ? vm.name : null, act)),
+      );
+    },
+    again,
+  );
+}
+
+/** @param {VmStatus} vm */
+export const startVm = vm => work(`Start ${isolate(vm.name)}`, WORKING, async () => void (await ask(`vms/${vm.uuid}/start`, "POST")));
+
+/** @param {VmStatus} vm */
+export function stopVm(vm) {
+  const title = `Shut down ${isolate(vm.name)}`;
+  const act = () => work(title, WORKING, async () => void (await ask(`vms/${vm.uuid}/stop`, "POST")));
+  show(
+    sheet(
+      title,
+      [make("p", "", "The guest is asked to shut down, and has two minutes to do so.")],
+      ...confirmation("Shut down", null, act),
+    ),
+  );
+}
+
+/** @param {VmStatus} vm */
+export function acknowledge(vm) {
+  const title = `Accept the change of ${isolate(vm.name)}`;
+  const act = () => work(title, WORKING, async () => void (await ask(`vms/${vm.uuid}/acknowledge`, "POST")));
+  const says = "Do this only if you know what changed the data. The warning ends, and the point from before the change may be pruned.";
+  show(sheet(title, [make("p", "", says)], ...confirmation("Accept the change", vm.name, act)));
+}
+
+/** @param {VmStatus} vm @param {string} target @param {boolean} isExcluded whether the disk is excluded now */
+export function toggleDisk(vm, target, isExcluded) {
+  const verb = isExcluded ? "Include" : "Exclude";
+  const title = `${verb} disk ${target} of ${isolate(vm.name)}`;
+  const act = () =>
+    work(title, WORKING, async () => void (await ask(`vms/${vm.uuid}/disks`, "PATCH", { [isExcluded ? "include" : "exclude"]: [target] })));
+  const says = isExcluded
+    ? "The disk is copied to the replica, and new recovery points contain it."
+    : "New recovery points will not contain this disk, so its data is missing after a failover.";
+  show(sheet(title, [make("p", "", says)], ...confirmation(verb, isExcluded ? null : vm.name, act)));
+}

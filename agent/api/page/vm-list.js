@@ -1,0 +1,205 @@
+// The table of VMs. It is sorted and filtered in memory, and only the current page is drawn.
+
+import { elsewhere, sheet, show } from "./dialog.js";
+import { make } from "./dom.js";
+import { options } from "./form.js";
+import { clock, count, size } from "./format.js";
+import { icon } from "./icons.js";
+import { siteName, vmArgument } from "./known.js";
+import { pause, protect, resume } from "./protect-dialogs.js";
+import { drill, failOver, move } from "./run-dialogs.js";
+import { redraw } from "./store.js";
+import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
+import { button, empty, faint, firstPage, paged, status, vmLink } from "./widgets.js";
+
+/** @import {SitePeer, VmSummary} from "Api" */
+/** @import {Known} from "./known.js" */
+
+const ROWS_PER_PAGE = 50;
+const URGENCY = ["critical", "warning", "unknown", "busy", "info", "good", "idle"];
+const collator = new Intl.Collator(undefined, { numeric: true });
+
+/** Each column's title, class and sort key. @type {[string, string, (vm: VmSummary, known: Known) => string | number][]} */
+const COLUMNS = [
+  ["Name", "", vm => vm.name],
+  ["State", "", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0])],
+  ["RPO", "number", vm => rpoOf(vm) ?? Number.MAX_SAFE_INTEGER],
+  ["Size", "number wide", vm => vm.bytes ?? 0],
+  ["Host", "wide", vm => vm.host ?? ""],
+  ["Boot order", "number wide", vm => vm.order ?? 10],
+  ["Last drill", "wide", vm => vm.proven_at ?? ""],
+];
+/** @type {Record<string, [string, (vm: VmSummary, known: Known) => boolean]>} */
+const FILTERS = {
+  all: ["All VMs", () => true],
+  attention: ["Need attention", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0]) < 3],
+  unprotected: ["Without a replica", vm => vm.protection === "unprotected"],
+  primary: ["Of this site", vm => vm.role === "primary"],
+  replica: ["Replicas", vm => vm.role === "replica"],
+  failedOver: ["Failed over", vm => vm.role === "failed_over" || vm.protection === "elsewhere"],
+};
+
+const view = { text: "", filter: "all", column: "Name", direction: 1 };
+/** The UUIDs of the selected VMs. @type {Set<string>} */
+const selected = new Set();
+/** Each VM's position when the table was last sorted. @type {Map<string, number>} */
+let positions = new Map();
+
+/** @param {Partial<typeof view>} change */
+function arrange(change) {
+  Object.assign(view, change);
+  positions.clear();
+  firstPage("vms");
+  redraw();
+}
+
+/** @param {Known} known */
+function matching(known) {
+  const text = view.text.trim().toLowerCase();
+  const found = known.vms.filter(vm => FILTERS[view.filter][1](vm, known) && `${vm.name} ${vm.host ?? ""}`.toLowerCase().includes(text));
+  // Rows stay in place while the user is working in them.
+  if (positions.size > 0 && document.querySelector("#vms tbody:is(:hover, :focus-within)")) {
+    return found.sort((a, b) => (positions.get(a.uuid) ?? positions.size) - (positions.get(b.uuid) ?? positions.size));
+  }
+  const [, , keyOf] = COLUMNS.find(([title]) => title === view.column) ?? COLUMNS[0];
+  const keyed = found.map(vm => ({ vm, key: keyOf(vm, known) }));
+  /** @type {(a: string | number, b: string | number) => number} */
+  const compare = (a, b) => (typeof a === "string" ? collator.compare(a, `${b}`) : a - Number(b));
+  keyed.sort((a, b) => view.direction * compare(a.key, b.key) || compare(a.vm.name, b.vm.name));
+  positions = new Map(keyed.map(({ vm }, index) => [vm.uuid, index]));
+  return keyed.map(({ vm }) => vm);
+}
+
+/** A run involves one other site, so the user chooses if the VMs have several. @param {Known} known @param {VmSummary[]} vms @param {(peer: SitePeer, uuids: string[]) => void} act */
+function withPeer({ site }, vms, act) {
+  const groups = site.peers.map(peer => ({ peer, uuids: vms.filter(vm => vm.connection_point === peer.cap).map(vm => vm.uuid) }));
+  const used = groups.filter(({ uuids }) => uuids.length > 0);
+  if (used.length === 1) return act(used[0].peer, used[0].uuids);
+  const choices = used.map(({ peer, uuids }) => button(`${peer.cluster} (${count(uuids.length)})`, () => act(peer, uuids)));
+  show(sheet("Choose a site", [make("p", "", "A run involves this site and one other.")], ...choices));
+}
+
+/** @param {Known} known @param {VmSummary[]} vms the selection */
+function selectionButtons(known, vms) {
+  const inPhase = (/** @type {string} */ phase) => vms.filter(vm => vm.phase === phase);
+  const [replicas, primaries] = [inPhase("receiving"), inPhase("sending")];
+  const isPaused = (/** @type {VmSummary} */ vm) => vm.state === "suspended";
+  /** @type {(label: string, eligible: VmSummary[], act: (vms: VmSummary[]) => void) => HTMLElement} */
+  const action = (label, eligible, act) => {
+    const part = eligible.length > 0 && eligible.length < vms.length ? ` ${eligible.length}` : "";
+    return button(`${label}${part}…`, () => act(eligible), { id: `selection-${label.split(" ")[0]}`, disabled: eligible.length === 0 });
+  };
+  /** @type {(label: string, here: (peer: SitePeer, uuids: string[]) => void, line: string) => HTMLElement} */
+  const onReplicas = (label, here, line) => {
+    if (replicas.length > 0 || primaries.length === 0) return action(label, replicas, chosen => withPeer(known, chosen, here));
+    const there = (/** @type {SitePeer} */ peer, /** @type {string[]} */ uuids) => {
+      const rest = known.vms.filter(vm => vm.phase === "sending" && vm.connection_point === peer.cap && !uuids.includes(vm.uuid));
+      const except = rest.map(vm => ` --except ${vmArgument(known, vm)}`).join("");
+      elsewhere(label, peer.cluster, `${peer.cluster} stores the replicas, so the VMs start there.`, `landfall ${line}${except}`);
+    };
+    return action(`${label} at ${siteName(known, primaries[0].connection_point)}`, primaries, chosen => withPeer(known, chosen, there));
+  };
+  return [
+    action("Protect", inPhase("unprotected"), chosen => protect(known, chosen)),
+    action(
+      "Pause",
+      vms.filter(vm => isReplicated(vm) && !isPaused(vm)),
+      pause,
+    ),
+    vms.some(isPaused) && button("Resume", () => resume(vms.filter(isPaused)), { id: "selection-resume" }),
+    onReplicas("Drill", drill, `site drill --peer ${known.cluster.cap}`),
+    primaries.length > 0 && action("Move", primaries, chosen => withPeer(known, chosen, (peer, uuids) => move(known, peer, uuids))),
+    onReplicas("Fail over", failOver, `site failover ${known.cluster.cap}`),
+  ];
+}
+
+/** @param {string} id @param {string} ariaLabel @param {VmSummary[]} vms */
+function checkbox(id, ariaLabel, vms) {
+  const chosen = vms.filter(vm => selected.has(vm.uuid)).length;
+  const checked = chosen > 0 && chosen === vms.length;
+  const onchange = () => {
+    for (const { uuid } of vms) selected[checked ? "delete" : "add"](uuid);
+    redraw();
+  };
+  return make("input", { id, type: "checkbox", ariaLabel, checked, indeterminate: chosen > 0 && !checked, onchange });
+}
+
+/** @param {VmSummary[]} found */
+function head(found) {
+  const cells = COLUMNS.map(([title, className]) => {
+    const isSorted = title === view.column;
+    const onclick = () => arrange({ column: title, direction: isSorted ? -view.direction : 1 });
+    const sort = make(
+      "button",
+      { type: "button", id: `sort-${title.replace(" ", "-")}`, onclick },
+      title,
+      isSorted && icon(view.direction > 0 ? "up" : "down"),
+    );
+    return make("th", { className, ariaSort: isSorted ? (view.direction > 0 ? "ascending" : "descending") : null }, sort);
+  });
+  const all = make("td", "narrow", checkbox("select-all", "Select all matching VMs", found));
+  return make("tr", "", all, ...cells.slice(0, 3), make("th", "wide", "Lag, up to 24 h"), ...cells.slice(3));
+}
+
+/** @param {Known} known @param {VmSummary} vm */
+const row = (known, vm) =>
+  make(
+    "tr",
+    { id: `row-${vm.uuid}`, className: selected.has(vm.uuid) ? "selected" : "" },
+    make("td", "narrow", checkbox(`select-${vm.uuid}`, `Select ${vm.name}`, [vm])),
+    make("td", "", vmLink(vm, "open")),
+    make("td", "", status(...stateOf(known, vm)), vm.vm_state === "stopped" && make("span", "tag", "Off")),
+    make("td", "number", rpoText(vm)),
+    make("td", "wide", sparkline(vm)),
+    make("td", "number wide", vm.bytes ? size(vm.bytes) : "–"),
+    make("td", "wide", vm.host ?? "–", vm.host && vm.role === "replica" && faint(" replica")),
+    make("td", "number wide", `${vm.order ?? "–"}`),
+    make("td", "wide", vm.proven_at ? clock(vm.proven_at) : faint("Not proven")),
+  );
+
+/** @param {Known} known */
+export function vmList(known) {
+  const found = matching(known);
+  const [shown, pager] = paged("vms", found, ROWS_PER_PAGE);
+  // An action never applies to a VM that the filter hides.
+  const chosen = found.filter(vm => selected.has(vm.uuid));
+  const valueOf = (/** @type {Event} */ { target }) => /** @type {HTMLInputElement} */ (target).value;
+  const filters = options(Object.entries(FILTERS).map(([key, [title]]) => [key, title]));
+  const toolbar = make(
+    "div",
+    "toolbar",
+    make("input", {
+      id: "filter",
+      type: "search",
+      ariaLabel: "Filter by name or host",
+      placeholder: "Filter by name or host",
+      value: view.text,
+      oninput: event => arrange({ text: valueOf(event) }),
+    }),
+    make(
+      "select",
+      { id: "show", ariaLabel: "Show", value: view.filter, onchange: event => arrange({ filter: valueOf(event) }) },
+      ...filters,
+    ),
+    make("div", "buttons", ...selectionButtons(known, chosen)),
+    make(
+      "span",
+      "faint",
+      chosen.length > 0
+        ? `${chosen.length.toLocaleString()} selected`
+        : [count(found.length), census(found).join(", ")].filter(Boolean).join(": "),
+    ),
+    pager,
+  );
+  const rows = make("table", "dense", make("thead", "", head(found)), make("tbody", "", ...shown.map(vm => row(known, vm))));
+  const none = known.vms.length > 0 ? "No VM matches the filter." : "This site has no VMs and no replicas.";
+  return [
+    make(
+      "section",
+      { id: "vms", className: "card" },
+      make("h2", "unseen", "Virtual machines"),
+      toolbar,
+      found.length > 0 ? rows : empty(none),
+    ),
+  ];
+}
