@@ -1,0 +1,105 @@
+// An outage, a failover that is cancelled, a failover to an earlier time, and the failback.
+
+const assert = require("node:assert/strict");
+const { button, click, confirm, fromMenu, go, inspect, openVm, sees, tour, untilUnblocked } = require("./browser.cjs");
+
+const HOME = "home.example.com";
+const FAILED_OVER = "12 VMs of Home failed over to this site";
+
+async function anOutageOffersOneButton(home, away) {
+  await sees(home, "Connection lost");
+  await sees(home, "The site's state is unknown");
+  assert.equal(await home.locator("#view .good").count(), 0, "stale data looks healthy");
+  await inspect(home, "disconnected-home-overview");
+  await go(home, "VMs");
+  assert.equal(await home.locator("#view .good").count(), 0, "stale data looks healthy");
+  await inspect(home, "disconnected-home-vms");
+
+  await sees(away, "Home has been unreachable since");
+  assert.deepEqual(await away.locator(".hero").getByRole("button").allInnerTexts(), ["Fail over to this site…"]);
+  assert.equal(await away.locator(".hero tbody tr").count(), 12);
+  await tour(away, "outage-away");
+}
+
+async function aFailoverIsCancelled(away) {
+  await click(away, "Fail over to this site…");
+  await sees(away, "Data loss");
+  await inspect(away, "dialog-failover");
+  await confirm(away, "Fail over", HOME);
+  await sees(away, "Failover to Away in progress");
+  await inspect(away, "failing-over-away-overview", false);
+  await away.reload();
+  await sees(away, FAILED_OVER);
+  await tour(away, "failed-over-away");
+
+  await openVm(away, "db");
+  assert.equal(await away.getByRole("button", { name: "Complete failover…" }).count(), 0, "a final step is offered as a default");
+  await fromMenu(away, "Complete failover…");
+  await away.getByLabel("To confirm, type").waitFor();
+  assert(await button(away, "Complete failover").isDisabled());
+  await click(away, "Close");
+
+  await go(away, "Overview");
+  await click(away, "Cancel the failover…");
+  await sees(away, "branch");
+  assert.doesNotMatch(await away.innerText("dialog"), /\blost\b/);
+  await inspect(away, "dialog-cancel");
+  await confirm(away, "Cancel the failover", HOME);
+  await button(away, "Fail over to this site…").waitFor();
+  await go(away, "Runs");
+  await away.getByRole("heading", { name: /^Failover \d+ Cancelled/ }).waitFor();
+  await tour(away, "cancelled-away");
+}
+
+async function aFailoverUsesAnEarlierTime(away, before) {
+  await fromMenu(away, "Fail over to an earlier time…");
+  await away.getByLabel("Use the last point before").fill(before);
+  await click(away, "Show plan");
+  await sees(away, "Each VM starts from its last point before");
+  await untilUnblocked(away);
+  await confirm(away, "Fail over", HOME);
+  await sees(away, FAILED_OVER);
+}
+
+async function theVmsFailBack(home, away) {
+  await go(home, "Overview");
+  await sees(home, "12 VMs of this site failed over to Away");
+  await sees(home, "12 failed over to the other site");
+  await tour(home, "returned-home");
+  await button(away, "Fail back…").waitFor();
+  await inspect(away, "returned-away-overview");
+
+  await fromMenu(home, "Resolve split brain…");
+  await click(home, "Keep Home…");
+  await sees(home, "At Home: kept");
+  await click(home, "Back");
+  await button(home, "Keep Away…").waitFor();
+  await inspect(home, "dialog-split-brain");
+  await click(home, "Close");
+
+  await click(away, "Fail back…");
+  // Home's agent answers before its VM service has said which old copies run.
+  await untilUnblocked(away);
+  await inspect(away, "dialog-failback");
+  await confirm(away, "Fail back", HOME);
+  await sees(home, "Failback to Home in progress");
+  await inspect(home, "failing-back-home-overview", false);
+  await sees(home, "Away could take over from this site");
+  await sees(home, "12 protected");
+  await tour(home, "failed-back-home");
+  await fromMenu(home, "Planned move to Away…");
+  await sees(home, "12 VMs would start at away.example.com");
+  await click(home, "Close");
+}
+
+module.exports = async (home, away, switchPower) => {
+  for (const page of [home, away]) await go(page, "Overview");
+  // The field shows the browser's local time. It normalizes a time without seconds.
+  const before = await away.evaluate(() => new Date().toLocaleString("sv").replace(" ", "T").replace(/:00$/, ""));
+  switchPower();
+  await anOutageOffersOneButton(home, away);
+  await aFailoverIsCancelled(away);
+  await aFailoverUsesAnEarlierTime(away, before);
+  switchPower();
+  await theVmsFailBack(home, away);
+};

@@ -1,0 +1,137 @@
+// Normal operation: protection, options, settings, hosts, a drill and a restore.
+
+const assert = require("node:assert/strict");
+const { readFileSync } = require("node:fs");
+const { button, click, confirm, follow, fromMenu, go, inspect, openVm, sees, tour } = require("./browser.cjs");
+
+const row = (page, name) => page.locator("#vms tbody tr", { has: page.getByRole("link", { name, exact: true }) });
+
+async function bothSitesShowTheVerdict(home, away) {
+  await sees(away, "This site could take over from Home");
+  await sees(home, "Away could take over from this site");
+  assert(!away.url().includes("token"));
+  await button(away, "Run drill…").waitFor();
+  assert.doesNotMatch(await away.innerText(".hero"), /landfall site drill/, "a command repeats the button");
+  await click(home, "Run drill at Away…");
+  await sees(home, "landfall site drill --peer home.example.com");
+  await inspect(home, "dialog-elsewhere");
+  await click(home, "Close");
+  await tour(away, "normal-away", true);
+  await tour(home, "normal-home");
+}
+
+async function aVmIsDisabledAndProtectedAgain(home) {
+  await openVm(home, "wiki");
+  await fromMenu(home, "Disable replication…");
+  await confirm(home, "Disable replication", "wiki");
+  await sees(home, "Replication has ended");
+  await click(home, "Close");
+  await row(home, "wiki").getByText("Exempt").waitFor();
+  await home.getByLabel("Select wiki").check();
+  await click(home, "Protect…");
+  await home.getByLabel("Interval").selectOption("30");
+  await inspect(home, "dialog-protect");
+  await click(home, "Protect");
+  await row(home, "wiki").getByText("Protected").waitFor();
+  await home.getByLabel("Select git").check();
+  await click(home, "Pause…", "Pause");
+  for (const name of ["wiki", "git"]) await row(home, name).getByText("Paused").waitFor();
+  await inspect(home, "paused-home-vms");
+  await click(home, "Resume");
+  for (const name of ["wiki", "git"]) await row(home, name).getByText("Protected").waitFor();
+}
+
+async function optionsAndPowerAreChanged(home, away) {
+  await openVm(home, "ci");
+  await home.getByLabel("Boot order").fill("3");
+  await click(home, "Save options");
+  await sees(home, /^Saved$/);
+  await click(home, "Shut down…", "Shut down", "Start");
+  await sees(home, "Running on p1");
+  await openVm(away, "ci");
+  await away.locator("input[id$=-order]").evaluate(async input => {
+    while (input.value !== "3") await new Promise(requestAnimationFrame);
+  });
+  await away.getByLabel("Addresses", { exact: true }).fill("10.9.0.5/24");
+  await click(away, "Save the addresses of eth0");
+  await sees(away, /^Saved$/);
+}
+
+async function settingsAreJudgedAndSaved(page) {
+  await go(page, "Settings");
+  assert.equal(await page.getByRole("link", { name: "Other" }).count(), 0, "a setting has no group");
+  await page.getByLabel("Recovery target").fill("20m");
+  await follow(page, "Alerts");
+  await sees(page, "Default: 5m");
+  await page.getByLabel("Alert after").fill("<b>x</b>");
+  await click(page, "Save settings");
+  await sees(page, "'<b>x</b>'");
+  await inspect(page, "settings-refused");
+  await page.getByLabel("Alert after").fill("7m");
+  await click(page, "Save settings");
+  await sees(page, /^Saved$/);
+  await page.reload();
+  await follow(page, "Drills");
+  assert.equal(await page.getByLabel("Recovery target").inputValue(), "20m");
+}
+
+async function aHostIsDrainedAndRestored(page) {
+  await go(page, "Storage and hosts");
+  await click(page, "Drain r2", "Drain");
+  await sees(page, "r2 is drained");
+  await click(page, "Close", "Restore r2");
+  await button(page, "Drain r2").waitFor();
+}
+
+async function anyPointCanBeTestedAndRead(away) {
+  await openVm(away, "db");
+  await away.locator(".plot").click({ position: { x: 5, y: 60 } });
+  await sees(away, /^Point 1 ·/);
+  // This guest has no file system, so the agent's error is the result.
+  await click(away, "Recover files…", "List", "Back", "Close", "Restore at Home…");
+  await sees(away, "landfall vm restore db --point 1");
+  await click(away, "Close", "Fail over…");
+  await sees(away, "which is reachable");
+  await click(away, "Close", "Test…", "Test", "Stop test…", "Stop test");
+  await away.locator("dialog[open]").waitFor({ state: "hidden" });
+  await button(away, "Stop test…").waitFor({ state: "hidden" });
+}
+
+async function aDrillOfASelectionHasAReport(away) {
+  await go(away, "VMs");
+  for (const name of ["dns", "db", "web-1"]) await away.getByLabel(`Select ${name}`).check();
+  await click(away, "Drill…");
+  await sees(away, "Point age");
+  await inspect(away, "dialog-drill");
+  await click(away, "Run drill");
+  await away.getByRole("heading", { name: /^Drill 2/ }).waitFor();
+  await inspect(away, "drill-away-runs", false);
+  const [report] = await Promise.all([away.waitForEvent("download"), click(away, "Download report")]);
+  assert.match(readFileSync(await report.path(), "utf8"), /No VM was confirmed to boot\. Unproven/);
+  assert.deepEqual(await away.locator("#run tbody a").allInnerTexts(), ["dns", "db", "web-1"]);
+  await tour(away, "drilled-away");
+}
+
+async function aLabelledPointIsRestored(home) {
+  await openVm(home, "db");
+  const labelled = await home.locator("#point option", { hasText: "Labelled point" }).getAttribute("value");
+  await home.getByRole("combobox", { name: "Point", exact: true }).selectOption(labelled);
+  await sees(home, "before the upgrade");
+  await click(home, "Restore…");
+  await sees(home, `db would be restored to point ${labelled}`);
+  await inspect(home, "dialog-restore");
+  await confirm(home, "Restore", "db");
+  await home.getByRole("heading", { name: /^Restore \d+ Succeeded/ }).waitFor();
+  await tour(home, "restored-home");
+}
+
+module.exports = async (home, away) => {
+  await bothSitesShowTheVerdict(home, away);
+  await aVmIsDisabledAndProtectedAgain(home);
+  await optionsAndPowerAreChanged(home, away);
+  await settingsAreJudgedAndSaved(away);
+  await aHostIsDrainedAndRestored(away);
+  await anyPointCanBeTestedAndRead(away);
+  await aDrillOfASelectionHasAReport(away);
+  await aLabelledPointIsRestored(home);
+};
