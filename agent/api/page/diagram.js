@@ -3,6 +3,7 @@
 import { make } from "./dom.js";
 import { clock, count } from "./format.js";
 import { icon } from "./icons.js";
+import { isReplica } from "./known.js";
 import { trouble, want } from "./store.js";
 import { card, faint, named, status } from "./widgets.js";
 
@@ -44,8 +45,8 @@ function ownBox({ cluster, vms }) {
   const hosts = cluster.members.map(({ node, state, role }) =>
     host(node, node === cluster.owner ? "leader" : role === "witness" ? "witness" : "", HOST_STATES[state] ?? ["unknown", state]),
   );
-  const stores = vms.filter(vm => vm.role === "replica").length;
-  const away = vms.filter(vm => vm.protection === "elsewhere" && vm.role !== "replica").length;
+  const stores = vms.filter(vm => isReplica(vm)).length;
+  const away = vms.filter(vm => vm.protection === "elsewhere" && !isReplica(vm)).length;
   const role = away > 0 && away === vms.length ? `Has the old copies of ${count(away)}` : roleText(vms.length - stores - away, stores);
   return box(
     cluster.cluster,

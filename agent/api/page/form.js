@@ -20,6 +20,7 @@ export const field = (title, control, help) =>
 
 /** @param {string} id @param {(changes: Record<string, string>) => Promise<unknown>} save receives the changed values by key */
 export function form(id, save) {
+  /** @type {State} */
   const state = states.get(id) ?? { drafts: new Map() };
   states.set(id, state);
   const { drafts, outcome } = state;

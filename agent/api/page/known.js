@@ -33,6 +33,9 @@ export const siteName = ({ cluster, site }, cap) =>
 export const vmArgument = ({ vms }, { name, uuid }) =>
   /^\w[\w.-]*$/.test(name) && !vms.some(other => other.name === name && other.uuid !== uuid) ? name : uuid;
 
+/** Whether this site only stores the VM. The role does not tell, because a failed-over VM keeps it. @param {Pick<VmSummary, "phase">} vm */
+export const isReplica = ({ phase }) => phase === "receiving" || phase === "returning";
+
 /** The VMs of this site that have no replica and could have one. @param {Known} known */
 export const protectable = ({ site }) => site.unprotected.filter(vm => !vm.is_exempt && !vm.fault);
 

@@ -3,16 +3,17 @@
 import { recentEvents } from "./agent.js";
 import { sitesCard } from "./diagram.js";
 import { make } from "./dom.js";
-import { ago, clock, count, size, span, sum } from "./format.js";
+import { ago, clock, count, isolate, size, span, sum } from "./format.js";
 import { icon } from "./icons.js";
-import { siteName } from "./known.js";
+import { runs, siteName } from "./known.js";
 import { problemsCard } from "./problems.js";
 import { outcome, tally } from "./run-table.js";
+import { runItem } from "./runs.js";
 import { situations } from "./situation.js";
-import { trouble, want } from "./store.js";
+import { redraw, trouble, want } from "./store.js";
 import { heroes } from "./verdict.js";
 import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
-import { card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
+import { button, card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
 
 /** @import {NodeStatus, VmSummary} from "Api" */
 /** @import {Child} from "./dom.js" */
@@ -20,6 +21,9 @@ import { card, empty, faint, named, paged, pending, sentence, status, table, vmL
 /** @import {Known} from "./known.js" */
 
 const ROWS = 5;
+const RECENT_RUNS = 3;
+
+let showsEvents = false;
 
 /** @param {Icon} symbol @param {string} title @param {string} href @param {Child} value @param {Child[]} detail */
 const tile = (symbol, title, href, value, ...detail) =>
@@ -48,7 +52,7 @@ function rpoTile({ vms }) {
   const without = replicated.filter(vm => rpoOf(vm) === null).length;
   if (!worst) return tile("clock", "Worst RPO", "#vms", "–", "No VM replicates between the sites");
   const detail =
-    without > 0 ? [`${count(without)} without a known recovery point`] : ["A failover now loses this much of ", named(worst.name)];
+    without > 0 ? [`${count(without)} without a known recovery point`] : ["What ", named(worst.name), " would lose in a failover now"];
   return tile("clock", "Worst RPO", "#vms", rpoText(worst), ...detail);
 }
 
@@ -57,7 +61,7 @@ function drillTile(known) {
   const [drill] = known.site.peers.flatMap(peer => peer.drill ?? []).sort((a, b) => b.begun_at.localeCompare(a.begun_at));
   if (drill) {
     const [tone, words] = outcome(drill);
-    const took = drill.recovery_seconds === null ? "" : `, in ${span(drill.recovery_seconds)}`;
+    const took = drill.recovery_seconds === null || tone !== "good" ? "" : ` in ${span(drill.recovery_seconds)}`;
     return tile("drill", "Last drill", `#runs/${drill.id}`, status(tone, words), `${ago(drill.begun_at)} · ${tally(drill)}${took}`);
   }
   // The site that runs the VMs learns only which of them have booted.
@@ -101,7 +105,7 @@ function vmsCard(known) {
   return card(
     "riskiest",
     known.vms.length > ROWS ? "VMs with the highest RPO" : "Virtual machines",
-    [make("a", { id: "all-vms", href: "#vms" }, "View all")],
+    [make("a", { id: "all-vms", href: "#vms" }, "All VMs")],
     table(
       ["VM", "State", ["RPO", "number"], ["Lag, up to 24 h", "wide"]],
       rows.map(vm => [vmLink(vm, "top"), status(...stateOf(known, vm)), rpoText(vm), sparkline(vm)]),
@@ -109,21 +113,27 @@ function vmsCard(known) {
   );
 }
 
-function eventsCard() {
+function runsCard() {
+  const { value: all, fault } = runs();
+  const items = all?.slice(0, RECENT_RUNS).map(run => runItem(run, false));
+  const body = !items ? pending(fault) : items.length > 0 ? make("ul", "picker", ...items) : empty("No drill, failover or restore at this site yet.");
+  return card("recent-runs", "Recent runs", [make("a", { id: "all-runs", href: "#runs" }, "All runs")], body);
+}
+
+/** @param {Known} known */
+function eventsCard({ vms }) {
+  const onclick = () => ((showsEvents = !showsEvents), redraw());
+  const toggle = button(showsEvents ? "Hide" : "Show", onclick, { id: "events-toggle", className: "link inline", ariaExpanded: `${showsEvents}` });
+  const frame = card.bind(null, "events", "Events on this host");
+  if (!showsEvents) return frame([toggle]);
   const { value: events, fault } = want("events", 5, () => recentEvents(100));
-  const [shown, pager] = paged("events", events ?? [], ROWS);
-  const items = shown.map(({ at, severity, message }) =>
-    make(
-      "li",
-      "",
-      faint(clock(at)),
-      severity === "info" ? sentence(message) : status(severity, make("span", "unseen", `${severity}: `), sentence(message)),
-    ),
-  );
-  return card(
-    "events",
-    "Events on this host",
-    [pager],
+  const [shown, pager] = paged("events", events ?? [], 20);
+  const items = shown.map(({ at, severity, message, vm: uuid }) => {
+    const vm = vms.find(one => one.uuid === uuid);
+    const text = sentence(vm ? message.split(vm.uuid).join(isolate(vm.name)) : message);
+    return make("li", "", faint(clock(at)), severity === "info" ? text : status(severity, make("span", "unseen", `${severity}: `), text));
+  });
+  return frame([pager, toggle],
     !events ? pending(fault) : items.length > 0 ? make("ul", "log", ...items) : empty("No events"),
   );
 }
@@ -138,13 +148,7 @@ export function overview(known) {
   return [
     ...heroes(known),
     !isOutage && make("div", "tiles", vmsTile(known), rpoTile(known), drillTile(known), spaceTile()),
-    make(
-      "div",
-      "columns",
-      sitesCard(known),
-      problemsCard(known, explained),
-      !listsVms && known.vms.some(isReplicated) && vmsCard(known),
-      eventsCard(),
-    ),
+    make("div", "columns", sitesCard(known), problemsCard(known, explained), !listsVms && known.vms.some(isReplicated) && vmsCard(known), !listsVms && runsCard()),
+ eventsCard(known),
   ];
 }

@@ -5,7 +5,7 @@ import { confirmation, elsewhere, sheet, show, warnings, work } from "./dialog.j
 import { make } from "./dom.js";
 import { field } from "./form.js";
 import { isolate, time } from "./format.js";
-import { siteName, vmArgument } from "./known.js";
+import { isReplica, siteName, vmArgument } from "./known.js";
 import { takeStep } from "./vm-dialogs.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
@@ -82,7 +82,7 @@ export function pointActions(known, vm, moment, isStoredHere) {
     action("Recover files", isStoredHere, () => show(files(vm, moment, { path: "/", dir: "" })), stored, `point files ${target} /`),
     action(
       "Restore",
-      vm.role !== "replica",
+      !isReplica(vm),
       () => restore(vm, moment, isStoredHere),
       `A restore rewrites the VM's disks at ${other}.`,
       `vm restore ${target}`,

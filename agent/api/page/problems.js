@@ -5,6 +5,7 @@ import { clock, count } from "./format.js";
 import { protectable } from "./known.js";
 import { protectAction, drillAction } from "./situation.js";
 import { resume } from "./protect-dialogs.js";
+import { SITE_WIDE } from "./vm-state.js";
 import { actionButton, advice, card, empty, named, paged, pending, sentence, status, vmLink } from "./widgets.js";
 
 /** @import {DoctorReport, SitePeer} from "Api" */
@@ -30,8 +31,7 @@ export function remedyAction(known, { code, about }, peer = known.site.peers.fin
 function open({ doctor, vms }, explained) {
   const caps = new Set(explained.map(peer => peer.cap));
   const covered = new Set([...caps, ...vms.filter(vm => caps.has(vm.connection_point ?? "")).map(vm => vm.name)]);
-  const consequences = new Set(["peer_silent", "peer_unreachable", "branched", "runs_twice", "failed_over", "not_protected"]);
-  return (doctor?.causes ?? []).filter(({ about, code }) => !(covered.has(about) && consequences.has(code)));
+  return (doctor?.causes ?? []).filter(({ about, code }) => !(covered.has(about) && SITE_WIDE.has(code)));
 }
 
 /** @param {Known} known @param {SitePeer[]} explained the peers whose state has its own headline */

@@ -5,7 +5,7 @@ import { confirmation, forEachVm, sheet, show, warnings, work } from "./dialog.j
 import { make } from "./dom.js";
 import { field, options } from "./form.js";
 import { count, isolate, names, size, span, sum } from "./format.js";
-import { siteName, vmArgument } from "./known.js";
+import { isReplica, siteName, vmArgument } from "./known.js";
 import { advice, alert, named, sentence } from "./widgets.js";
 
 /** @import {SitePeer, SiteProtected, UnprotectedVm, VmDisabled, VmStatus} from "Api" */
@@ -89,7 +89,7 @@ export function disable(known, vm) {
       ]);
     });
   const oneSided =
-    vm.role === "replica" ? [`If ${other} still replicates the VM, it sets up the replica again. To prevent that, ${there}.`] : [];
+    isReplica(vm) ? [`If ${other} still replicates the VM, it sets up the replica again. To prevent that, ${there}.`] : [];
   const effect = alert("warning", "The VM will no longer be protected", make("p", "", "It keeps running, and no files are deleted."));
   show(sheet(title, [effect, warnings(oneSided)], ...confirmation("Disable replication", vm.name, act)));
 }

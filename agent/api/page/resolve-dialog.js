@@ -23,7 +23,9 @@ function describe(version) {
   const atLeast = version.has_gaps ? "at least " : "";
   const written = version.written_bytes === null ? "" : `, wrote ${atLeast}${size(version.written_bytes)}`;
   const state = version.is_running ? status("info", "Running") : status("idle", "Off");
-  return make("div", "lines", state, make("small", "", `Ran for ${atLeast}${span(version.ran_seconds)}${written}`));
+  const hasRun = version.ran_seconds > 0 || version.ran_through;
+  const history = hasRun ? `${version.ran_through ? "Ran through the failover, then" : "Ran"} for ${atLeast}${span(version.ran_seconds)}${written}` : "Not seen running since the failover";
+  return make("div", "lines", state, make("small", "", history));
 }
 
 /** @param {Known} known @param {SiteResolved} shown @param {string[]} caps @param {string} [kept] */

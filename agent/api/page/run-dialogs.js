@@ -137,7 +137,7 @@ export function cancel(known, run) {
       [
         ...plan.blockers.map(refused),
         plan.goal === "failover" && alert("info", effect),
-        make("p", "", `This affects ${count(vms.length)}: ${names(vms)}.`),
+        plan.warnings.length === 0 && make("p", "", `This affects ${count(vms.length)}: ${names(vms)}.`),
         warnings(plan.warnings),
       ],
       ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation(title, plan.confirm_with, act)),

@@ -43,7 +43,9 @@ export function tally(run) {
   if (run.state === "running") return `${takingPart(run).length - countOf(run, "pending")} of ${count(takingPart(run).length)} done`;
   const others = { booted: "booted", unproven: "started without proof of boot", failed: "failed", off: "left off" };
   const rest = Object.entries(others).flatMap(([result, words]) => (countOf(run, result) > 0 ? `${countOf(run, result)} ${words}` : []));
-  return `${count(takingPart(run).length)}: ${rest.join(", ") || "none started"}`;
+  const total = takingPart(run).length;
+  const [, only] = Object.entries(others).find(([result]) => countOf(run, result) === total) ?? [];
+  return only && total > 0 ? `${count(total)} ${only}` : `${count(total)}: ${rest.join(", ") || "none started"}`;
 }
 
 /** @param {RunStatus} run */
@@ -70,6 +72,15 @@ function notes({ obstacle, fault, result, notes, branch }) {
 /** @param {RunVmStatus} vm */
 const lossOf = vm => vm.loss_if_died?.seconds ?? vm.loss_seconds;
 
+/** Whether the user left the VM out of the run. @param {RunVmStatus} vm */
+const isExcepted = vm => vm.fault?.code === "excepted";
+
+/** @param {RunStatus} run */
+function exceptions(run) {
+  const excepted = run.vms.filter(isExcepted).map(vm => vm.name);
+  return excepted.length > 0 && make("p", "faint", `Not selected: ${names(excepted)}.`);
+}
+
 /** Each VM's progress, in boot order. @param {RunStatus} run @param {string} place @returns {Child[]} */
 export function progressTable(run, place) {
   const earliest = Math.min(...run.vms.filter(vm => vm.result === "pending").map(vm => vm.order));
@@ -84,8 +95,8 @@ export function progressTable(run, place) {
   };
   /** @type {Column[]} */
   const loss = hasLoss ? [["Data lost", "number"]] : [];
-  const [shown, pager] = paged(`${place}-${run.id}`, run.vms, ROWS_PER_PAGE);
-  return [table([["Order", "narrow wide"], "VM", "Progress", ...loss, ["Host", "wide"]], shown.map(row)), pager];
+  const [shown, pager] = paged(`${place}-${run.id}`, run.vms.filter(vm => !isExcepted(vm)), ROWS_PER_PAGE);
+  return [table([["Order", "narrow wide"], "VM", "Progress", ...loss, ["Host", "wide"]], shown.map(row)), pager, exceptions(run)];
 }
 
 /** The plan that `--dry-run` prints. @param {RunStatus} run @returns {Child[]} */
@@ -116,10 +127,12 @@ export function planTable(run) {
   const memory = run.memory.map(host => `${host.node} ${size(host.needed_bytes)} of ${size(host.offered_bytes)}`);
   return [
     run.unprotected.length > 0 && alert("warning", `Without a replica, and not started: ${names(run.unprotected)}`),
-    run.vms.length > 0 && table(columns, run.vms.map(row)),
+    
     ages.length > 0 &&
       make("p", "", `If only the link is down and the VMs are still running, you lose up to ${span(Math.max(...ages))} of changes.`),
-    memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
+    run.vms.length > 0 && table(columns, run.vms.filter(vm => !isExcepted(vm)).map(row)),
+ exceptions(run),
+ memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
     run.start_at && make("p", "", `The VMs will restart at ${time(run.start_at)}.`),
   ];
 }

@@ -76,7 +76,7 @@ function runCards(known, id) {
 }
 
 /** @param {RunSummary} run @param {boolean} isCurrent */
-function item(run, isCurrent) {
+export function runItem(run, isCurrent) {
   // Only a run's rows tell a drill without proof from one that failed.
   /** @type {RunDetail | undefined} */
   const detail =
@@ -101,6 +101,6 @@ export function runsView(known, chosen) {
   const id = Number(chosen) || all[0]?.id;
   if (!id) return [card("runs", "Runs", [start], empty("This site has had no drill, failover or restore yet."))];
   const [shown, pager] = paged("runs", all, RUNS_PER_PAGE);
-  const list = card("runs", "Runs", [start], make("ul", "picker", ...shown.map(run => item(run, run.id === id))), pager);
+  const list = card("runs", "Runs", [start], make("ul", "picker", ...shown.map(run => runItem(run, run.id === id))), pager);
   return [make("div", "split", list, make("div", "stack", ...runCards(known, id)))];
 }

@@ -90,11 +90,16 @@ export function siteActions(known, peer) {
 /** @param {Known} known @param {SitePeer} peer @returns {Situation} */
 function afterFailover(known, peer) {
   const { cluster, silent_since: since, failed_over: here, run, next } = peer;
-  const shown = run?.goal === "failover" && here > 0 ? run : undefined;
+  const shown = run && run.goal !== "drill" && (run.state === "failed" || (run.goal === "failover" && here > 0)) ? run : undefined;
   if (next?.need === "waiting") {
     const title = here > 0 ? `${count(here)} of ${cluster} failed over to this site` : `${cluster} is unreachable`;
-    const wait = `There is nothing to do until ${cluster} is back. This page then offers the failback.`;
-    return { tone: "warning", title, text: `${since ? `${cluster} has not responded since ${clock(since)}. ` : ""}${wait}`, run: shown };
+    const lines = [
+      here > 0 && "Check that they work.",
+      since && `${cluster} has not responded since ${clock(since)}.`,
+      "When it is back, this page offers the failback.",
+      here > 0 && peer.received > 0 && `Not failed over yet: ${count(peer.received)}. Select them in the list of VMs to start them here.`,
+    ];
+    return { tone: "warning", title, text: lines.filter(Boolean).join(" "), run: shown };
   }
   /** @type {Action} */
   const action = { label: "Fail back…", kind: "primary", act: () => failBack(peer) };
@@ -109,7 +114,7 @@ function afterFailover(known, peer) {
   const there = known.vms.filter(vm => vm.connection_point === peer.cap && vm.protection === "elsewhere").length;
   const title =
     here > 0
-      ? `${cluster} is reachable, and ${count(here)} of it still failed over to this site`
+      ? `${cluster} is reachable, and ${count(here)} can fail back to it`
       : there > 0
         ? `${count(there)} of this site failed over to ${cluster}`
         : "The VMs are not replicating between the sites";
@@ -127,11 +132,10 @@ function normal(known, peer) {
   const action = protects ? protectAction(known, peer) : drills ? drillAction(known, peer) : undefined;
   const isReady = verdict?.verdict === "ready";
   /** @type {Action | undefined} */
-  const next = action && { ...action, kind: action.hint ? undefined : "primary" };
+  const next = action && { ...action, kind: action.hint || (isReady && !protects) ? undefined : "primary" };
   if (!verdict) return { tone: "idle", title: `No VMs replicate to or from ${peer.cluster}`, next, isNormal: true };
   const text = isReady
-    ? `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill. No action is needed.`
-    : undefined;
+    ? `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill. No action is needed.` : undefined;
   return { tone: verdictOf(verdict)[0], title: verdict.sentence, text, next, isNormal: true };
 }
 

@@ -130,7 +130,7 @@ export function storageView(known) {
         [
           "Host",
           "State",
-          ["Replicas", "number wide"],
+          ["VMs received", "number wide"],
           ["Disk space", "wide share"],
           ["Used", "number wide"],
           ["Free", "number"],

@@ -114,13 +114,13 @@ export function heroes(known) {
 export function strip(known) {
   const [first] = situations(known);
   if (!first || trouble()) return null;
-  const { tone, title, next, isNormal } = first;
+  const { tone, title, text, next } = first;
   const link = make("a", { id: "strip-link", href: "#overview" }, "Details");
   return make(
     "div",
     `strip ${tone}`,
     status(tone, make("strong", "", title)),
-    tone !== "good" && link,
-    next && !isNormal && actionButton("strip", next),
+    tone !== "good" && !next && text && advice(text), tone !== "good" && link,
+    next && tone !== "good" && actionButton("strip", next),
   );
 }

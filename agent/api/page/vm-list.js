@@ -5,7 +5,7 @@ import { make } from "./dom.js";
 import { options } from "./form.js";
 import { clock, count, size } from "./format.js";
 import { icon } from "./icons.js";
-import { siteName, vmArgument } from "./known.js";
+import { isReplica, siteName, vmArgument } from "./known.js";
 import { pause, protect, resume } from "./protect-dialogs.js";
 import { drill, failOver, move } from "./run-dialogs.js";
 import { redraw } from "./store.js";
@@ -35,8 +35,8 @@ const FILTERS = {
   attention: ["Need attention", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0]) < 3],
   unprotected: ["Without a replica", vm => vm.protection === "unprotected"],
   primary: ["Of this site", vm => vm.role === "primary"],
-  replica: ["Replicas", vm => vm.role === "replica"],
-  failedOver: ["Failed over", vm => vm.role === "failed_over" || vm.protection === "elsewhere"],
+  replica: ["Replicas", vm => isReplica(vm)],
+  failedOver: ["Failed over", vm => vm.phase === "failed_over" || vm.protection === "elsewhere"],
 };
 
 const view = { text: "", filter: "all", column: "Name", direction: 1 };
@@ -152,7 +152,7 @@ const row = (known, vm) =>
     make("td", "number", rpoText(vm)),
     make("td", "wide", sparkline(vm)),
     make("td", "number wide", vm.bytes ? size(vm.bytes) : "–"),
-    make("td", "wide", vm.host ?? "–", vm.host && vm.role === "replica" && faint(" replica")),
+    make("td", "wide", vm.host ?? "–", vm.host && isReplica(vm) && faint(" replica")),
     make("td", "number wide", `${vm.order ?? "–"}`),
     make("td", "wide", vm.proven_at ? clock(vm.proven_at) : faint("Not proven")),
   );

@@ -3,7 +3,7 @@
 import { ask } from "./agent.js";
 import { make } from "./dom.js";
 import { field, form } from "./form.js";
-import { siteName } from "./known.js";
+import { isReplica, siteName } from "./known.js";
 import { FREQUENCIES } from "./protect-dialogs.js";
 import { want } from "./store.js";
 import { card, empty, faint, named, sentence } from "./widgets.js";
@@ -30,7 +30,7 @@ export function optionsCard(known, vm) {
     if ((frequency ?? points ?? limit) !== undefined) await ask(`vms/${vm.uuid}/replication`, "PATCH", replication);
     if ((order ?? port) !== undefined) await ask(`vms/${vm.uuid}/boot`, "PATCH", { order: number(order), port: number(port) });
   });
-  const disabled = vm.role !== "primary";
+  const disabled = isReplica(vm);
   const there = disabled && `Set at ${siteName(known, vm.connection_point)}`;
   /** @type {(key: string, value: number?, more: Partial<HTMLInputElement>) => HTMLElement} */
   const integer = (key, value, more) => control(key, `${value ?? ""}`, { type: "number", more });

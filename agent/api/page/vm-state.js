@@ -73,10 +73,13 @@ export function stateOf(known, vm) {
   return [vm.health === "critical" ? "critical" : tone, words + percent];
 }
 
+/** The findings that follow from an outage or a failover of the whole site, whose headline has the next step for all VMs. */
+export const SITE_WIDE = new Set(["peer_silent", "peer_unreachable", "primary_silent", "branched", "runs_twice", "failed_over"]);
+
 /** The number of VMs with each kind of protection, such as "3 protected". @param {VmSummary[]} vms */
 export const census = vms =>
   Object.entries(CENSUS).flatMap(([protection, words]) => {
-    const { length } = vms.filter(vm => vm.protection === protection);
+    const { length } = vms.filter(vm => (trouble() ? "unknown" : vm.protection) === protection);
     return length > 0 ? `${length.toLocaleString()} ${words}` : [];
   });
 
@@ -105,8 +108,8 @@ export function sparkline(vm) {
     peaks.set(step, Math.max(peaks.get(step) ?? 0, lag));
   }
   const peak = Math.max(...peaks.values());
-  // A lag of up to one interval is normal, and stays in the lower half.
-  const top = Math.max(peak, 2 * (vm.interval_seconds ?? 1));
+  // A lag of up to one interval is normal, and does not reach the top.
+  const top = Math.max(peak, 1.25 * (vm.interval_seconds ?? 1));
   const line = [...peaks].map(([step, lag]) => `${step},${(19 - (17 * lag) / top).toFixed(1)}`).join(" ");
   const words = `Lag in the last ${span((last - first) / 1000)}: at most ${span(peak)}`;
   return shape(

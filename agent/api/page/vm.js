@@ -2,7 +2,7 @@
 
 import { make } from "./dom.js";
 import { clock, lossText, size, span, sum, time } from "./format.js";
-import { offered, siteName } from "./known.js";
+import { isReplica, offered, siteName } from "./known.js";
 import { disable, pause, protect, resume } from "./protect-dialogs.js";
 import { screenshot } from "./runs.js";
 import { situations } from "./situation.js";
@@ -10,7 +10,7 @@ import { need, trouble, want } from "./store.js";
 import { timeline } from "./timeline.js";
 import { STEPS, acknowledge, startVm, stopVm, takeStep, toggleDisk } from "./vm-dialogs.js";
 import { addressesCard, optionsCard } from "./vm-options.js";
-import { isReplicated, sparkline, stateOf } from "./vm-state.js";
+import { SITE_WIDE, isReplicated, sparkline, stateOf } from "./vm-state.js";
 import {
   actionButton,
   advice,
@@ -35,14 +35,13 @@ import {
 /** @import {Known} from "./known.js" */
 /** @import {Action} from "./widgets.js" */
 
-/** The health codes whose remedy is the next step of the whole site. */
-const FOLLOW_FROM_SITE = new Set(["peer_silent", "peer_unreachable", "branched", "runs_twice", "failed_over"]);
+
 
 /** The harmless actions have buttons. Those that cannot be undone are in the menu. @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
 function actions(known, vm, detail) {
   const steps = offered(vm).filter(name => STEPS[name]);
   const step = (/** @type {string} */ name) => ({ label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) });
-  const runsHere = vm.role !== "replica" && vm.protection !== "elsewhere";
+  const runsHere = !isReplica(vm) && vm.protection !== "elsewhere";
   /** @type {(Action | false)[]} */
   const direct = [
     vm.phase === "unprotected" && { label: "Protect…", kind: "primary", act: () => protect(known, [vm]) },
@@ -64,7 +63,7 @@ function problems(known, vm, detail) {
   const details = vm.health_details.filter(({ code }) => code !== "unusual_change");
   const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) =>
     !(code === "paused" && detail.paused_since) &&
-    !(isLed && FOLLOW_FROM_SITE.has(code)) &&
+    !(isLed && SITE_WIDE.has(code)) &&
     make("p", "", advice(remedy ?? `run \`${command}\``));
   return [
     change &&
@@ -81,6 +80,7 @@ function problems(known, vm, detail) {
     ...details.map(one => alert(one.severity === "critical" ? "critical" : "warning", sentence(one.message), remedyOf(one))),
     details.length === 0 && detail.fault && refused(detail.fault),
     details.length === 0 && !isLed && next && next.need !== "optional" && alert("info", sentence(next.sentence)),
+    ...detail.notes.map(note => make("p", "faint", status("info", sentence(note)))),
   ];
 }
 
@@ -88,7 +88,7 @@ function problems(known, vm, detail) {
 function summary(known, vm, detail) {
   const other = siteName(known, vm.connection_point);
   const age = vm.recoverable_rpo_seconds;
-  const isAway = vm.role === "replica" || vm.protection === "elsewhere";
+  const isAway = isReplica(vm) || vm.protection === "elsewhere";
   const power = detail.vm_state === "running" ? "Running" : detail.vm_state === "stopped" ? "Off" : "State unknown";
   const { copy } = vm;
   const left = copy?.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
@@ -97,7 +97,7 @@ function summary(known, vm, detail) {
     [
       "Replica",
       isReplicated(vm) &&
-        `At ${vm.role === "replica" ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
+        `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
     ],
     ["RPO", isReplicated(vm) && (trouble() || age === null ? "Unknown" : lossText(age, vm.loss_if_died))],
     ["Lag, up to 24 h", isReplicated(vm) && sparkline(vm)],
@@ -108,7 +108,7 @@ function summary(known, vm, detail) {
 }
 
 /** @param {VmSummary} vm @param {VmDetail} detail */
-function disksCard(vm, { disks, excluded_disks: excluded, notes }) {
+function disksCard(vm, { disks, excluded_disks: excluded }) {
   const targets = [...new Set([...disks.map(disk => disk.target), ...excluded])];
   const row = (/** @type {string} */ target) => {
     const disk = disks.find(one => one.target === target);
@@ -131,7 +131,7 @@ function disksCard(vm, { disks, excluded_disks: excluded, notes }) {
     ];
   };
   const list = targets.length > 0 ? table(["Disk", ["Size", "number"], "Replication"], targets.map(row)) : empty("No disks are known.");
-  return card("disks", "Disks", [], list, ...notes.map(note => make("p", "", status("info", sentence(note)))));
+  return card("disks", "Disks", [], list);
 }
 
 /** @param {VmSummary} vm */

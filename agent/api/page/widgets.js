@@ -17,10 +17,10 @@ export const named = text => make("bdi", "", text);
 export const vmLink = ({ uuid, name }, place) =>
   make("a", { id: `${place}-${uuid}`, className: "name", href: `#vms/${uuid}`, title: name }, named(name));
 
-/** A state as an icon and words. While the page is out of date, no state has a tone. @param {Tone} tone @param {Child[]} words */
+/** A state as an icon and words. While the page is out of date, no state has a tone, and none is good. @param {Tone} tone @param {Child[]} words */
 export function status(tone, ...words) {
   const shown = trouble() ? "unknown" : tone;
-  return make("span", `status ${shown}`, icon(shown), make("span", "", ...words));
+  return make("span", `status ${shown}`, icon(shown), make("span", "", ...(trouble() && tone === "good" ? ["Unknown"] : words)));
 }
 
 /** A state in a pill. @param {Tone} tone @param {string} words */
@@ -34,7 +34,9 @@ export const command = text => make("code", "", ...text.split(/( )/).map(word =>
 
 /** A sentence from the agent, with local times and its `commands` marked. @param {string} text */
 export function sentence(text) {
-  const pieces = text.split("`").map((piece, index) => (index % 2 ? command(piece) : piece.replace(/\d{4}-\d\d-\d\dT[\d:.]{12}Z/g, time)));
+  // A sentence may start with a name, whose case must not change.
+  const cased = /^(a|an|it|its|no|the|there|this) /.test(text) ? capital(text) : text;
+  const pieces = cased.split("`").map((piece, index) => (index % 2 ? command(piece) : piece.replace(/\d{4}-\d\d-\d\dT[\d:.]{12}Z/g, time)));
   return make("bdi", { dir: "ltr" }, ...pieces);
 }
 

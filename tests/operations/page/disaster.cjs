@@ -19,6 +19,7 @@ async function anOutageOffersOneButton(home, away) {
   assert.deepEqual(await away.locator(".hero").getByRole("button").allInnerTexts(), ["Fail over to this site…"]);
   assert.equal(await away.locator(".hero tbody tr").count(), 12);
   await tour(away, "outage-away");
+  assert.doesNotMatch(await away.innerText("#view"), /landfall (site )?failover/, "a command repeats the button");
 }
 
 async function aFailoverIsCancelled(away) {
@@ -32,7 +33,10 @@ async function aFailoverIsCancelled(away) {
   await sees(away, FAILED_OVER);
   await tour(away, "failed-over-away");
 
+  await sees(away, "Runs 12 VMs");
   await openVm(away, "db");
+  await sees(away, /^Running on r/);
+  await button(away, "Restore…").waitFor();
   assert.equal(await away.getByRole("button", { name: "Complete failover…" }).count(), 0, "a final step is offered as a default");
   await fromMenu(away, "Complete failover…");
   await away.getByLabel("To confirm, type").waitFor();
@@ -70,11 +74,11 @@ async function theVmsFailBack(home, away) {
   await inspect(away, "returned-away-overview");
 
   await fromMenu(home, "Resolve split brain…");
-  await click(home, "Keep Home…");
-  await sees(home, "At Home: kept");
-  await click(home, "Back");
-  await button(home, "Keep Away…").waitFor();
+  await sees(home, "Not seen running since the failover");
   await inspect(home, "dialog-split-brain");
+  await click(home, "Keep Away…");
+  await sees(home, "At Away: kept");
+  assert(await button(home, "Keep Away").isDisabled());
   await click(home, "Close");
 
   await click(away, "Fail back…");

@@ -16,6 +16,9 @@ async function bothSitesShowTheVerdict(home, away) {
   await sees(home, "landfall site drill --peer home.example.com");
   await inspect(home, "dialog-elsewhere");
   await click(home, "Close");
+  await click(away, "Show");
+  await away.locator("#events li").first().waitFor();
+  await click(away, "Hide");
   await tour(away, "normal-away", true);
   await tour(home, "normal-home");
 }
@@ -47,7 +50,7 @@ async function optionsAndPowerAreChanged(home, away) {
   await click(home, "Save options");
   await sees(home, /^Saved$/);
   await click(home, "Shut down…", "Shut down", "Start");
-  await sees(home, "Running on p1");
+  await button(home, "Shut down…").waitFor();
   await openVm(away, "ci");
   await away.locator("input[id$=-order]").evaluate(async input => {
     while (input.value !== "3") await new Promise(requestAnimationFrame);

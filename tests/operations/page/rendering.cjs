@@ -105,7 +105,7 @@ async function thePageWorksThroughCockpit(browser, address) {
   await sees(page, "This site could take over from Home");
   await page.locator("html.dark").waitFor();
   await page.goto(`${origin}#runs/999`);
-  await page.locator("#run .alert", { hasText: "999" }).waitFor();
+  await page.locator("#run .alert", { hasText: "no matching failover" }).waitFor();
   await page.close();
   // Cockpit has one word for a socket that is missing and one that is denied.
   const denied = await open(browser, origin, page => page.addInitScript(bridge, ""));
