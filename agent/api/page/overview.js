@@ -8,7 +8,7 @@ import { icon } from "./icons.js";
 import { runs, siteName } from "./known.js";
 import { problemsCard } from "./problems.js";
 import { outcome, tally } from "./run-table.js";
-import { runItem } from "./runs.js";
+import { NO_RUNS, runItem } from "./runs.js";
 import { situations } from "./situation.js";
 import { redraw, trouble, want } from "./store.js";
 import { heroes } from "./verdict.js";
@@ -116,14 +116,18 @@ function vmsCard(known) {
 function runsCard() {
   const { value: all, fault } = runs();
   const items = all?.slice(0, RECENT_RUNS).map(run => runItem(run, false));
-  const body = !items ? pending(fault) : items.length > 0 ? make("ul", "picker", ...items) : empty("No drill, failover or restore at this site yet.");
+  const body = !items ? pending(fault) : items.length > 0 ? make("ul", "picker", ...items) : empty(NO_RUNS);
   return card("recent-runs", "Recent runs", [make("a", { id: "all-runs", href: "#runs" }, "All runs")], body);
 }
 
 /** @param {Known} known */
 function eventsCard({ vms }) {
   const onclick = () => ((showsEvents = !showsEvents), redraw());
-  const toggle = button(showsEvents ? "Hide" : "Show", onclick, { id: "events-toggle", className: "link inline", ariaExpanded: `${showsEvents}` });
+  const toggle = button(showsEvents ? "Hide" : "Show", onclick, {
+    id: "events-toggle",
+    className: "link inline",
+    ariaExpanded: `${showsEvents}`,
+  });
   const frame = card.bind(null, "events", "Events on this host");
   if (!showsEvents) return frame([toggle]);
   const { value: events, fault } = want("events", 5, () => recentEvents(100));
@@ -133,9 +137,7 @@ function eventsCard({ vms }) {
     const text = sentence(vm ? message.split(vm.uuid).join(isolate(vm.name)) : message);
     return make("li", "", faint(clock(at)), severity === "info" ? text : status(severity, make("span", "unseen", `${severity}: `), text));
   });
-  return frame([pager, toggle],
-    !events ? pending(fault) : items.length > 0 ? make("ul", "log", ...items) : empty("No events"),
-  );
+  return frame([pager, toggle], !events ? pending(fault) : items.length > 0 ? make("ul", "log", ...items) : empty("No events"));
 }
 
 /** @param {Known} known */
@@ -148,7 +150,14 @@ export function overview(known) {
   return [
     ...heroes(known),
     !isOutage && make("div", "tiles", vmsTile(known), rpoTile(known), drillTile(known), spaceTile()),
-    make("div", "columns", sitesCard(known), problemsCard(known, explained), !listsVms && known.vms.some(isReplicated) && vmsCard(known), !listsVms && runsCard()),
- eventsCard(known),
+    make(
+      "div",
+      "columns",
+      sitesCard(known),
+      problemsCard(known, explained),
+      !listsVms && known.vms.some(isReplicated) && vmsCard(known),
+      !listsVms && runsCard(),
+    ),
+    eventsCard(known),
   ];
 }

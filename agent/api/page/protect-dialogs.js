@@ -88,8 +88,7 @@ export function disable(known, vm) {
         make("p", "", advice(`to free the disk space, run \`landfall storage remove ${vm.uuid}\` on each host that stored the replica`)),
       ]);
     });
-  const oneSided =
-    isReplica(vm) ? [`If ${other} still replicates the VM, it sets up the replica again. To prevent that, ${there}.`] : [];
+  const oneSided = isReplica(vm) ? [`If ${other} still replicates the VM, it sets up the replica again. To prevent that, ${there}.`] : [];
   const effect = alert("warning", "The VM will no longer be protected", make("p", "", "It keeps running, and no files are deleted."));
   show(sheet(title, [effect, warnings(oneSided)], ...confirmation("Disable replication", vm.name, act)));
 }

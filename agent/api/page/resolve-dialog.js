@@ -24,14 +24,16 @@ function describe(version) {
   const written = version.written_bytes === null ? "" : `, wrote ${atLeast}${size(version.written_bytes)}`;
   const state = version.is_running ? status("info", "Running") : status("idle", "Off");
   const hasRun = version.ran_seconds > 0 || version.ran_through;
-  const history = hasRun ? `${version.ran_through ? "Ran through the failover, then" : "Ran"} for ${atLeast}${span(version.ran_seconds)}${written}` : "Not seen running since the failover";
+  const history = hasRun
+    ? `${version.ran_through ? "Ran through the failover, then" : "Ran"} for ${atLeast}${span(version.ran_seconds)}${written}`
+    : "Not seen running since the failover";
   return make("div", "lines", state, make("small", "", history));
 }
 
 /** @param {Known} known @param {SiteResolved} shown @param {string[]} caps @param {string} [kept] */
 const versions = (known, shown, caps, kept) =>
   table(
-    ["VM", ...caps.map(cap => `At ${siteName(known, cap)}${kept ? (cap === kept ? ": kept" : ": stopped") : ""}`)],
+    ["VM", ...caps.map(cap => `At ${siteName(known, cap)}${kept ? (cap === kept ? ": will be kept" : ": will be stopped") : ""}`)],
     shown.vms.map(vm => [named(vm.name), ...caps.map(cap => describe(vm.activity?.find(version => version.site === cap)))]),
   );
 

@@ -95,7 +95,11 @@ export function progressTable(run, place) {
   };
   /** @type {Column[]} */
   const loss = hasLoss ? [["Data lost", "number"]] : [];
-  const [shown, pager] = paged(`${place}-${run.id}`, run.vms.filter(vm => !isExcepted(vm)), ROWS_PER_PAGE);
+  const [shown, pager] = paged(
+    `${place}-${run.id}`,
+    run.vms.filter(vm => !isExcepted(vm)),
+    ROWS_PER_PAGE,
+  );
   return [table([["Order", "narrow wide"], "VM", "Progress", ...loss, ["Host", "wide"]], shown.map(row)), pager, exceptions(run)];
 }
 
@@ -127,12 +131,12 @@ export function planTable(run) {
   const memory = run.memory.map(host => `${host.node} ${size(host.needed_bytes)} of ${size(host.offered_bytes)}`);
   return [
     run.unprotected.length > 0 && alert("warning", `Without a replica, and not started: ${names(run.unprotected)}`),
-    
+
     ages.length > 0 &&
       make("p", "", `If only the link is down and the VMs are still running, you lose up to ${span(Math.max(...ages))} of changes.`),
     run.vms.length > 0 && table(columns, run.vms.filter(vm => !isExcepted(vm)).map(row)),
- exceptions(run),
- memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
+    exceptions(run),
+    memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
     run.start_at && make("p", "", `The VMs will restart at ${time(run.start_at)}.`),
   ];
 }

@@ -15,6 +15,7 @@ import { actionButton, advice, alert, button, card, empty, facts, faint, named, 
 /** @import {Refusal} from "./agent.js" */
 /** @import {Known} from "./known.js" */
 
+export const NO_RUNS = "No runs at this site yet. Drills are listed at the site that stores the replicas.";
 const RUNS_PER_PAGE = 12;
 const SCREENSHOTS_PER_PAGE = 12;
 
@@ -99,7 +100,7 @@ export function runsView(known, chosen) {
   const start = peers.length === 1 && actionButton("runs", drillAction(known, peers[0]));
   if (!all) return [card("runs", "Runs", [], pending(fault))];
   const id = Number(chosen) || all[0]?.id;
-  if (!id) return [card("runs", "Runs", [start], empty("This site has had no drill, failover or restore yet."))];
+  if (!id) return [card("runs", "Runs", [start], empty(NO_RUNS))];
   const [shown, pager] = paged("runs", all, RUNS_PER_PAGE);
   const list = card("runs", "Runs", [start], make("ul", "picker", ...shown.map(run => runItem(run, run.id === id))), pager);
   return [make("div", "split", list, make("div", "stack", ...runCards(known, id)))];

@@ -81,7 +81,7 @@ export function siteActions(known, peer) {
     receives && { label: "Fail over to an earlier time…", act: () => failOverToTime(peer) },
     sends && !receives && atPeer(peer, "Fail over", `site failover ${cap}`),
     peer.next?.action === "failback" && { label: "Fail back…", act: () => failBack(peer) },
-    vms.some(vm => isSplit(vm) || vm.health_details.some(({ code }) => code === "branched")) && resolveAction(known, peer),
+    !peer.silent_since && (peer.failed_over > 0 || vms.some(vm => isSplit(vm) || vm.phase === "branched")) && resolveAction(known, peer),
     cancelAction(known, peer),
   ];
   return actions.filter(action => typeof action === "object");
@@ -135,7 +135,8 @@ function normal(known, peer) {
   const next = action && { ...action, kind: action.hint || (isReady && !protects) ? undefined : "primary" };
   if (!verdict) return { tone: "idle", title: `No VMs replicate to or from ${peer.cluster}`, next, isNormal: true };
   const text = isReady
-    ? `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill. No action is needed.` : undefined;
+    ? `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill. No action is needed.`
+    : undefined;
   return { tone: verdictOf(verdict)[0], title: verdict.sentence, text, next, isNormal: true };
 }
 

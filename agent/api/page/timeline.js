@@ -161,7 +161,7 @@ export function timeline(known, vm) {
   const chosen = moments.find(({ point }) => point === view.chosen?.point) ?? moments[moments.length - 1];
   const damage = trail.gaps.filter(gap => gap.is_damage).slice(-3);
   return frame(
-    make("p", "faint", retention(known, trail)),
+    make("p", "faint", `${retention(known, trail)} Click the chart to choose a point.`),
     chart(moments, trail.gaps, chosen, moment => look({ chosen: moment })),
     ...damage.map(gap => make("p", "", status("warning", `The journal is damaged from ${time(gap.from)} to ${time(gap.to)}.`))),
     chooser(known, vm, trail, moments, chosen),

@@ -120,7 +120,8 @@ export function strip(known) {
     "div",
     `strip ${tone}`,
     status(tone, make("strong", "", title)),
-    tone !== "good" && !next && text && advice(text), tone !== "good" && link,
+    tone !== "good" && !next && text && advice(text),
+    tone !== "good" && link,
     next && tone !== "good" && actionButton("strip", next),
   );
 }

@@ -35,22 +35,24 @@ import {
 /** @import {Known} from "./known.js" */
 /** @import {Action} from "./widgets.js" */
 
-
+/** The failover steps that the agent offers for the VM. @param {VmSummary} vm @returns {(Action & {name: string})[]} */
+const stepActions = vm =>
+  offered(vm).flatMap(name => (STEPS[name] ? { name, label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) } : []));
 
 /** The harmless actions have buttons. Those that cannot be undone are in the menu. @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
 function actions(known, vm, detail) {
-  const steps = offered(vm).filter(name => STEPS[name]);
-  const step = (/** @type {string} */ name) => ({ label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) });
+  const steps = stepActions(vm);
   const runsHere = !isReplica(vm) && vm.protection !== "elsewhere";
   /** @type {(Action | false)[]} */
   const direct = [
     vm.phase === "unprotected" && { label: "Protect…", kind: "primary", act: () => protect(known, [vm]) },
-    ...steps.filter(name => name === "stop_test").map(step),
+    ...steps.filter(({ name }) => name === "stop_test"),
     runsHere && detail.vm_state === "stopped" && { label: "Start", act: () => startVm(vm) },
     runsHere && detail.vm_state === "running" && { label: "Shut down…", act: () => stopVm(vm) },
     isReplicated(vm) && (detail.paused_since ? { label: "Resume", act: () => resume([vm]) } : { label: "Pause…", act: () => pause([vm]) }),
   ];
-  const more = steps.filter(name => name !== "stop_test").map(step);
+  /** @type {Action[]} */
+  const more = steps.filter(({ name }) => name !== "stop_test");
   if (vm.connection_point) more.push({ label: "Disable replication…", act: () => disable(known, vm) });
   return [...direct.map(action => action && actionButton("vm", action)), menu("vm-more", "More", more)];
 }
@@ -61,10 +63,12 @@ function problems(known, vm, detail) {
   // The site's headline, above the view, has the next step for all of its VMs.
   const isLed = situations(known).some(({ peer, isNormal }) => peer.cap === vm.connection_point && !isNormal);
   const details = vm.health_details.filter(({ code }) => code !== "unusual_change");
-  const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) =>
-    !(code === "paused" && detail.paused_since) &&
-    !(isLed && SITE_WIDE.has(code)) &&
-    make("p", "", advice(remedy ?? `run \`${command}\``));
+  const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) => {
+    if ((code === "paused" && detail.paused_since) || (isLed && SITE_WIDE.has(code))) return null;
+    const isStep = next?.site === "here" && remedy === next.sentence && STEPS[next.action ?? ""];
+    if (isStep) return make("div", "buttons", ...stepActions(vm).map(action => actionButton(code, action)));
+    return make("p", "", advice(remedy ?? `run \`${command}\``));
+  };
   return [
     change &&
       alert(
@@ -96,8 +100,7 @@ function summary(known, vm, detail) {
     ["VM", isAway ? `At ${other}` : `${power} on ${vm.host ?? "an unknown host"}`],
     [
       "Replica",
-      isReplicated(vm) &&
-        `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
+      isReplicated(vm) && `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
     ],
     ["RPO", isReplicated(vm) && (trouble() || age === null ? "Unknown" : lossText(age, vm.loss_if_died))],
     ["Lag, up to 24 h", isReplicated(vm) && sparkline(vm)],

@@ -8,7 +8,13 @@ const axe = require("axe-core");
 const DESKTOP = { width: 1440, height: 900 };
 const PHONE = { width: 375, height: 740 };
 const TIMEOUT_MS = 120_000;
-const VIEWS = { Overview: "#sites", VMs: "#vms tbody", Runs: "#run, #runs .empty", "Storage and hosts": "#hosts table", Settings: "#setting" };
+const VIEWS = {
+  Overview: "#sites",
+  VMs: "#vms tbody",
+  Runs: "#run, #runs .empty",
+  "Storage and hosts": "#hosts table",
+  Settings: "#setting",
+};
 
 /** Uncaught errors and violations of the security policy, on any page. */
 const faults = [];
@@ -106,7 +112,8 @@ async function inspect(page, name, isThorough = true) {
   const size = page.viewportSize();
   await page.setViewportSize(PHONE);
   await picture("phone");
-  const overflows = "[document.documentElement, ...document.querySelectorAll('.card, .dialog-body')].some(e => e.scrollWidth > e.clientWidth)";
+  const overflows =
+    "[document.documentElement, ...document.querySelectorAll('.card, .dialog-body')].some(e => e.scrollWidth > e.clientWidth)";
   if (await page.evaluate(overflows)) faults.push(`${name} is too wide for a phone`);
   await page.setViewportSize(size);
 }

@@ -52,6 +52,10 @@ async function aFailoverIsCancelled(away) {
   await button(away, "Fail over to this site…").waitFor();
   await go(away, "Runs");
   await away.getByRole("heading", { name: /^Failover \d+ Cancelled/ }).waitFor();
+  await openVm(away, "wiki");
+  await away.getByRole("button", { name: /^Delete branch/ }).click();
+  await confirm(away, "Delete branch", "wiki");
+  await sees(away, "None. A branch is");
   await tour(away, "cancelled-away");
 }
 
@@ -63,6 +67,10 @@ async function aFailoverUsesAnEarlierTime(away, before) {
   await untilUnblocked(away);
   await confirm(away, "Fail over", HOME);
   await sees(away, FAILED_OVER);
+  await openVm(away, "wiki");
+  await fromMenu(away, "Complete failover…");
+  await confirm(away, "Complete failover", "wiki");
+  await go(away, "Overview");
 }
 
 async function theVmsFailBack(home, away) {
@@ -73,13 +81,13 @@ async function theVmsFailBack(home, away) {
   await button(away, "Fail back…").waitFor();
   await inspect(away, "returned-away-overview");
 
-  await fromMenu(home, "Resolve split brain…");
-  await sees(home, "Not seen running since the failover");
-  await inspect(home, "dialog-split-brain");
-  await click(home, "Keep Away…");
-  await sees(home, "At Away: kept");
-  assert(await button(home, "Keep Away").isDisabled());
-  await click(home, "Close");
+  await fromMenu(away, "Resolve split brain…");
+  await sees(away, "Not seen running since the failover");
+  await inspect(away, "dialog-split-brain");
+  await click(away, "Keep Away…");
+  await sees(away, "At Away: will be kept");
+  assert(await button(away, "Keep Away").isDisabled());
+  await click(away, "Close");
 
   await click(away, "Fail back…");
   // Home's agent answers before its VM service has said which old copies run.

@@ -45,6 +45,11 @@ async function aVmIsDisabledAndProtectedAgain(home) {
 }
 
 async function optionsAndPowerAreChanged(home, away) {
+  await openVm(home, "intranet");
+  await click(home, "Exclude vdc");
+  await confirm(home, "Exclude", "intranet");
+  await click(home, "Include vdc", "Include");
+  await button(home, "Exclude vdc").waitFor();
   await openVm(home, "ci");
   await home.getByLabel("Boot order").fill("3");
   await click(home, "Save options");
