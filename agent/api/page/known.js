@@ -1,5 +1,6 @@
 // What every view knows about the site, and the names by which it refers to sites and VMs.
 
+import { ask } from "./agent.js";
 import { need, want } from "./store.js";
 
 /** @import {ClusterStatus, DoctorReport, RunSummary, SiteOverview, VmSummary} from "Api" */
@@ -14,9 +15,11 @@ export function load() {
   const site = need("site", 2);
   /** @type {{value?: VmSummary[], fault?: Refusal}} */
   const vms = need("site/vms", 3);
-  /** @type {{value?: DoctorReport, fault?: Refusal}} */
-  const doctor = want("doctor?wait_seconds=8", 10);
   if (!cluster.value || !site.value || !vms.value) return { fault: cluster.fault ?? site.fault ?? vms.fault };
+  // Findings from before an outage or a run would contradict the headline, so each such change discards them.
+  const era = site.value.peers.map(({ silent_since: since, run }) => [since, run?.id, run?.state]);
+  /** @type {{value?: DoctorReport, fault?: Refusal}} */
+  const doctor = want(`doctor ${era}`, 10, () => ask("doctor?wait_seconds=8"));
   // Test copies and the VM of a self-test say nothing about the data at risk.
   const real = vms.value.filter(vm => vm.protection !== "not_applicable");
   return { known: { cluster: cluster.value, site: site.value, vms: real, doctor: doctor.value, doctorFault: doctor.fault } };

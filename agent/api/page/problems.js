@@ -1,12 +1,12 @@
 // The agent's findings. Where a button does what a remedy says, the button replaces the command.
 
 import { make } from "./dom.js";
-import { clock, count } from "./format.js";
+import { clock, count, names } from "./format.js";
 import { protectable } from "./known.js";
 import { protectAction, drillAction } from "./situation.js";
 import { resume } from "./protect-dialogs.js";
 import { SITE_WIDE } from "./vm-state.js";
-import { actionButton, advice, card, empty, named, paged, pending, sentence, status, vmLink } from "./widgets.js";
+import { actionButton, advice, card, empty, paged, pending, sentence, status, vmLink } from "./widgets.js";
 
 /** @import {DoctorReport, SitePeer} from "Api" */
 /** @import {Known} from "./known.js" */
@@ -34,15 +34,27 @@ function open({ doctor, vms }, explained) {
   return (doctor?.causes ?? []).filter(({ about, code }) => !(covered.has(about) && SITE_WIDE.has(code)));
 }
 
+/** Joins findings that differ only in what they are about. @param {Finding[]} findings */
+function grouped(findings) {
+  /** @type {Map<string, Finding[]>} */
+  const groups = new Map();
+  for (const finding of findings) {
+    const key = JSON.stringify({ ...finding, about: "" });
+    groups.get(key)?.push(finding) ?? groups.set(key, [finding]);
+  }
+  return [...groups.values()];
+}
+
 /** @param {Known} known @param {SitePeer[]} explained the peers whose state has its own headline */
 export function problemsCard(known, explained) {
   const { doctor, doctorFault, vms } = known;
   if (!doctor) return card("problems", "Open problems", [], pending(doctorFault));
-  const findings = open(known, explained);
+  const findings = grouped(open(known, explained));
   const [shown, pager] = paged("problems", findings, 4);
-  const item = (/** @type {Finding} */ finding, /** @type {number} */ index) => {
+  const item = (/** @type {Finding[]} */ group, /** @type {number} */ index) => {
+    const [finding] = group;
     const action = remedyAction(known, finding);
-    const vm = vms.find(({ name }) => name === finding.about);
+    const vm = group.length === 1 && vms.find(({ name }) => name === finding.about);
     const tone = finding.level === "critical" ? "critical" : "warning";
     return make(
       "li",
@@ -50,7 +62,7 @@ export function problemsCard(known, explained) {
       status(
         tone,
         make("span", "unseen", `${tone}: `),
-        make("strong", "", vm ? vmLink(vm, `problem-${index}`) : named(finding.about)),
+        make("strong", "", vm ? vmLink(vm, `problem-${index}`) : names(group.map(({ about }) => about))),
         ": ",
         sentence(finding.message),
       ),

@@ -11,6 +11,8 @@ import { advice, alert, bar, faint, label, named, paged, sentence, status, table
 /** @type {Record<string, Tone>} */
 const RESULTS = { booted: "good", unproven: "warning", failed: "critical" };
 const ROWS_PER_PAGE = 50;
+/** Most waits end by themselves, so a remedy appears only after this time. */
+const BRIEF_WAIT_MS = 60_000;
 
 /** @param {Pick<RunStatus, "goal">} run */
 export const goalNoun = ({ goal }) => (goal === "move" ? "planned move" : goal);
@@ -39,7 +41,7 @@ export const outcomeLabel = run => label(...outcome(run));
 
 /** How many VMs have which result. @param {RunStatus} run */
 export function tally(run) {
-  if (run.state === "cancelled") return count(takingPart(run).length);
+  if (run.state === "cancelled") return `Cancelled for ${count(takingPart(run).length)}`;
   if (run.state === "running") return `${takingPart(run).length - countOf(run, "pending")} of ${count(takingPart(run).length)} done`;
   const others = { booted: "booted", unproven: "started without proof of boot", failed: "failed", off: "left off" };
   const rest = Object.entries(others).flatMap(([result, words]) => (countOf(run, result) > 0 ? `${countOf(run, result)} ${words}` : []));
@@ -58,12 +60,13 @@ export function progressBar(run) {
 }
 
 /** The reason for a wait or a failure, and the agent's notes. @param {RunVmStatus} vm */
-function notes({ obstacle, fault, result, notes, branch }) {
+function notes({ obstacle, fault, result, notes, branch, step, since }) {
+  const isBrief = obstacle && step !== "waiting" && Date.now() - Date.parse(since) < BRIEF_WAIT_MS;
   const problem = obstacle ?? (result === "failed" ? fault : null);
   const isBranchNamed = !branch || notes.some(note => note.includes(branch));
   return [
     problem && make("small", "", status(obstacle ? "warning" : "critical", obstacle && "Waiting: ", sentence(problem.message))),
-    problem?.remedy && make("small", "", advice(problem.remedy)),
+    !isBrief && problem?.remedy && make("small", "", advice(problem.remedy)),
     ...notes.map(note => make("small", "", sentence(note))),
     !isBranchNamed && make("small", "", `The old copy's changes are saved as branch ${branch}.`),
   ];
@@ -84,7 +87,7 @@ function exceptions(run) {
 /** Each VM's progress, in boot order. @param {RunStatus} run @param {string} place @returns {Child[]} */
 export function progressTable(run, place) {
   const earliest = Math.min(...run.vms.filter(vm => vm.result === "pending").map(vm => vm.order));
-  const hasLoss = run.goal === "failover";
+  const hasLoss = run.goal === "failover" && run.state !== "cancelled";
   const row = (/** @type {RunVmStatus} */ vm) => {
     const isWaiting = vm.result === "pending" && vm.step === "waiting";
     const tone = RESULTS[vm.result] ?? (vm.result === "pending" && !isWaiting ? "busy" : "idle");
@@ -109,13 +112,15 @@ export function planTable(run) {
   const row = (/** @type {RunVmStatus} */ vm) => {
     const loss = lossOf(vm);
     const isPlanned = vm.result === "pending" || vm.result === "unproven";
+    const remarks = [!isPlanned && make("small", "", advice(vm.words)), ...notes(vm)];
     return [
       `${vm.order}`,
-      make("div", "lines", named(vm.name), !isPlanned && make("small", "", sentence(vm.words)), ...notes(vm)),
+      named(vm.name),
       !isPlanned ? "–" : isLossless ? (loss === null ? "None" : "Old copy's writes") : loss === null ? "–" : span(loss),
       vm.node ?? "–",
       vm.memory_bytes === null ? "–" : size(vm.memory_bytes),
       vm.proven_at ? clock(vm.proven_at) : faint("Never"),
+      remarks.some(Boolean) && make("div", "lines", ...remarks),
     ];
   };
   /** @type {Column[]} */

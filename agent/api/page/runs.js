@@ -63,7 +63,9 @@ function runCards(known, id) {
     ["Started", `${time(run.begun_at)} by ${isolate(run.by)}`],
     ["Points from before", run.before && time(run.before)],
     ["Restart at", !run.ended_at && run.start_at && time(run.start_at)],
-    downtime !== null ? ["Downtime", span(downtime)] : ["Recovery time", run.recovery_seconds !== null && span(run.recovery_seconds)],
+    downtime !== null
+      ? ["Downtime", span(downtime)]
+      : ["Recovery time", run.state !== "cancelled" && run.recovery_seconds !== null && span(run.recovery_seconds)],
   ]);
   const [tone] = outcome(run);
   const problem =

@@ -155,7 +155,7 @@ export function timeline(known, vm) {
   const frame = card.bind(null, "timeline", "Timeline", [
     make("div", { className: "toggles", role: "group", ariaLabel: "Range" }, ...ranges),
   ]);
-  if (!trail) return frame(fault ? empty("The points cannot be listed: ", sentence(fault.message)) : pending());
+  if (!trail) return frame(fault ? empty("The points cannot be listed here. ", sentence(fault.message)) : pending());
   const moments = momentsOf(trail, holds);
   if (moments.length === 0) return frame(empty("There are no points in this range."));
   const chosen = moments.find(({ point }) => point === view.chosen?.point) ?? moments[moments.length - 1];

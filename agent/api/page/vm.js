@@ -61,10 +61,11 @@ function actions(known, vm, detail) {
 function problems(known, vm, detail) {
   const { next, unusual_change: change } = vm;
   // The site's headline, above the view, has the next step for all of its VMs.
-  const isLed = situations(known).some(({ peer, isNormal }) => peer.cap === vm.connection_point && !isNormal);
+  const lead = situations(known).find(({ peer, isNormal }) => peer.cap === vm.connection_point && !isNormal);
   const details = vm.health_details.filter(({ code }) => code !== "unusual_change");
   const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) => {
-    if ((code === "paused" && detail.paused_since) || (isLed && SITE_WIDE.has(code))) return null;
+    if (code === "paused" && detail.paused_since) return null;
+    if (lead && SITE_WIDE.has(code)) return lead.text && make("p", "", advice(lead.text));
     const isStep = next?.site === "here" && remedy === next.sentence && STEPS[next.action ?? ""];
     if (isStep) return make("div", "buttons", ...stepActions(vm).map(action => actionButton(code, action)));
     return make("p", "", advice(remedy ?? `run \`${command}\``));
@@ -83,7 +84,7 @@ function problems(known, vm, detail) {
       ),
     ...details.map(one => alert(one.severity === "critical" ? "critical" : "warning", sentence(one.message), remedyOf(one))),
     details.length === 0 && detail.fault && refused(detail.fault),
-    details.length === 0 && !isLed && next && next.need !== "optional" && alert("info", sentence(next.sentence)),
+    details.length === 0 && !lead && next && next.need !== "optional" && alert("info", sentence(next.sentence)),
     ...detail.notes.map(note => make("p", "faint", status("info", sentence(note)))),
   ];
 }

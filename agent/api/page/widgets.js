@@ -69,12 +69,15 @@ export const facts = rows =>
 
 /** A heading, and the class of its column: `number` aligns it right, and `wide` hides it on a phone. @typedef {string | [string, string]} Column */
 
-/** @param {Column[]} columns @param {Child[][]} rows */
+/** A cell after the last column gets a line of its own below its row. @param {Column[]} columns @param {Child[][]} rows */
 export function table(columns, rows) {
   const heads = columns.map(column => (typeof column === "string" ? [column, ""] : column));
-  const row = (/** @type {Child[]} */ cells) => make("tr", "", ...cells.map((cell, index) => make("td", heads[index][1], cell)));
+  const row = (/** @type {Child[]} */ cells) => [
+    make("tr", "", ...heads.map(([, className], index) => make("td", className, cells[index]))),
+    cells[heads.length] && make("tr", "below", make("td", ""), make("td", { colSpan: heads.length - 1 }, cells[heads.length])),
+  ];
   const head = make("tr", "", ...heads.map(([title, className]) => make("th", className, title)));
-  return make("table", "", make("thead", "", head), make("tbody", "", ...rows.map(row)));
+  return make("table", "", make("thead", "", head), make("tbody", "", ...rows.flatMap(row)));
 }
 
 /** @param {string} text @param {() => void} onclick @param {Partial<HTMLButtonElement>} more */

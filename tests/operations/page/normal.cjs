@@ -1,5 +1,7 @@
 // Normal operation: protection, options, settings, hosts, a drill and a restore.
 
+/* global requestAnimationFrame -- in functions that run in the browser */
+
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");
 const { button, click, confirm, follow, fromMenu, go, inspect, openVm, sees, tour } = require("./browser.cjs");
