@@ -94,9 +94,8 @@ fn a_node_that_comes_and_goes_gets_nothing_new_until_an_operator_vouches_for_it(
     }
     assert_eq!(findings(r1, &["node_quarantined"]), Ok(Vec::new()));
     r1.cli(["settings", "set", "copies=2"]);
-    eventually(LONG, "it to get a copy", || {
-        let shown = r1.try_cli(["vm", "show", &format!("{WORK}-0")]).map_err(|failure| failure.to_string())?;
+    r1.wait_for(LONG, "it to get a copy", ["vm", "show", &format!("{WORK}-0")], |shown| {
         let copies = shown["in_sync"].as_array().map(Vec::len);
-        if copies == Some(2) { Ok(()) } else { Err(shown.to_string()) }
+        copies == Some(2)
     });
 }

@@ -144,9 +144,8 @@ fn changed_in_place(p1: &Node, r1: &Node) {
     assert_eq!((number(&set["frequency_seconds"]), number(&set["recovery_points"])), (900, 2), "{set}");
     let there = shown(r1, "slow").unwrap();
     assert_eq!((number(&there["frequency_seconds"]), number(&there["recovery_points"])), (900, 2), "{there}");
-    eventually(LONG, "two older points beside the newest", || {
-        let points = r1.try_cli(["point", "list", "slow"]).map_err(|failure| failure.to_string())?;
-        if points.as_array().map(Vec::len) == Some(3) { Ok(()) } else { Err(points.to_string()) }
+    r1.wait_for(LONG, "two older points beside the newest", ["point", "list", "slow"], |points| {
+        points.as_array().map(Vec::len) == Some(3)
     });
     goes_on(r1, "slow");
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Limp, Node, VmFolder, eventually};
+use landfall_kit::process::{Cluster, Limp, Node, VmFolder};
 use landfall_kit::say_skipped;
 
 use crate::stage::{LONG, R_CAP, WORK, found, goes_on, holder, one_to, owner, replicas};
@@ -81,10 +81,8 @@ fn an_owner_that_limps_accuses_nobody_and_the_cluster_goes_on() {
     p.first().call_within(Duration::from_secs(360), enable).json().unwrap();
     nobody_else_is_accused(&r, slow);
     drop(limp);
-    eventually(LONG, "the host that limped to be up again", || {
-        let nodes = well.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?;
-        let up = nodes.as_array().into_iter().flatten().all(|node| node["state"] == "up");
-        if up { Ok(()) } else { Err(nodes.to_string()) }
+    well.wait_for(LONG, "the host that limped to be up again", ["node", "list"], |nodes| {
+        nodes.as_array().into_iter().flatten().all(|node| node["state"] == "up")
     });
     nobody_else_is_accused(&r, slow);
     goes_on(well, WORK);

@@ -57,10 +57,8 @@ fn a_holder_that_dies_within_the_initial_copy_is_replaced_at_once() {
     lost.lose();
     p.first().cli(["vm", "set", WORK, "--limit", "unlimited"]);
 
-    let at = eventually(LONG, "the replica to get another home", || {
-        let at = left.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
-        if at["node"] == left.name() { Ok(at) } else { Err(at.to_string()) }
-    });
+    let at =
+        left.wait_for(LONG, "the replica to get another home", ["vm", "locate", WORK], |at| at["node"] == left.name());
     assert!(number(&at["epoch"]) > epoch);
     goes_on(left, WORK);
     let points = left.cli(["point", "list", WORK]);
@@ -86,15 +84,11 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
     });
     lost.lose();
 
-    let at = eventually(LONG, "the replica to get a new home", || {
-        let at = left.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
-        if at["node"] == left.name() { Ok(at) } else { Err(at.to_string()) }
-    });
+    let at =
+        left.wait_for(LONG, "the replica to get a new home", ["vm", "locate", WORK], |at| at["node"] == left.name());
     assert!(number(&at["epoch"]) > epoch);
-    let points = eventually(LONG, "the new home's first point", || {
-        let points = left.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
-        let listed = points.as_array().into_iter().flatten().any(|point| point["state"] == "listed");
-        if listed { Ok(points) } else { Err(points.to_string()) }
+    let points = left.wait_for(LONG, "the new home's first point", ["point", "list", WORK], |points| {
+        points.as_array().into_iter().flatten().any(|point| point["state"] == "listed")
     });
     let of_state = |state: &str| -> Vec<u64> {
         let with = points.as_array().unwrap().iter().filter(|point| point["state"] == state);
@@ -113,9 +107,8 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
 
     lost.start();
     lost.wait_ready();
-    eventually(LONG, "the returned host to answer with the new location", || {
-        let found = lost.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
-        if found == at { Ok(()) } else { Err(found.to_string()) }
+    lost.wait_for(LONG, "the returned host to answer with the new location", ["vm", "locate", WORK], |found| {
+        *found == at
     });
     let file = lost.vm_path().join(workload(WORK).uuid().to_string()).join("vm.toml");
     eventually(LONG, "the returned host to have the VM unregistered", || !file.exists());
@@ -158,9 +151,8 @@ fn owner_dies(p: &Cluster, r: &Cluster) {
 
     lost.start();
     lost.wait_ready();
-    eventually(SOON, "the old owner to follow the new one", || {
-        let seen = lost.try_cli(["broker", "status"]).map_err(|failure| failure.to_string())?;
-        if seen["owner"] == left.name() { Ok(()) } else { Err(seen.to_string()) }
+    lost.wait_for(SOON, "the old owner to follow the new one", ["broker", "status"], |seen| {
+        seen["owner"] == left.name()
     });
     assert_eq!(lost.cli(["authorization", "list"])[0]["primary"], P_CAP);
 }

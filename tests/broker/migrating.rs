@@ -104,9 +104,8 @@ fn conflict(r: &Cluster, sender: &Node, rival: &Node) {
     });
 
     std::fs::remove_dir_all(copy).unwrap();
-    eventually(LONG, "the conflict to end", || {
-        let shown = sender.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["rivals"] == Value::Array(Vec::new()) { Ok(()) } else { Err(shown.to_string()) }
+    sender.wait_for(LONG, "the conflict to end", ["vm", "show", WORK], |shown| {
+        shown["rivals"] == Value::Array(Vec::new())
     });
     assert!(goes_on(r.first(), WORK) > last);
     let shown = sender.cli(["vm", "show", WORK]);

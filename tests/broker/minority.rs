@@ -46,16 +46,12 @@ fn a_sender_on_the_minority_side_of_its_cluster() {
 
     // Back, with its VM: two of them, and what the old sender still has on its way is not taken.
     p1.thaw();
-    eventually(LONG, "the conflict to be seen", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["rivals"] == Value::from(vec!["p1"]) { Ok(()) } else { Err(shown.to_string()) }
+    p1.wait_for(LONG, "the conflict to be seen", ["vm", "show", WORK], |shown| {
+        shown["rivals"] == Value::from(vec!["p1"])
     });
     assert!(newest(r1, WORK).unwrap() >= before);
     std::fs::remove_dir_all(p1.vm_path().join(WORK)).unwrap();
-    eventually(LONG, "the conflict to end", || {
-        let shown = p2.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["rivals"] == Value::Array(Vec::new()) { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p2.wait_for(LONG, "the conflict to end", ["vm", "show", WORK], |shown| shown["rivals"] == Value::Array(Vec::new()));
     goes_on(r1, WORK);
     assert!(text(&p1.cli(["vm", "show", WORK])["primary_host"]).starts_with("p2"));
     let folder = r.folder().join("of-the-new-sender");

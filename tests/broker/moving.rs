@@ -45,10 +45,8 @@ fn moved_and_followed(r: &Cluster) {
         assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
         let next = goes_on(r.first(), WORK);
         assert!(next > listed);
-        eventually(LONG, "the primary to name the new holder", || {
-            let shown = p.first().try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-            let follows = text(&shown["replica_host"]).starts_with(to) && shown["fault"].is_null();
-            if follows { Ok(()) } else { Err(shown.to_string()) }
+        p.first().wait_for(LONG, "the primary to name the new holder", ["vm", "show", WORK], |shown| {
+            text(&shown["replica_host"]).starts_with(to) && shown["fault"].is_null()
         });
         assert_eq!(p.first().cli(["vm", "locate", WORK])["epoch"], after["epoch"]);
         let shown = p.first().cli(["vm", "show", WORK]);
@@ -99,9 +97,8 @@ fn any_agent_may_be_killed_while_a_replica_moves() {
         assert_eq!(holder(r.node(third), WORK), to, "turn {turn}");
         // A restarted agent answers from an older state until it has caught up.
         for node in r.nodes() {
-            eventually(LONG, &format!("{} to know the holder", node.name()), || {
-                let at = node.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
-                if at["node"] == to { Ok(()) } else { Err(at.to_string()) }
+            node.wait_for(LONG, &format!("{} to know the holder", node.name()), ["vm", "locate", WORK], |at| {
+                at["node"] == to
             });
         }
         let next = goes_on(r.first(), WORK);

@@ -17,9 +17,8 @@ fn a_node_of_two_may_be_switched_off_once_the_other_one_has_every_copy() {
     r1.cli(["settings", "set", "copies=2"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
-    eventually(LONG, "both copies", || {
-        let shown = r1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["in_sync"].as_array().map(Vec::len) == Some(2) { Ok(()) } else { Err(shown.to_string()) }
+    r1.wait_for(LONG, "both copies", ["vm", "show", WORK], |shown| {
+        shown["in_sync"].as_array().map(Vec::len) == Some(2)
     });
     let drained = r1.cli(["node", "drain", "r2", "--timeout", "90s"]);
     assert_eq!(
@@ -41,18 +40,14 @@ fn a_vm_that_was_made_anew_is_not_taken_for_the_one_that_is_replicated() {
     let p1 = p.first();
     let old = text(&p1.cli(["vm", "show", WORK])["uuid"]);
     std::fs::remove_dir_all(p1.vm_path().join(WORK)).unwrap();
-    eventually(SOON, "the old VM to be gone", || {
-        let shown = p1.try_cli(["vm", "show", &old]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p1.wait_for(SOON, "the old VM to be gone", ["vm", "show", &old], |shown| shown["vm_state"].is_null());
     let anew = workload("Anew");
     let (folder, new) = (anew.create_in(&p1.vm_path()).unwrap(), anew.uuid().to_string());
     let described = std::fs::read_to_string(folder.join("vm.toml")).unwrap();
     std::fs::write(folder.join("renamed"), described.replace("\"Anew\"", &format!("\"{WORK}\""))).unwrap();
     std::fs::rename(folder.join("renamed"), folder.join("vm.toml")).unwrap();
-    eventually(SOON, "the new VM to have the old name", || {
-        let shown = p1.try_cli(["vm", "show", &new]).map_err(|failure| failure.to_string())?;
-        if shown["name"] == WORK && shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
+    p1.wait_for(SOON, "the new VM to have the old name", ["vm", "show", &new], |shown| {
+        shown["name"] == WORK && shown["fault"].is_null()
     });
     for command in [
         &["vm", "show", WORK][..],

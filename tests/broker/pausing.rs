@@ -149,9 +149,8 @@ fn a_first_copy_waits_for_its_time_and_a_lost_index_for_its_window() {
 
     p1.cli(["settings", "set", "auto_resync=always"]);
     lose_indexes(p1);
-    eventually(LONG, "the comparison by itself", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["compared"]["code"] == "index_lost" { Ok(()) } else { Err(shown.to_string()) }
+    p1.wait_for(LONG, "the comparison by itself", ["vm", "show", WORK], |shown| {
+        shown["compared"]["code"] == "index_lost"
     });
     goes_on(r1, WORK);
     let folder = r.folder().join("after-lost-indexes");
@@ -172,11 +171,14 @@ fn lose_indexes(node: &Node) {
 }
 
 /// Waits until `node` shows the VM in `state` and `health`.
+#[track_caller]
 fn stands(node: &Node, state: &str, health: &str) -> Value {
-    eventually(LONG, &format!("{WORK} to be {state} and {health} at {}", node.name()), || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["state"] == state && shown["health"] == health { Ok(shown) } else { Err(shown.to_string()) }
-    })
+    node.wait_for(
+        LONG,
+        &format!("{WORK} to be {state} and {health} at {}", node.name()),
+        ["vm", "show", WORK],
+        |shown| shown["state"] == state && shown["health"] == health,
+    )
 }
 
 /// What was on its way may still land; then the newest point stays what it is.
@@ -224,24 +226,24 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
 
     // The VM goes to another node meanwhile, and the role with it.
     fs::rename(p1.vm_path().join(WORK), p2.vm_path().join(WORK)).unwrap();
-    eventually(LONG, "p2 to have the role", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
+    p1.wait_for(LONG, "p2 to have the role", ["vm", "show", WORK], |shown| {
         let host = shown["primary_host"].as_str().unwrap_or_default();
-        if host.starts_with("p2") && shown["state"] == "suspended" { Ok(()) } else { Err(shown.to_string()) }
+        host.starts_with("p2") && shown["state"] == "suspended"
     });
     assert_eq!(quiet(r), last, "a new sender is paused, too");
     let to = moved(r);
-    eventually(SOON, "the primary to show where its replica is, though it sends nothing there", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["replica_host"] == to { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p1.wait_for(
+        SOON,
+        "the primary to show where its replica is, though it sends nothing there",
+        ["vm", "show", WORK],
+        |shown| shown["replica_host"] == to,
+    );
 
     let sent_before = number(&p2.cli(["vm", "show", WORK])["sent_bytes"]);
     p1.cli(["vm", "resume", WORK]);
     assert!(goes_on(r.first(), WORK) > last);
-    let shown = eventually(SOON, "a figure of the new sender", || {
-        let shown = p2.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["sent_bytes"].as_u64() > Some(sent_before) { Ok(shown) } else { Err(shown.to_string()) }
+    let shown = p2.wait_for(SOON, "a figure of the new sender", ["vm", "show", WORK], |shown| {
+        shown["sent_bytes"].as_u64() > Some(sent_before)
     });
     assert!(number(&shown["sent_bytes"]) - sent_before < 2 << 20, "changes are sent, not copies: {shown}");
 }
@@ -286,10 +288,7 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
 fn compared_by_wish(p: &Cluster, r: &Cluster) {
     let before = number(&p.first().cli(["vm", "show", WORK])["sent_bytes"]);
     p.first().cli(["vm", "resync", WORK]);
-    eventually(LONG, "the comparison", || {
-        let shown = p.first().try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["compared"]["code"] == "asked" { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p.first().wait_for(LONG, "the comparison", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "asked");
     goes_on(r.first(), WORK);
     let shown = p.first().cli(["vm", "show", WORK]);
     assert_eq!(shown["source"], "index", "one comparison, then indexes again: {shown}");

@@ -138,12 +138,15 @@ fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
     enabled.sort();
     assert_eq!(named, enabled);
     for (side, node) in [("replica", r.first()), ("primary", p.first())] {
-        eventually(SOON, &format!("the {side}'s side to say that replication stopped"), || {
-            let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-            let told = shown["health_reasons"].to_string() + &shown["fault"].to_string();
-            let stopped = shown["health"] == "critical" && told.contains("uthori");
-            if stopped { Ok(()) } else { Err(shown.to_string()) }
-        });
+        node.wait_for(
+            SOON,
+            &format!("the {side}'s side to say that replication stopped"),
+            ["vm", "show", WORK],
+            |shown| {
+                let told = shown["health_reasons"].to_string() + &shown["fault"].to_string();
+                shown["health"] == "critical" && told.contains("uthori")
+            },
+        );
     }
     let (last, allowed) = (newest(r.first(), WORK).unwrap(), Instant::now());
     r.first().cli(["authorization", "add", P_CAP, "--storage", "default", "--trust-group", "T1"]);

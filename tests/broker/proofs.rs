@@ -118,10 +118,9 @@ fn a_node_reads_its_points_back_by_itself_and_finds_what_is_damaged() {
     flip(r1);
     r1.cli(["settings", "set", "scrub_rate=1000"]);
     r1.restart_agent();
-    eventually(LONG, "the damage to be found", || {
-        let points = r1.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
+    r1.wait_for(LONG, "the damage to be found", ["point", "list", WORK], |points| {
         let damaged = points.as_array().unwrap().iter().filter(|point| point["state"] == "damaged").count();
-        if damaged >= points.as_array().unwrap().len() - 1 && damaged > 0 { Ok(()) } else { Err(points.to_string()) }
+        damaged >= points.as_array().unwrap().len() - 1 && damaged > 0
     });
 }
 

@@ -46,10 +46,9 @@ fn a_stopped_owner_does_not_act_on_its_old_term(r: &Cluster) {
     std::thread::scope(|scope| {
         // Waits in the old owner's socket while it stands still, and is the first thing that it reads.
         let late = scope.spawn(|| old.try_cli(["settings", "set", "monitoring_interval=24h"]));
-        eventually(LONG, "another owner", || {
-            let status = other.try_cli(["broker", "status"]).map_err(|failure| failure.to_string())?;
+        other.wait_for(LONG, "another owner", ["broker", "status"], |status| {
             let taken = status["owner"].as_str().is_some_and(|owner| owner != old.name());
-            if taken && number(&status["term"]) > term { Ok(()) } else { Err(status.to_string()) }
+            taken && number(&status["term"]) > term
         });
         let meanwhile = eventually(LONG, "the new owner to commit", || {
             other.try_cli(["settings", "set", "monitoring_interval=48h"])
@@ -59,10 +58,8 @@ fn a_stopped_owner_does_not_act_on_its_old_term(r: &Cluster) {
         assert!(number(&late["revision"]) > number(&meanwhile["revision"]), "{late} {meanwhile}");
         assert_eq!(late["settings"]["monitoring_interval"], "24h");
     });
-    let status = eventually(LONG, "the old owner to follow", || {
-        let status = old.try_cli(["broker", "status"]).map_err(|failure| failure.to_string())?;
-        let follows = status["owner"].is_string() && status["term"].as_u64().is_some_and(|seen| seen > term);
-        if follows { Ok(status) } else { Err(status.to_string()) }
+    let status = old.wait_for(LONG, "the old owner to follow", ["broker", "status"], |status| {
+        status["owner"].is_string() && status["term"].as_u64().is_some_and(|seen| seen > term)
     });
     eventually(SOON, "both to agree", || {
         other.cli(["broker", "status"]) == status || old.cli(["broker", "status"]) == other.cli(["broker", "status"])

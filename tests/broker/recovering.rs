@@ -12,10 +12,10 @@ fn names(list: &Value) -> Vec<&str> {
     list.as_array().into_iter().flatten().filter_map(|name| name["node"].as_str().or(name.as_str())).collect()
 }
 
+#[track_caller]
 fn in_sync(node: &Node, copies: usize) {
-    eventually(LONG, &format!("{copies} copies"), || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["in_sync"].as_array().map(Vec::len) == Some(copies) { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, &format!("{copies} copies"), ["vm", "show", WORK], |shown| {
+        shown["in_sync"].as_array().map(Vec::len) == Some(copies)
     });
 }
 
@@ -35,9 +35,8 @@ fn one_of_two_nodes_goes_on_alone_and_the_other_can_only_join_anew() {
     let before = left.cli(["vm", "locate", WORK]);
 
     lost.lose();
-    let plan = eventually(LONG, "nothing to stand in the way", || {
-        let plan = left.try_cli(["cluster", "recover", "--dry-run"]).map_err(|failure| failure.to_string())?;
-        if plan["blockers"].as_array().is_some_and(Vec::is_empty) { Ok(plan) } else { Err(plan.to_string()) }
+    let plan = left.wait_for(LONG, "nothing to stand in the way", ["cluster", "recover", "--dry-run"], |plan| {
+        plan["blockers"].as_array().is_some_and(Vec::is_empty)
     });
     assert_eq!((plan["recovered"].as_bool(), names(&plan["removed"])), (Some(false), vec![lost.name()]), "{plan}");
     let unsure = refused(left, &["cluster", "recover"], "not_confirmed");
@@ -75,15 +74,17 @@ fn alone(node: &Node) {
     assert_eq!((names(&status["members"]), status["quorate"].as_bool()), (vec![node.name()], Some(true)), "{status}");
 }
 
+#[track_caller]
 fn knows_the_new_life(p1: &Node, left: &Node) {
-    eventually(SOON, "the right to run the VM to be known", || {
-        let status = p1.try_cli(["failover", "status", WORK]).map_err(|failure| failure.to_string())?;
-        if status["right_to_run"] == true { Ok(()) } else { Err(status.to_string()) }
+    p1.wait_for(SOON, "the right to run the VM to be known", ["failover", "status", WORK], |status| {
+        status["right_to_run"] == true
     });
-    eventually(SOON, "the replica's site to know that it has no right to run it", || {
-        let status = left.try_cli(["failover", "status", WORK]).map_err(|failure| failure.to_string())?;
-        if status["step"] == "none" && status["right_to_run"] == false { Ok(()) } else { Err(status.to_string()) }
-    });
+    left.wait_for(
+        SOON,
+        "the replica's site to know that it has no right to run it",
+        ["failover", "status", WORK],
+        |status| status["step"] == "none" && status["right_to_run"] == false,
+    );
     eventually(SOON, "the primaries to know only the survivor", || {
         let tail = p1.call(["event", "tail", "--recent", "200", "--no-follow"]);
         if tail.stdout.contains("peer_recovered") { Ok(()) } else { Err(tail.stdout) }
@@ -95,11 +96,10 @@ fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
     let term = left.cli(["broker", "status"])["term"].clone();
     lost.start();
     lost.wait_ready();
-    eventually(LONG, "the old host to say that it is none any more", || {
-        let status = lost.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
+    lost.wait_for(LONG, "the old host to say that it is none any more", ["cluster", "status"], |status| {
         let told = status["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let says = told.filter(|line| line.contains("cluster leave --force")).count();
-        if says == 1 && status["quorate"] == false { Ok(()) } else { Err(status.to_string()) }
+        says == 1 && status["quorate"] == false
     });
     goes_on(left, WORK);
     alone(left);

@@ -36,9 +36,8 @@ fn a_voter_that_lives_can_be_replaced_and_the_cluster_goes_on() {
     let new = machines.node(other.name());
     new.cli(["cluster", "join", &token(other.name())]);
     new.cli(["settings", "set", "--timeout", "60s", "apply_vm_limit=5"]);
-    eventually(LONG, "the new machine to vote", || {
-        let status = new.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["role"] == "voter" && status["quorate"] == true { Ok(()) } else { Err(status.to_string()) }
+    new.wait_for(LONG, "the new machine to vote", ["cluster", "status"], |status| {
+        status["role"] == "voter" && status["quorate"] == true
     });
     let refused = other.try_cli(["settings", "set", "--timeout", "1s", "apply_vm_limit=6"]).unwrap_err();
     assert_eq!(refused.exit, 5, "the old machine is out: {refused}");
@@ -131,10 +130,7 @@ fn wiped_and_replaced(r: &Cluster) {
     let shown = |node: &Node| node.cli(["node", "show", "r3"]);
     let old = shown(r1);
     // Only a voter stands for election: its ghost must have been one, by its own log.
-    eventually(LONG, "r3 to vote", || {
-        let status = r3.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["role"] == "voter" { Ok(()) } else { Err(status.to_string()) }
-    });
+    r3.wait_for(LONG, "r3 to vote", ["cluster", "status"], |status| status["role"] == "voter");
     r3.lose();
     let aside = r3.folder().join("data.aside");
     std::fs::rename(r3.data_dir(), &aside).unwrap();
@@ -154,10 +150,7 @@ fn wiped_and_replaced(r: &Cluster) {
     let token = text(&r1.cli(["token", "create", "--replaces", "r3"])["token"]);
     r3.cli(["cluster", "join", &token]);
     r.wait_formed();
-    let new = eventually(SOON, "the new member to be seen", || {
-        let new = r2.try_cli(["node", "show", "r3"]).map_err(|failure| failure.to_string())?;
-        if new["id"] != old["id"] { Ok(new) } else { Err(new.to_string()) }
-    });
+    let new = r2.wait_for(SOON, "the new member to be seen", ["node", "show", "r3"], |new| new["id"] != old["id"]);
     assert!(number(&new["id"]) > number(&old["id"]), "ids are never used again");
     assert_ne!(new["key"], old["key"]);
     r3.cli(["settings", "set", "--timeout", "120s", "apply_vm_limit=6"]);

@@ -36,10 +36,9 @@ fn a_removed_node_of_the_primaries_is_refused_and_the_others_go_on() {
     // It was told to leave; its VM goes on where the cluster still is.
     p2.lose();
     std::fs::rename(p2.vm_path().join(WORK), p1.vm_path().join(WORK)).unwrap();
-    let shown = eventually(LONG, "p1 to send", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
+    let shown = p1.wait_for(LONG, "p1 to send", ["vm", "show", WORK], |shown| {
         let sends = shown["primary_host"].as_str().is_some_and(|host| host.starts_with("p1"));
-        if sends && shown["last_point_at"].is_string() { Ok(shown) } else { Err(shown.to_string()) }
+        sends && shown["last_point_at"].is_string()
     });
     assert_eq!(shown["rivals"], Value::Array(Vec::new()), "{shown}");
     assert!(goes_on(r1, WORK) > before);

@@ -40,17 +40,15 @@ fn a_holder_whose_storage_is_not_mounted_says_so_and_goes_on_once_it_is() {
     r1.start();
     r1.wait_ready();
 
-    let shown = eventually(LONG, "the fault to be shown", || {
-        let shown = r1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if reasons(&shown).contains("holds no recovery point") { Ok(shown) } else { Err(shown.to_string()) }
+    let shown = r1.wait_for(LONG, "the fault to be shown", ["vm", "show", WORK], |shown| {
+        reasons(shown).contains("holds no recovery point")
     });
     assert_eq!(shown["health"], "critical", "{shown}");
     let refused = r1.try_cli(["point", "list", WORK]).unwrap_err();
     assert!(refused.message.contains("holds no recovery point"), "{refused}");
-    eventually(LONG, "the primary to be refused", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        let fault = reasons(&shown);
-        if fault.contains("holds no recovery point") { Ok(()) } else { Err(shown.to_string()) }
+    p1.wait_for(LONG, "the primary to be refused", ["vm", "show", WORK], |shown| {
+        let fault = reasons(shown);
+        fault.contains("holds no recovery point")
     });
     assert_eq!(names(&r1.storage_path()), Vec::<String>::new(), "nothing is made at the mount point");
 
@@ -96,10 +94,8 @@ fn a_replica_whose_files_are_lost_gets_a_new_home_and_its_neighbour_stays() {
     fs::rename(old.storage_path().join(work.uuid().to_string()), &away).unwrap();
     old.start();
     old.wait_ready();
-    let after = eventually(LONG, "the lost replica to get a new home", || {
-        let at = other.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
-        if at["node"] == other.name() { Ok(at) } else { Err(at.to_string()) }
-    });
+    let after = other
+        .wait_for(LONG, "the lost replica to get a new home", ["vm", "locate", WORK], |at| at["node"] == other.name());
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     newest_at(&r, WORK);
     goes_on(other, WORK);
@@ -178,16 +174,13 @@ fn a_chosen_node_that_dies_before_the_primary_connects_is_not_waited_for() {
     lost.lose();
     assert_eq!(left.cli(["vm", "locate", vm.name()]), before, "nobody has connected, and nothing has moved");
     p1.cli(["vm", "resume", vm.name()]);
-    let after = eventually(LONG, "the primary to be given another host", || {
-        let at = left.try_cli(["vm", "locate", vm.name()]).map_err(|failure| failure.to_string())?;
-        if at["node"] == left.name() { Ok(at) } else { Err(at.to_string()) }
+    let after = left.wait_for(LONG, "the primary to be given another host", ["vm", "locate", vm.name()], |at| {
+        at["node"] == left.name()
     });
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     eventually(LONG, "the first point", || newest(left, vm.name()));
-    eventually(SOON, "the primary to be content", || {
-        let shown = p1.try_cli(["vm", "show", vm.name()]).map_err(|failure| failure.to_string())?;
-        let content = shown["fault"].is_null() && text(&shown["replica_host"]).starts_with(left.name());
-        if content { Ok(()) } else { Err(shown.to_string()) }
+    p1.wait_for(SOON, "the primary to be content", ["vm", "show", vm.name()], |shown| {
+        shown["fault"].is_null() && text(&shown["replica_host"]).starts_with(left.name())
     });
 }
 

@@ -52,10 +52,7 @@ fn a_node_whose_data_folder_was_put_back_does_not_vote_and_joins_anew() {
     let token = text(&lead.cli(plain.into_iter().take(if listed { 4 } else { 2 }))["token"]);
     victim.cli(["cluster", "join", &token]);
     r.wait_formed();
-    eventually(LONG, "three voters", || {
-        let status = victim.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["role"] == "voter" { Ok(()) } else { Err(status.to_string()) }
-    });
+    victim.wait_for(LONG, "three voters", ["cluster", "status"], |status| status["role"] == "voter");
     has(victim, &settings);
     assert_eq!(warning(lead, victim.name()), None);
     third.lose();
@@ -94,10 +91,10 @@ fn set(node: &Node, values: std::ops::Range<u32>) -> Value {
     node.cli(["settings", "show"])
 }
 
+#[track_caller]
 fn has(node: &Node, settings: &Value) {
-    eventually(LONG, &format!("{} to have the settings", node.name()), || {
-        let shown = node.try_cli(["settings", "show"]).map_err(|failure| failure.to_string())?;
-        if number(&shown["revision"]) >= number(&settings["revision"]) { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, &format!("{} to have the settings", node.name()), ["settings", "show"], |shown| {
+        number(&shown["revision"]) >= number(&settings["revision"])
     });
     assert_eq!(node.cli(["settings", "show"])["settings"], settings["settings"]);
 }

@@ -165,10 +165,7 @@ fn the_witness_comes_back(r: &Cluster) {
     let status = rw.try_cli(["cluster", "status"]).unwrap();
     assert_eq!(status["quorate"], json!(false), "nobody talks to it: {status}");
     rw.cli(["cluster", "join", &token]);
-    eventually(LONG, "the witness to take part", || {
-        let status = rw.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["quorate"] == json!(true) { Ok(()) } else { Err(status.to_string()) }
-    });
+    rw.wait_for(LONG, "the witness to take part", ["cluster", "status"], |status| status["quorate"] == json!(true));
     assert_eq!(r1.cli(["node", "show", "rw"])["id"], id);
     assert_eq!(ca(rw).unwrap()["present"], ca(r1).unwrap()["present"]);
 }

@@ -110,11 +110,9 @@ pub fn put(vm: &VmFolder, node: &Node) -> PathBuf {
 }
 
 /// Waits until the VM service of some node of `node`'s cluster has found `vm` and looked at its images.
+#[track_caller]
 pub fn found(node: &Node, vm: &str) {
-    eventually(SOON, &format!("{vm} to be found"), || {
-        let shown = node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    node.wait_for(SOON, &format!("{vm} to be found"), ["vm", "show", vm], |shown| shown["fault"].is_null());
 }
 
 /// What doctor at `node` finds under `codes`.
@@ -127,10 +125,10 @@ pub fn findings(node: &Node, codes: &[&str]) -> Result<Vec<Value>, String> {
 }
 
 /// Waits until `vm` is listed at `node` and runs.
+#[track_caller]
 pub fn runs_at(node: &Node, vm: &str) {
-    eventually(SOON, &format!("{vm} to run at {}", node.name()), || {
-        let shown = node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "running" && shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(SOON, &format!("{vm} to run at {}", node.name()), ["vm", "show", vm], |shown| {
+        shown["vm_state"] == "running" && shown["fault"].is_null()
     });
 }
 
@@ -148,15 +146,9 @@ pub fn newest(node: &Node, vm: &str) -> Result<u64, String> {
 }
 
 /// Waits for a point that is newer than every one that is listed now, twice over: the first may have been on its way.
+#[track_caller]
 pub fn goes_on(node: &Node, vm: &str) -> u64 {
-    let mut last = eventually(LONG, &format!("a point of {vm}"), || newest(node, vm));
-    for _ in 0..2 {
-        last = eventually(LONG, &format!("a point of {vm} after {last}"), || match newest(node, vm) {
-            Ok(point) if point > last => Ok(point),
-            other => Err(format!("{other:?}")),
-        });
-    }
-    last
+    node.wait_for_new_points(LONG, vm)
 }
 
 /// Where `node` says that the replica is received.

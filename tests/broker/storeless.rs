@@ -99,8 +99,5 @@ fn as_told(r: &Cluster, node: &Node, other: &Node, told: &str) {
     let join = words(&join.replace("TOKEN", &text(&made["token"])));
     node.cli(join.iter().map(String::as_str));
     r.wait_formed();
-    eventually(LONG, "the host to vote again", || {
-        let status = node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["role"] == "voter" { Ok(()) } else { Err(status.to_string()) }
-    });
+    node.wait_for(LONG, "the host to vote again", ["cluster", "status"], |status| status["role"] == "voter");
 }

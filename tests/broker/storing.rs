@@ -115,9 +115,8 @@ fn every_node_says_which_files_the_others_have_and_which_node_says_nothing() {
     assert_eq!(shown["replica_folder"], Value::Null, "the host that answers has none: {shown}");
 
     r.node(&at).stop_agent();
-    let list = eventually(LONG, "the silent host to be named", || {
-        let list = other.try_cli(["storage", "list"]).map_err(|failure| failure.to_string())?;
-        if list["not_asked"] == Value::from(vec![at.clone()]) { Ok(list) } else { Err(list.to_string()) }
+    let list = other.wait_for(LONG, "the silent host to be named", ["storage", "list"], |list| {
+        list["not_asked"] == Value::from(vec![at.clone()])
     });
     assert_eq!(list["silent_nodes"][0]["reason"], "does not answer", "{list}");
     assert!(list["replicas"].as_array().is_some_and(Vec::is_empty), "{list}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, NodeSpec, VmFolder, eventually, pair_and_enable};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -20,8 +20,7 @@ fn doctor_names_each_worker_that_has_panicked_and_the_sites_work_on() {
     let [p, r] = ["p", "r"].map(|name| site(name, NodeSpec::new(&format!("{name}1")), "!lease"));
     p.form();
     r.form();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let guest = VmFolder::new("mail").command(["/bin/sleep", "3600"]).disk("vda", 1 << 20, 1);
     guest.create_in(&p.first().vm_path()).unwrap();
     eventually(LONG, "a replica", || p.first().try_cli(["vm", "enable", "mail", "--to", r.cap(), "--timeout", "60s"]));

@@ -219,10 +219,8 @@ fn a_point_that_is_damaged_beyond_repair_keeps_its_replica_neither_from_moving_n
     to.cli(["settings", "set", "copies=2"]);
     in_sync(to, 2);
     goes_on(to, WORK);
-    let points = eventually(LONG, "both copies to say what they have", || {
-        let points = held.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
-        let old = points[0]["damaged_at"] == json!(["r1", "r2"]) && points[0]["state"] == "damaged";
-        if old { Ok(points) } else { Err(points.to_string()) }
+    let points = held.wait_for(LONG, "both copies to say what they have", ["point", "list", WORK], |points| {
+        points[0]["damaged_at"] == json!(["r1", "r2"]) && points[0]["state"] == "damaged"
     });
     assert_eq!(states(to)[0], "damaged", "{points}");
     let found = reasons(r.node("rw"));

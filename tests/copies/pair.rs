@@ -46,11 +46,9 @@ pub fn in_sync_at(node: &Node, wanted: &[&str]) {
 }
 
 /// Waits until the replica is received at `name`.
+#[track_caller]
 pub fn held_by(node: &Node, name: &str) -> Value {
-    eventually(LONG, &format!("{name} to hold the replica"), || {
-        let at = node.try_cli(["vm", "locate", WORK]).map_err(|failure| failure.to_string())?;
-        if at["node"] == name { Ok(at) } else { Err(at.to_string()) }
-    })
+    node.wait_for(LONG, &format!("{name} to hold the replica"), ["vm", "locate", WORK], |at| at["node"] == name)
 }
 
 /// The one of the two data nodes that does not hold the replica.

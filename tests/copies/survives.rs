@@ -13,10 +13,8 @@ fn a_second_copy_takes_over_with_nothing_sent_again_and_a_returning_holder_is_br
     let p = replicated(&r, 2);
     let lost = r.node(&holder(r.first(), WORK));
     let left = other(&r, lost.name());
-    eventually(LONG, "every point to be on both", || {
-        let points = left.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
-        let both = points.as_array().unwrap().iter().all(|point| point["copies"] == json!(["r1", "r2"]));
-        if both { Ok(()) } else { Err(points.to_string()) }
+    left.wait_for(LONG, "every point to be on both", ["point", "list", WORK], |points| {
+        points.as_array().unwrap().iter().all(|point| point["copies"] == json!(["r1", "r2"]))
     });
     assert_eq!(p.first().cli(["vm", "show", WORK])["in_sync"], json!(["r1", "r2"]), "the primary is told who has it");
     assert_eq!(reasons(left), Vec::<String>::new());

@@ -3,15 +3,15 @@
 use landfall_kit::process::eventually;
 
 use crate::stage::{
-    DISKS_BYTES, LONG, R_CAP, WORK, at_step, authorize, failover, goes_on, guests, insist, is, node_of, refused,
-    replicated, run_images, runs, status, twice,
+    DISKS_BYTES, LONG, R_CAP, WORK, at_step, failover, goes_on, guests, insist, is, node_of, refused, replicated,
+    run_images, runs, status, twice,
 };
 
 #[test]
 fn a_reversed_replica_gets_its_second_copy_by_itself_and_is_failed_over_from_it() {
     let (r, p, _) = replicated(&["r1", "r2", "r3"]);
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     twice(r1);
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");

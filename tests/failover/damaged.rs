@@ -38,10 +38,9 @@ fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
     let r1 = r.first();
     twice(r1);
     r1.pause_replica(WORK, p.first());
-    eventually(LONG, "every point to be on both", || {
-        let points = r1.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
+    r1.wait_for(LONG, "every point to be on both", ["point", "list", WORK], |points| {
         let both = |point: &serde_json::Value| point["copies"].as_array().is_some_and(|nodes| nodes.len() == 2);
-        if points.as_array().is_some_and(|points| points.iter().all(both)) { Ok(()) } else { Err(points.to_string()) }
+        points.as_array().is_some_and(|points| points.iter().all(both))
     });
     let held = r1.cli(["vm", "show", WORK])["replica_host"].as_str().unwrap().to_owned();
     let other = r.nodes().iter().find(|node| node.name() != held).unwrap();

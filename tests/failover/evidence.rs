@@ -5,11 +5,11 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair_both_ways};
 use serde_json::{Value, json};
 
 use crate::site::{sites, until};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, authorize, quick, run_images};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, quick, run_images};
 
 /// A VM with the disks vda and vdb, whose guest writes nothing.
 pub fn make(home: &Node, name: &str) -> PathBuf {
@@ -192,9 +192,7 @@ fn the_writing_of_a_failback_ends_with_its_run_and_its_mark_with_the_vms_absence
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(quick("r1")).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(with_slow_images("p1", programs.path())).start();
     let (away, home) = (r.first(), p.first());
-    pair(&p, &r);
-    away.cli(["settings", "set", "replication_enabled=true"]);
-    authorize(home, R_CAP);
+    pair_both_ways(&p, &r);
     let image = make(home, "db").join("vda.raw");
     protect(home);
     let before = fs::read(&image).unwrap();

@@ -7,7 +7,7 @@ use std::process::Command;
 use landfall_kit::process::{Cluster, eventually};
 use landfall_kit::volume::Volume;
 
-use crate::stage::{LONG, R_CAP, WORK, authorize, clusters, enable, failover, runs};
+use crate::stage::{LONG, R_CAP, WORK, clusters, enable, failover, runs};
 
 const FORMATS: [&str; 5] = ["vmdk", "vhdx", "vpc", "vdi", "qed"];
 const DESCRIPTION: &str = "uuid = '6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f0'\nname = 'VirtualMachine_Workload'\n";
@@ -63,7 +63,7 @@ fn every_format_is_replicated_runs_at_the_other_site_and_comes_home() {
     arrives(&r, disks.len(), &[1, 1]);
 
     failover(p.first(), &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
-    authorize(p.first(), R_CAP);
+    p.first().accept_replicas_from(R_CAP);
     failover(r.first(), &["reverse", WORK, "--timeout", "55s"]).unwrap();
     fs::write(&turn, "write -P 2 4k 8k").unwrap();
     arrives(&p, disks.len(), &[1, 2, 2]);

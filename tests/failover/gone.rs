@@ -1,10 +1,10 @@
 //! Nodes that are gone for good during a failover: the one that runs the VM, and the one that had it.
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair_both_ways};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, authorize, enable, failover, goes_on, guests, is, node_of, quick,
-    refused, replicated, run_images, runs, twice, workload,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, is, node_of, quick, refused,
+    replicated, run_images, runs, twice, workload,
 };
 
 #[test]
@@ -20,9 +20,8 @@ fn a_failover_is_taken_back_without_a_node_that_is_gone_for_good_and_ends_there_
     refused(p1, &["cancel", WORK, "--force"], "not_here");
 
     gone.lose();
-    let told = eventually(LONG, "the host to be missed", || {
-        let status = left.try_cli(["failover", "status", WORK]).map_err(|failure| failure.to_string())?;
-        if status["fault"]["code"] == "node_silent" { Ok(status) } else { Err(status.to_string()) }
+    let told = left.wait_for(LONG, "the host to be missed", ["failover", "status", WORK], |status| {
+        status["fault"]["code"] == "node_silent"
     });
     assert!(told["fault"]["remedy"].as_str().unwrap().contains("--lost-host"), "{told}");
     assert_eq!(left.cli(["vm", "show", WORK])["health"], "critical");
@@ -71,9 +70,7 @@ fn a_vm_whose_node_is_gone_for_good_is_replicated_back_to_another_node_of_its_cl
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).spec(quick("p2")).spec(NodeSpec::witness("pw"));
     let p = p.start();
     let (r1, p1, p2) = (r.first(), p.first(), p.node("p2"));
-    pair(&p, &r);
-    r1.cli(["settings", "set", "replication_enabled=true"]);
-    authorize(p1, R_CAP);
+    pair_both_ways(&p, &r);
     workload("").create_in(&p1.vm_path()).unwrap();
     runs(p1);
     enable(&p, &["--timeout", "55s"]);

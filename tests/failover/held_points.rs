@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
-use landfall_kit::process::{Cluster, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, VmFolder, eventually, pair_and_enable};
 use landfall_replica::folder::Manifest;
 use serde_json::{Value, json};
 
@@ -22,9 +22,8 @@ fn a_point_is_pinned_without_quorum_and_its_hold_is_committed_when_quorum_return
     replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "32768".to_owned()));
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).witness("rw").start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", "")).start();
-    pair(&p, &r);
+    pair_and_enable(&p, &r);
     let (r1, witness, show) = (r.first(), r.node("rw"), ["vm", "show", WORK]);
-    r1.cli(["settings", "set", "replication_enabled=true"]);
     let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1);
     let image = vm.create_in(&p.first().vm_path()).unwrap().join("vda.raw");
     // Opened for each write, because an image that another process has open for writing is not replicated.

@@ -2,25 +2,19 @@
 
 use std::path::PathBuf;
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, eventually, pair_both_ways};
 use serde_json::{Value, json};
 
 use crate::site::{are_sent, column, findings, make, running, sites, spec, until};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, authorize, records};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, records};
 
 const TESTING: &str = "minute_ms = 20000";
 const S_CAP: &str = "s-broker-cap.contoso.test";
 const DB: (&str, &str) = ("db", "20011");
 
-fn link(one: &Cluster, other: &Cluster) {
-    pair(one, other);
-    other.first().cli(["settings", "set", "replication_enabled=true"]);
-    authorize(one.first(), other.cap());
-}
-
 fn third(name: &str, cap: &str, with: &Cluster) -> Cluster {
     let site = Cluster::of(LANDFALL, name, cap).spec(spec("s1", TESTING)).start();
-    link(with, &site);
+    pair_both_ways(with, &site);
     site
 }
 
@@ -94,7 +88,7 @@ fn a_vm_is_protected_at_a_third_site_and_still_comes_home_to_its_own_images() {
 fn after_a_second_failover_home_is_still_barred_and_still_home() {
     let (r, p, _) = protected();
     let s = third("Spare", S_CAP, &r);
-    link(&p, &s);
+    pair_both_ways(&p, &s);
     disaster(&p, &r);
     r.first().cli(["site", "protect", "--to", "Spare"]);
     are_sent(s.first(), 1);

@@ -8,7 +8,7 @@ use std::path::Path;
 use landfall_kit::process::{Node, VmFolder, eventually};
 use serde_json::Value;
 
-use crate::stage::{LONG, R_CAP, WORK, at_step, authorize, failover, goes_on, is, replicated_vm, run_images, workload};
+use crate::stage::{LONG, R_CAP, WORK, at_step, failover, goes_on, is, replicated_vm, run_images, workload};
 
 /// Prints what a guest can read of its addresses: the seed's files are plain text within the image.
 const READ: &str = "cat vm.toml; echo; echo started as ${LANDFALL_FAILOVER:-primary}; \
@@ -150,7 +150,7 @@ fn a_guest_that_comes_home_gets_back_what_it_had_there() {
     let uuid = vm.uuid().to_string();
     let (r, p, _) = replicated_vm(&["r1"], &vm);
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     network(r1, &["set", WORK, "--adapter", "eth0", "--ipv4", "10.9.7.5/24", "--gateway", "10.9.7.1"]);
     network(r1, &["set", WORK, "--adapter", "eth1", "--ipv4", "10.9.8.5/24"]);
     let shown = network(p1, &["show", WORK]);

@@ -3,8 +3,8 @@
 use landfall_kit::process::{Cluster, eventually, pair};
 
 use crate::stage::{
-    LANDFALL, LONG, R_CAP, WORK, authorize, goes_on, points, quick, records_of_newest, records_of_point, replicated,
-    runs, workload,
+    LANDFALL, LONG, R_CAP, WORK, goes_on, points, quick, records_of_newest, records_of_point, replicated, runs,
+    workload,
 };
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";
@@ -15,7 +15,7 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
     let (r1, p1) = (r.first(), p.first());
     let q = Cluster::of(LANDFALL, "Cluster-Q", Q_CAP).spec(quick("q1")).start();
     pair(&q, &r);
-    authorize(r1, Q_CAP);
+    r1.accept_replicas_from(Q_CAP);
     workload("").create_in(&q.first().vm_path()).unwrap();
     runs(q.first());
     let enable = ["vm", "enable", WORK, "--to", R_CAP, "--frequency", "30"];

@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::eventually;
-
 use crate::stage::{LONG, WORK, at_step, failover, guests, node_of, refused, replicated, runs};
 
 /// Twice the time after which a replica without a live copy gets another home.
@@ -22,11 +20,9 @@ fn a_cut_off_node_and_a_new_home_never_both_start_a_failed_over_vm() {
     holder.freeze();
     // Whichever of them is asked: the owner tells the other one.
     for asked in r.nodes().iter().filter(|node| node.name() != holder.name()) {
-        eventually(LONG, "the host to be held for lost", || {
-            let nodes = asked.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?;
+        asked.wait_for(LONG, "the host to be held for lost", ["node", "list"], |nodes| {
             let mut listed = nodes.as_array().into_iter().flatten();
-            let lost = listed.any(|node| node["node"] == holder.name() && node["state"] == "down");
-            if lost { Ok(()) } else { Err(nodes.to_string()) }
+            listed.any(|node| node["node"] == holder.name() && node["state"] == "down")
         });
     }
     let since = Instant::now();

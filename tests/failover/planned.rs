@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, Port, Relay, eventually, pair};
+use landfall_kit::process::{Cluster, Port, Relay, eventually, pair_and_enable};
 
 use crate::evidence::attach;
 use crate::stage::{
@@ -30,10 +30,7 @@ fn a_planned_failover_loses_nothing_and_comes_back_by_cancel() {
     p1.lose();
     p1.start();
     p1.wait_ready();
-    eventually(LONG, "p1 to see its VM again", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "stopped" { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p1.wait_for(LONG, "p1 to see its VM again", ["vm", "show", WORK], |shown| shown["vm_state"] == "stopped");
     assert_eq!((guests(p1), records(p1, &folder)), (0, last));
     refused(p1, &["cancel", WORK], "departed");
     let disabled = p1.try_cli(["vm", "disable", WORK]).unwrap_err();
@@ -116,8 +113,7 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let mut p1 = quick("p1");
     p1.config["testing"].as_table_mut().unwrap().insert("never_call_back".to_owned(), true.into());
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     lingering(gate).create_in(&p.first().vm_path()).unwrap();
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);

@@ -8,8 +8,8 @@ use std::path::Path;
 use landfall_kit::process::{Node, eventually};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, authorize, clusters, enable, failover, goes_on, guests, is, refused,
-    runs, workload_by,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, clusters, enable, failover, goes_on, guests, is, refused, runs,
+    workload_by,
 };
 
 /// Puts the VM's program into a folder.
@@ -66,7 +66,7 @@ fn a_vm_is_handed_over_only_to_a_site_that_can_start_it_there_and_back() {
     moves_once_its_program_is_there(p1, r1, R_CAP);
     at_step(r1, "running");
 
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     failover(r1, &["reverse", WORK, "--timeout", "55s"]).unwrap();
     is(p1, "replica");
     goes_on(p1);

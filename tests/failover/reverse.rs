@@ -6,8 +6,8 @@ use landfall_kit::process::{Node, eventually};
 
 use crate::site::sites;
 use crate::stage::{
-    DISKS_BYTES, LONG, R_CAP, WORK, at_step, authorize, enable, failover, goes_on, guests, insist, is, points, records,
-    refused, replicated, run_images, runs, status, workload,
+    DISKS_BYTES, LONG, R_CAP, WORK, at_step, enable, failover, goes_on, guests, insist, is, points, records, refused,
+    replicated, run_images, runs, status, workload,
 };
 
 /// Waits until both sides were compared, and says how much has crossed the line since the sender has begun.
@@ -40,7 +40,7 @@ fn a_planned_failover_is_reversed_and_comes_home_by_delta() {
     refused(r1, &["reverse", WORK], "replication_disabled");
     let plan = failover(r1, &["reverse", WORK, "--dry-run"]).unwrap();
     assert_eq!(plan["blockers"][0]["code"], "replication_disabled", "{plan}");
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     let plan = failover(r1, &["reverse", WORK, "--dry-run"]).unwrap();
     assert_eq!(plan["blockers"].as_array().map(Vec::len), Some(0), "{plan}");
 
@@ -108,7 +108,7 @@ fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
 fn every_agent_may_be_killed_while_a_failover_is_reversed() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
     p1.kill_agent();
@@ -131,7 +131,7 @@ fn every_agent_may_be_killed_while_a_failover_is_reversed() {
 fn an_unplanned_failover_is_completed_and_reversed_and_the_other_branch_stays_readable() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     // The VM is off when its node comes back.
     p1.lose();
     failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
@@ -165,7 +165,7 @@ fn an_unplanned_failover_is_completed_and_reversed_and_the_other_branch_stays_re
 fn a_reversal_that_keeps_failing_is_a_finding_at_both_sites_until_its_cause_is_gone() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
-    authorize(p1, R_CAP);
+    p1.accept_replicas_from(R_CAP);
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
     // The replica's folder cannot be made.

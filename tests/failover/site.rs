@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair_both_ways};
 use serde_json::{Value, json};
 
-use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP, authorize};
+use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP};
 
 /// The VMs in boot order, each with the pause of its guest, by which its process is known.
 const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "20003")];
@@ -26,9 +26,7 @@ pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
     let spec = |node: &str| spec(node, testing);
     let r = r_nodes.iter().fold(Cluster::of(LANDFALL, "Away", R_CAP), |cluster, node| cluster.spec(spec(node))).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1")).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
-    authorize(p.first(), R_CAP);
+    pair_both_ways(&p, &r);
     (r, p)
 }
 
@@ -46,10 +44,7 @@ pub fn running(cluster: &Cluster, pause: &str) -> usize {
 
 #[track_caller]
 pub fn until(node: &Node, words: &[&str], what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-    eventually(LONG, what, || {
-        let answer = node.try_cli(words.iter().copied()).map_err(|failure| failure.to_string())?;
-        if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
-    })
+    node.wait_for(LONG, what, words.iter().copied(), is_so)
 }
 
 fn all(list: &Value, count: usize, is_so: impl Fn(&Value) -> bool) -> bool {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Failure, Node, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Failure, Node, NodeSpec, VmFolder, eventually, pair_and_enable};
 use serde_json::Value;
 
 /// For what includes an election, a node's loss or an initial copy on a machine with other work.
@@ -78,8 +78,7 @@ pub fn clusters(r_nodes: &[&str]) -> (Cluster, Cluster) {
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP);
     let r = r_nodes.iter().fold(r, |cluster, node| cluster.spec(quick(node))).start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     (r, p)
 }
 
@@ -111,10 +110,10 @@ pub fn replicated_vm(r_nodes: &[&str], vm: &VmFolder) -> (Cluster, Cluster, Path
 }
 
 /// Waits until the workload runs at some node of `node`'s cluster.
+#[track_caller]
 pub fn runs(node: &Node) {
-    eventually(LONG, &format!("{WORK} to run where {} is", node.name()), || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "running" { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, &format!("{WORK} to run where {} is", node.name()), ["vm", "show", WORK], |shown| {
+        shown["vm_state"] == "running"
     });
 }
 
@@ -131,16 +130,9 @@ pub fn points(node: &Node) -> Result<Vec<u64>, String> {
 }
 
 /// Waits for a point that is newer than every one that is listed now, twice over: the first may have been on its way.
+#[track_caller]
 pub fn goes_on(node: &Node) -> u64 {
-    let newest = || points(node)?.last().copied().ok_or_else(|| "no point".to_owned());
-    let mut last = eventually(LONG, "a point", newest);
-    for _ in 0..2 {
-        last = eventually(LONG, &format!("a point after {last}"), || match newest() {
-            Ok(point) if point > last => Ok(point),
-            other => Err(format!("{other:?}")),
-        });
-    }
-    last
+    node.wait_for_new_points(LONG, WORK)
 }
 
 /// `failover status` at a node.
@@ -149,11 +141,14 @@ pub fn status(node: &Node) -> Value {
 }
 
 /// Waits until a failover is at `step`, as `node` sees it.
+#[track_caller]
 pub fn at_step(node: &Node, step: &str) -> Value {
-    eventually(LONG, &format!("the failover at {} to be {step}", node.name()), || {
-        let status = node.try_cli(["failover", "status", WORK]).map_err(|failure| failure.to_string())?;
-        if status["step"] == step { Ok(status) } else { Err(status.to_string()) }
-    })
+    node.wait_for(
+        LONG,
+        &format!("the failover at {} to be {step}", node.name()),
+        ["failover", "status", WORK],
+        |status| status["step"] == step,
+    )
 }
 
 /// A verb of failover.
@@ -207,17 +202,11 @@ pub fn node_of<'a>(cluster: &'a Cluster, status: &Value) -> &'a Node {
     cluster.node(status["node"].as_str().expect("a host"))
 }
 
-/// Lets a cluster keep replicas of another one's VMs.
-pub fn authorize(node: &Node, primary: &str) {
-    node.cli(["settings", "set", "replication_enabled=true"]);
-    node.cli(["authorization", "add", primary, "--storage", "default"]);
-}
-
 /// Waits until the VM has this part at a node's cluster.
+#[track_caller]
 pub fn is(node: &Node, role: &str) -> Value {
-    eventually(LONG, &format!("the VM to be a {role} at {}", node.name()), || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["role"] == role { Ok(shown) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, &format!("the VM to be a {role} at {}", node.name()), ["vm", "show", WORK], |shown| {
+        shown["role"] == role
     })
 }
 
@@ -232,9 +221,9 @@ pub fn insist(node: &Node, verb: &[&str], taken: &[&str]) {
 }
 
 /// Waits until both nodes of the cluster of `node` have every acknowledged byte.
+#[track_caller]
 pub fn twice(node: &Node) {
-    eventually(LONG, "two copies", || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["in_sync"].as_array().map(Vec::len) == Some(2) { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, "two copies", ["vm", "show", WORK], |shown| {
+        shown["in_sync"].as_array().map(Vec::len) == Some(2)
     });
 }

@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::FileExt;
 
-use landfall_kit::process::{Cluster, pair};
+use landfall_kit::process::{Cluster, pair_both_ways};
 use serde_json::{Value, json};
 
 use crate::site::{spec, until};
 use crate::site_views::get;
-use crate::stage::{LANDFALL, P_CAP, R_CAP, WORK, authorize, enable, points, runs, workload};
+use crate::stage::{LANDFALL, P_CAP, R_CAP, WORK, enable, points, runs, workload};
 
 const MIB: usize = 1 << 20;
 /// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours of silence, which divide
@@ -20,9 +20,7 @@ fn the_point_before_an_overwrite_outlasts_retention_an_acknowledgement_and_a_dis
     replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), FLOOR_BYTES.to_string()));
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", "")).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
-    authorize(p.first(), R_CAP);
+    pair_both_ways(&p, &r);
     let (r1, p1, show) = (r.first(), p.first(), ["vm", "show", WORK]);
     // A guest that writes would raise the limit by an amount that depends on the load of this machine.
     let image = workload("exec sleep infinity").create_in(&p1.vm_path()).unwrap().join("vda.raw");

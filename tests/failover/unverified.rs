@@ -4,7 +4,7 @@ use std::process::Command;
 
 use landfall_kit::process::{Node, eventually};
 
-use crate::stage::{LONG, P_CAP, R_CAP, WORK, authorize, clusters, enable, failover, goes_on, points, status};
+use crate::stage::{LONG, P_CAP, R_CAP, WORK, clusters, enable, failover, goes_on, points, status};
 
 const HOLD: &str = "hold_read_back = true\n";
 
@@ -32,8 +32,8 @@ fn a_vm_starts_before_it_is_verified_and_nothing_is_given_up_until_it_is() {
     std::fs::write(folder.join("vm.toml"), vm).unwrap();
     std::fs::rename(folder, p1.vm_path().join(WORK)).unwrap();
     eventually(LONG, "the VM to be off", || p1.try_cli(["vm", "stop", WORK]));
-    authorize(r1, P_CAP);
-    authorize(p1, R_CAP);
+    r1.accept_replicas_from(P_CAP);
+    p1.accept_replicas_from(R_CAP);
     restart_with(r1, |text| text.replace("[testing]\n", &format!("[testing]\n{HOLD}")));
     enable(&p, &["--timeout", "55s"]);
     goes_on(r1);

@@ -87,10 +87,7 @@ fn every_caller_gets_what_is_its_own_and_every_refusal_is_told() {
     let folder = VmFolder::new("web").disk("vda", 1 << 20, 1);
     let vm = VmId(folder.uuid());
     folder.create_in(&p1.vm_path()).unwrap();
-    eventually(SOON, "the VM to be found", || {
-        let shown = p1.try_cli(["vm", "show", "web"]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p1.wait_for(SOON, "the VM to be found", ["vm", "show", "web"], |shown| shown["fault"].is_null());
     p1.cli(["vm", "enable", "web", "--to", r.cap(), "--recovery-points", "4", "--timeout", "120s"]);
     let before = standing(r1);
     let holder = before[2].as_str().unwrap().to_owned();

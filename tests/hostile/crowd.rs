@@ -64,13 +64,11 @@ fn placings(peer: &Double, node: &Node) -> Vec<Duration> {
 }
 
 /// Puts a VM on `p1` and has its replica placed.
+#[track_caller]
 fn placed(p1: &Node, r: &landfall_kit::process::Cluster, name: &str) {
     let folder = VmFolder::new(name).disk("vda", 1 << 20, 1);
     folder.create_in(&p1.vm_path()).unwrap();
-    eventually(SOON, "the VM to be found", || {
-        let shown = p1.try_cli(["vm", "show", name]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p1.wait_for(SOON, "the VM to be found", ["vm", "show", name], |shown| shown["fault"].is_null());
     p1.cli(["vm", "enable", name, "--to", r.cap(), "--recovery-points", "4", "--timeout", "120s"]);
 }
 

@@ -27,10 +27,7 @@ fn ten_thousand_forgeries_move_nothing_hold_nobody_for_dead_and_fill_nothing() {
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true", "copies=1", "node_down_after=2s"]);
     VmFolder::new("web").disk("vda", 1 << 20, 1).create_in(&p.first().vm_path()).unwrap();
-    eventually(SOON, "the VM to be found", || {
-        let shown = p.first().try_cli(["vm", "show", "web"]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p.first().wait_for(SOON, "the VM to be found", ["vm", "show", "web"], |shown| shown["fault"].is_null());
     p.first().cli(["vm", "enable", "web", "--to", r.cap(), "--recovery-points", "4", "--timeout", "120s"]);
 
     // Whoever neither owns the CAP nor has the replica goes bad; it is dead for the others, as is right.

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use landfall_kit::process::{Node, VmFolder, eventually, pair};
+use landfall_kit::process::{Node, VmFolder, eventually, pair_and_enable};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::message::broker::BrokerAnswer;
@@ -114,9 +114,8 @@ fn assert_arrives_clean(place: &str, read: impl Fn() -> String) {
 fn only_the_harmless_part_of_a_peers_text_reaches_commands_and_the_hook() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
-    pair(&p, &r);
+    pair_and_enable(&p, &r);
     let (r1, p1) = (r.first(), p.first());
-    r1.cli(["settings", "set", "replication_enabled=true"]);
     p1.cli(["settings", "set", "notify_after=2s"]);
     VmFolder::new("web").disk("vda", 1 << 20, 1).create_in(&p1.vm_path()).unwrap();
     eventually(SOON, "the VM to be found", || p1.try_cli(["vm", "show", "web"]).is_ok_and(|vm| vm["fault"].is_null()));

@@ -1,6 +1,6 @@
 //! A site that is paired but not authorized cannot fill the log with the names of its VMs.
 
-use landfall_kit::process::{eventually, pair};
+use landfall_kit::process::{eventually, pair_and_enable};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
 use landfall_proto::level::Form;
@@ -15,9 +15,8 @@ use crate::{SOON, cluster};
 fn names_from_a_site_without_authorization_are_not_committed() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
-    pair(&p, &r);
+    pair_and_enable(&p, &r);
     let r1 = r.first();
-    r1.cli(["settings", "set", "replication_enabled=true"]);
     let peer = Double::of(p.first(), r1, "127.0.0.1:0".parse().unwrap());
     let target = Target { cap: peer.other.clone(), address: r1.address().parse().unwrap(), key: None };
     // Reports a VM without a replica, and returns the names that the other site has committed.

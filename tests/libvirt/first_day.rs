@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use landfall_kit::process::{eventually, pair};
+use landfall_kit::process::{eventually, pair_and_enable};
 use serde_json::Value;
 
 use crate::job::Job;
@@ -49,8 +49,7 @@ fn an_estimate_before_any_pairing_is_within_a_fifth_of_what_follows() {
     within_a_fifth(number(&vm["daily_bytes"]) * number(&vm["observed_seconds"]) / (24 * 3600), 2 * MIB as u64);
     assert_eq!(p1.cli(["vm", "show", MAIL])["state"], "disabled", "nothing has changed");
 
-    pair(&p, &r);
-    r1.cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let paired = p1.cli(["site", "protect", "--dry-run", "--recovery-points", "0"])["estimate"].clone();
     let there = &paired["hosts"][1];
     assert!(there["node"] == "r1" && there["free_bytes"].is_u64(), "{paired}");

@@ -1,6 +1,6 @@
 //! `vm restore` on real hosts. The histories restore into each kind of disk.
 
-use landfall_kit::process::{Node, eventually, pair};
+use landfall_kit::process::{Node, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
 use landfall_replica::image::durable::free_bytes;
 use landfall_replica::image::room::STATE_BYTES;
@@ -96,8 +96,7 @@ fn a_restore_without_undo_keeps_the_vm_running_if_the_index_of_its_volume_does_n
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let r = one_host(&site, away, R_CAP, [1 << 30, 8 << 30]);
     let p = one_host(&site, home, P_CAP, [STATE_BYTES + (64 << 20), 1 << 30]);
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let p1 = p.first();
     let machine = Machine::at(&site, home, MAIL);
     machine.define(&[], &block(&volume, "raw"));

@@ -1,6 +1,6 @@
 //! Internal snapshots are taken and reverted to as without Landfall, and the points follow.
 
-use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::process::{Cluster, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
 
 use crate::life::small_vm;
@@ -94,8 +94,7 @@ fn without_the_monitor_doctors_command_allows_a_revert_and_keeps_the_points() {
     spec.config.insert("qemu_monitor".to_owned(), false.into());
     let (r, p) =
         (cluster(&site, "Cluster-R", R_CAP, "r"), Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start());
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let (machine, mut oracle) = small_vm(&site, host);
     replicated(&r, &p);
     eventually(LONG, "a snapshot", || host.try_virsh(&["snapshot-create-as", MAIL, "first"]));

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use landfall_api::shapes::Utc;
-use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, pair_and_enable};
 use landfall_proto::id::UnixMillis;
 use serde_json::Value;
 
@@ -62,8 +62,7 @@ pub fn cluster(site: &Site, name: &str, cap: &str, prefix: &str) -> Cluster {
 pub fn clusters(site: &Site) -> (Cluster, Cluster) {
     let r = cluster(site, "Cluster-R", R_CAP, "r");
     let p = cluster(site, "Cluster-P", P_CAP, "p");
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
 
     (r, p)
 }
@@ -110,38 +109,26 @@ pub fn replicated(r: &Cluster, p: &Cluster) {
 }
 
 /// Waits until the VM is in the list of VMs.
+#[track_caller]
 pub fn listed(node: &Node) {
-    eventually(LONG, &format!("{MAIL} to be listed at {}", node.name()), || {
-        let listed = node.try_cli(["vm", "list"]).map_err(|failure| failure.to_string())?;
-        let there = listed.as_array().into_iter().flatten().any(|vm| vm["name"] == MAIL);
-        if there { Ok(()) } else { Err(listed.to_string()) }
+    node.wait_for(LONG, &format!("{MAIL} to be listed at {}", node.name()), ["vm", "list"], |listed| {
+        listed.as_array().into_iter().flatten().any(|vm| vm["name"] == MAIL)
     });
 }
 
 /// Waits until the VM runs at `host` and is sent from there.
+#[track_caller]
 pub fn sent_by(node: &Node, host: &str) {
-    eventually(LONG, &format!("{MAIL} to be sent by {host}"), || {
-        let shown = node.try_cli(["vm", "show", MAIL]).map_err(|failure| failure.to_string())?;
+    node.wait_for(LONG, &format!("{MAIL} to be sent by {host}"), ["vm", "show", MAIL], |shown| {
         let sends = shown["primary_host"].as_str().is_some_and(|sender| sender.starts_with(host));
-        if sends && shown["vm_state"] == "running" { Ok(()) } else { Err(shown.to_string()) }
+        sends && shown["vm_state"] == "running"
     });
 }
 
 /// Waits for a point that is newer than every one that is listed now, twice over: the first may have been on its way.
+#[track_caller]
 pub fn goes_on(node: &Node) -> u64 {
-    let newest = || {
-        let points = node.try_cli(["point", "list", MAIL]).map_err(|failure| failure.to_string())?;
-        let listed = points.as_array().into_iter().flatten().rfind(|point| point["state"] == "listed");
-        listed.and_then(|point| point["point"].as_u64()).ok_or_else(|| points.to_string())
-    };
-    let mut last = eventually(LONG, "a point", newest);
-    for _ in 0..2 {
-        last = eventually(LONG, &format!("a point after {last}"), || match newest() {
-            Ok(point) if point > last => Ok(point),
-            other => Err(format!("{other:?}")),
-        });
-    }
-    last
+    node.wait_for_new_points(LONG, MAIL)
 }
 
 /// The record that the guest was writing at the instant of the newest point, exported to a new folder `name`.
@@ -157,10 +144,10 @@ pub fn sent(node: &Node) -> u64 {
 }
 
 /// Waits until the VM has this part at a node's cluster.
+#[track_caller]
 pub fn is(node: &Node, role: &str) {
-    eventually(LONG, &format!("{MAIL} to be a {role} at {}", node.name()), || {
-        let shown = node.try_cli(["vm", "show", MAIL]).map_err(|failure| failure.to_string())?;
-        if shown["role"] == role { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, &format!("{MAIL} to be a {role} at {}", node.name()), ["vm", "show", MAIL], |shown| {
+        shown["role"] == role
     });
 }
 
@@ -182,10 +169,7 @@ pub fn number_after(told: &str, words: &str) -> u64 {
 /// Waits until `vm show` at `node` gives what `is_so` accepts.
 #[track_caller]
 pub fn shows(node: &Node, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-    eventually(LONG, what, || {
-        let shown = node.try_cli(["vm", "show", MAIL]).map_err(|failure| failure.to_string())?;
-        if is_so(&shown) { Ok(shown) } else { Err(shown.to_string()) }
-    })
+    node.wait_for(LONG, what, ["vm", "show", MAIL], is_so)
 }
 
 /// How `disk` was read in the last cycle: whether by its changes, and how many bytes.
@@ -201,8 +185,7 @@ pub fn migrate(from: &Host, to: &Host) {
 
 /// Lets the primary's cluster keep the replica after a failover.
 pub fn allow_return(p: &Cluster) {
-    p.first().cli(["settings", "set", "replication_enabled=true"]);
-    p.first().cli(["authorization", "add", R_CAP, "--storage", "default"]);
+    p.first().accept_replicas_from(R_CAP);
 }
 
 /// Does `work` while the replication is paused, and no job of the VM service is open or about to begin.

@@ -4,12 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, eventually, pair_both_ways};
 
 use crate::machine::{Disk, Machine, image, path, uuid, xml};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, allow_return, node};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
 
 struct Row {
     /// The VM's name.
@@ -236,9 +236,7 @@ fn every_verb_works_in_every_state_or_is_refused_beforehand() {
     let Some(site) = site("every verb works in every state or is refused beforehand", &["p1", "r1"]) else { return };
     let [here, there] = site.hosts() else { panic!("two hosts") };
     let (r, p) = (cluster(&site, there, "Cluster-R", R_CAP), cluster(&site, here, "Cluster-P", P_CAP));
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
-    allow_return(&p);
+    pair_both_ways(&p, &r);
     std::thread::scope(|scope| {
         for row in &TABLE {
             let (folder, p1, r1) = (define(&site, here, row.vm), p.first(), r.first());

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landfall_kit::process::{Cluster, pair};
+use landfall_kit::process::{Cluster, pair_and_enable};
 use serde_json::Value;
 
 use crate::machine::{Machine, path};
@@ -26,9 +26,8 @@ fn overwritten_data_is_recovered_after_its_points_expire_and_replication_is_disa
         spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), FLOOR_BYTES.to_string()));
         Cluster::of(LANDFALL, name, cap).spec(spec).start()
     });
-    pair(&p, &r);
+    pair_and_enable(&p, &r);
     let (r1, p1, show) = (r.first(), p.first(), format!("vm show {MAIL}"));
-    r1.cli(["settings", "set", "replication_enabled=true"]);
     let machine = Machine::running(&site, home, MAIL, &["vda"]);
     machine.write("vda", 1, "0 4M");
     listed(p1);

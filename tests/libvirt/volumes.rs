@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::process::{Cluster, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
 
 use crate::clustering::Encrypted;
@@ -322,8 +322,7 @@ fn without_the_monitor_a_large_raw_disk_is_refused_with_its_remedies_and_taken_o
     spec.config.insert("qemu_monitor".to_owned(), false.into());
     let r = cluster(&site, "Cluster-R", R_CAP, "r");
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let machine = Machine::at(&site, host, MAIL);
     let file = machine.folder.join("large.raw");
     image(&["create", "-f", "raw", path(&file), "8193M"]);

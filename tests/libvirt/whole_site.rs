@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, eventually, pair_both_ways};
 use landfall_kit::volume::Volume;
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ use crate::guest::System;
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP, allow_return, node};
+use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP, node};
 
 pub const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
 const SCREEN: &str = "<video><model type='vga'/></video>";
@@ -34,9 +34,7 @@ pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
         let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(site, host)));
         cluster.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).start()
     });
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
-    allow_return(&p);
+    pair_both_ways(&p, &r);
     (r, p)
 }
 
@@ -49,10 +47,7 @@ pub fn typed(node: &Node, line: &str) {
 
 #[track_caller]
 pub fn until(node: &Node, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-    eventually(2 * LONG, line, || {
-        let answer = node.try_cli(line.split(' ')).map_err(|failure| failure.to_string())?;
-        if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
-    })
+    node.wait_for(2 * LONG, line, line.split(' '), is_so)
 }
 
 pub fn column(rows: &Value, field: &str) -> Value {

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, eventually, pair_and_enable};
 
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, goes_on, guests, is, paired, quick, replicated, runs, workload,
@@ -85,9 +85,8 @@ fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
 fn at_night_every_message_names_the_command_and_its_site() {
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).node("r1").start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).node("p2").start();
-    pair(&p, &r);
+    pair_and_enable(&p, &r);
     let (r1, p1, p2) = (r.first(), p.first(), p.node("p2"));
-    r1.cli(["settings", "set", "replication_enabled=true"]);
     workload("").create_in(&p1.vm_path()).unwrap();
     runs(p1);
     enable(&p, &["--timeout", "55s"]);

@@ -1,6 +1,6 @@
 //! Failover addresses that no adapter can have.
 
-use landfall_kit::process::{Node, VmFolder, eventually, pair};
+use landfall_kit::process::{Node, VmFolder, pair_and_enable};
 
 use crate::{SOON, cluster, mistyped, refused};
 
@@ -22,14 +22,10 @@ fn failover_addresses_and_rules_of_subnets() {
     let vm = VmFolder::new("web").disk("vda", 2 << 20, 1);
     let vm = vm.adapter("eth0", "synthetic", "52:54:00:aa:bb:01").adapter("old", "legacy", "52:54:00:aa:bb:02");
     vm.create_in(&p1.vm_path()).unwrap();
-    eventually(SOON, "the VM to be found", || {
-        let shown = p1.try_cli(["vm", "show", "web"]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p1.wait_for(SOON, "the VM to be found", ["vm", "show", "web"], |shown| shown["fault"].is_null());
     let map = |from, to| ["network", "map", "add", from, to];
     refused(r1, map("10.1.0.0/16", "10.9.0.0/16"), (2, "no_peer", "peer"));
-    pair(&p, &r);
-    r1.cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
 
     // Before replication is enabled: at the one side the VM is known, at the other it is not.
     refused(p1, set(&["--ipv4", "10.9.0.5/24"]), (3, "not_replicated", "vm"));

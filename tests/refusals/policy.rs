@@ -64,10 +64,8 @@ fn removed(r: &landfall_kit::process::Cluster) {
     assert_eq!(owner.cli(["node", "list"]).as_array().unwrap().len(), 2);
 
     owner.cli(["node", "remove", gone.name()]);
-    eventually(LONG, "the one that is left to be alone and to decide", || {
-        let status = owner.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        let alone = status["members"].as_array().map(Vec::len) == Some(1) && status["quorate"] == true;
-        if alone { Ok(()) } else { Err(status.to_string()) }
+    owner.wait_for(LONG, "the one that is left to be alone and to decide", ["cluster", "status"], |status| {
+        status["members"].as_array().map(Vec::len) == Some(1) && status["quorate"] == true
     });
     owner.cli(["settings", "set", "apply_vm_limit=3"]);
     let before = owner.cli(["settings", "show"]);
@@ -79,9 +77,8 @@ fn removed(r: &landfall_kit::process::Cluster) {
         assert_eq!(failure.exit, 5, "{start}: {failure}");
         assert!(matches!(failure.code.as_str(), "no_quorum" | "owner_unreachable"), "{start}: {failure}");
         assert!(failure.remedy.is_some());
-        eventually(SOON, "the removed host to see that it has no quorum", || {
-            let status = gone.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-            if status["quorate"] == false { Ok(()) } else { Err(status.to_string()) }
+        gone.wait_for(SOON, "the removed host to see that it has no quorum", ["cluster", "status"], |status| {
+            status["quorate"] == false
         });
     }
     assert_eq!(owner.cli(["settings", "show"]), before);

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair, pair_and_enable};
 use landfall_kit::say_skipped;
 use landfall_replica::folder::Manifest;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
@@ -58,9 +58,8 @@ fn change(disk: &Path, seed: u8) {
 }
 
 fn lack(node: &Node) {
-    let shown = eventually(LONG, "the lack of room to be told", || {
-        let shown = node.try_cli(["vm", "show", "work"]).map_err(|failure| failure.to_string())?;
-        if shown["fault"]["code"] == "disk_full" { Ok(shown) } else { Err(shown.to_string()) }
+    let shown = node.wait_for(LONG, "the lack of room to be told", ["vm", "show", "work"], |shown| {
+        shown["fault"]["code"] == "disk_full"
     });
     assert_eq!(shown["health"], "critical");
     let told = shown["health_reasons"].to_string();
@@ -236,8 +235,7 @@ fn a_second_copy_leaves_the_reserve_too() {
     };
     start(&r);
     let p = cluster("P", &["p1"]).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let disk = VmFolder::new("work").disk("vda", 4 << 20, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
     eventually(SOON, "the VM to be enabled", || p.first().try_cli(["vm", "enable", "work", "--to", r.cap()]));
     let shown = || r.first().cli(["vm", "show", "work"]);

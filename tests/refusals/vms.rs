@@ -14,20 +14,17 @@ fn vm(name: &str) -> VmFolder {
     VmFolder::new(name).disk("vda", 2 << 20, 1)
 }
 
+#[track_caller]
 fn add(vm: &VmFolder, node: &Node) -> std::path::PathBuf {
     let folder = vm.create_in(&node.vm_path()).unwrap();
-    eventually(SOON, "the VM to be found", || {
-        let shown = node.try_cli(["vm", "show", vm.name()]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Ok(()) } else { Err(shown.to_string()) }
-    });
+    node.wait_for(SOON, "the VM to be found", ["vm", "show", vm.name()], |shown| shown["fault"].is_null());
     folder
 }
 
+#[track_caller]
 fn faulty(node: &Node, vm: &str) {
-    eventually(SOON, "the VM service to see the fault", || {
-        let shown = node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())?;
-        let told = shown["fault"]["code"].as_str().is_some_and(|code| code != "not_measured");
-        if told { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(SOON, "the VM service to see the fault", ["vm", "show", vm], |shown| {
+        shown["fault"]["code"].as_str().is_some_and(|code| code != "not_measured")
     });
 }
 
@@ -168,9 +165,8 @@ fn shrunk(r: &Cluster, node: &Node) {
     let listed = |node: &Node| node.cli(["point", "list", "good"]).as_array().unwrap().last().unwrap()["point"].clone();
     let image = node.vm_path().join("good/vda.raw");
     OpenOptions::new().write(true).open(&image).unwrap().set_len(1 << 20).unwrap();
-    let shown = eventually(LONG, "the shrunk image to be told", || {
-        let shown = node.try_cli(["vm", "show", "good"]).map_err(|failure| failure.to_string())?;
-        if shown["fault"]["code"] == "disk_resized" { Ok(shown) } else { Err(shown.to_string()) }
+    let shown = node.wait_for(LONG, "the shrunk image to be told", ["vm", "show", "good"], |shown| {
+        shown["fault"]["code"] == "disk_resized"
     });
     assert_eq!((&shown["health"], &shown["fault"]["field"]), (&"critical".into(), &"disk".into()));
     let told = shown["fault"]["message"].as_str().unwrap();
@@ -279,10 +275,9 @@ fn a_full_disk_keeps_what_is_listed_and_goes_on_when_there_is_room() {
     let ballast = outside.path().join("ballast");
     let mut file = fs::File::create(&ballast).unwrap();
     while std::io::Write::write_all(&mut file, &[7; 1 << 14]).is_ok() {}
-    let shown = eventually(LONG, "the full disk to be told", || {
-        let shown = node.try_cli(["vm", "show", "work"]).map_err(|failure| failure.to_string())?;
+    let shown = node.wait_for(LONG, "the full disk to be told", ["vm", "show", "work"], |shown| {
         let told = shown["fault"]["message"].as_str().unwrap_or_default().to_lowercase();
-        if told.contains("no space") || told.contains("full") { Ok(shown) } else { Err(shown.to_string()) }
+        told.contains("no space") || told.contains("full")
     });
     assert_eq!(shown["health"], "critical");
     assert!(shown["fault"]["field"].is_string() && shown["fault"]["remedy"].is_string(), "{}", shown["fault"]);

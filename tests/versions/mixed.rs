@@ -14,10 +14,10 @@ fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
 }
 
+#[track_caller]
 fn runs(node: &Node) {
-    eventually(LONG, &format!("the VM to run at {}", node.name()), || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "running" { Ok(()) } else { Err(shown.to_string()) }
+    node.wait_for(LONG, &format!("the VM to run at {}", node.name()), ["vm", "show", WORK], |shown| {
+        shown["vm_state"] == "running"
     });
 }
 
@@ -39,8 +39,7 @@ fn fail_over_and_back(programs: &[PathBuf]) {
         let p = one(p_program, "Cluster-P", "p.example.test", "p1");
         replicate(&p, &r);
         let (r1, p1) = (r.first(), p.first());
-        p1.cli(["settings", "set", "replication_enabled=true"]);
-        p1.cli(["authorization", "add", r.cap(), "--storage", "default"]);
+        p1.accept_replicas_from(r.cap());
         p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
         runs(r1);
         r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
@@ -59,8 +58,7 @@ fn a_site_fails_back_between_versions_and_through_an_upgrade() {
         let p = one(program(is_home_older), "Cluster-P", "p.example.test", "p1");
         replicate(&p, &r);
         let (r1, p1) = (r.first(), p.first());
-        p1.cli(["settings", "set", "replication_enabled=true"]);
-        p1.cli(["authorization", "add", r.cap(), "--storage", "default"]);
+        p1.accept_replicas_from(r.cap());
         for is_upgraded in [false, true] {
             p1.lose();
             eventually(LONG, "the failover", || r1.try_cli(["site", "failover", p.cap(), "--yes"]));
@@ -122,10 +120,7 @@ fn too_old(old: &Path) {
     r2.end_agent();
     r2.install(old);
     r2.start();
-    eventually(LONG, "r1 to see that r2 takes no part", || {
-        let status = r1.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["quorate"] == false { Ok(()) } else { Err(status.to_string()) }
-    });
+    r1.wait_for(LONG, "r1 to see that r2 takes no part", ["cluster", "status"], |status| status["quorate"] == false);
     if r2.agent_id().is_some() {
         r2.kill_agent();
     }
@@ -159,8 +154,7 @@ fn an_outside_address_reaches_a_peer_once_that_is_upgraded() {
     });
     goes_on(r1);
     change(p1, NEW);
-    eventually(LONG, "the upgraded peer to get the address", || {
-        let peers = p1.try_cli(["peer", "list"]).map_err(|failure| failure.to_string())?;
-        if peers[0]["members"][0]["outside"] == outside.as_str() { Ok(()) } else { Err(peers.to_string()) }
+    p1.wait_for(LONG, "the upgraded peer to get the address", ["peer", "list"], |peers| {
+        peers[0]["members"][0]["outside"] == outside.as_str()
     });
 }

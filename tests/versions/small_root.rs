@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Cluster, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, VmFolder, eventually, pair_and_enable};
 use landfall_kit::say_skipped;
 use landfall_proto::feature;
 
@@ -28,8 +28,7 @@ fn an_older_holder_gets_its_first_copy_and_a_larger_change_names_the_upgrade() {
     spec.within = ["unshare", "--mount", "sh", "-c", mount, work_dir].map(str::to_owned).into();
     spec.config.insert("work_dir".to_owned(), work_dir.into());
     let p = Cluster::of(NEW, "Cluster-P", "p.example.test").spec(spec).start();
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let disk =
         VmFolder::new(WORK).disk("vda", BYTES as u64, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
     let write = |seed| File::options().write(true).open(&disk).unwrap().write_all(&random_bytes(BYTES, seed)).unwrap();

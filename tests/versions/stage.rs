@@ -84,37 +84,22 @@ fn milliseconds((key, value): (&str, i64)) -> (String, toml::Value) {
 
 /// A VM that never stops writing, replicated from `p` to `r`.
 pub fn replicate(p: &Cluster, r: &Cluster) {
-    landfall_kit::process::pair(p, r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    landfall_kit::process::pair_and_enable(p, r);
     // All of the guest is in its command: a script in its folder would be missing after a failover.
     let guest = "n=0; while :; do n=$((n + 1)); printf %0512d $n | \
                  dd of=\"$1\" bs=512 seek=$((n * 7919 % 2048)) conv=notrunc 2>/dev/null; sleep 0.1; done";
     let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1).command(["/bin/sh", "-c", guest, "guest", "vda.raw"]);
     vm.create_in(&p.first().vm_path()).unwrap();
-    eventually(LONG, "the VM to run", || {
-        let shown = p.first().try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "running" { Ok(()) } else { Err(shown.to_string()) }
-    });
+    p.first().wait_for(LONG, "the VM to run", ["vm", "show", WORK], |shown| shown["vm_state"] == "running");
     let points = ["--frequency", "30", "--recovery-points", "3"];
     p.first().cli(["vm", "enable", WORK, "--to", r.cap(), "--timeout", "55s"].into_iter().chain(points));
     goes_on(r.first());
 }
 
-fn newest(node: &Node) -> Result<u64, String> {
-    let points = node.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
-    let listed = points.as_array().into_iter().flatten().filter(|point| point["state"] == "listed");
-    listed.filter_map(|point| point["point"].as_u64()).next_back().ok_or_else(|| "no point".to_owned())
-}
-
 /// Waits for two points that are newer than those listed now: the first may have been on its way.
+#[track_caller]
 pub fn goes_on(node: &Node) {
-    let mut last = eventually(LONG, "a point", || newest(node));
-    for _ in 0..2 {
-        last = eventually(LONG, &format!("a point after {last}"), || match newest(node) {
-            Ok(point) if point > last => Ok(point),
-            other => Err(format!("{other:?}")),
-        });
-    }
+    node.wait_for_new_points(LONG, WORK);
 }
 
 /// Ends a node's agent and VM service in good order and starts them with `program`. Its guests go on.
@@ -127,10 +112,10 @@ pub fn change(node: &Node, program: impl Into<PathBuf>) {
 }
 
 /// `cluster status` at a node once its level is `level`.
+#[track_caller]
 pub fn at_level(node: &Node, level: u64) -> Value {
-    eventually(LONG, &format!("{} to see level {level}", node.name()), || {
-        let status = node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
-        if status["level"] == level { Ok(status) } else { Err(status.to_string()) }
+    node.wait_for(LONG, &format!("{} to see level {level}", node.name()), ["cluster", "status"], |status| {
+        status["level"] == level
     })
 }
 

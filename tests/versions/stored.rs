@@ -84,10 +84,7 @@ fn opens(stored: &Path) {
     assert!(settings.to_string().contains("replication_enabled"), "{settings}");
     assert_eq!(node.cli(["authorization", "list"]).as_array().map(Vec::len), Some(1));
     assert_eq!(node.cli(["peer", "list"]).as_array().map(Vec::len), Some(1));
-    eventually(LONG, "the host's own VM", || {
-        let shown = node.try_cli(["vm", "show", OWN]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "stopped" { Ok(()) } else { Err(shown.to_string()) }
-    });
+    node.wait_for(LONG, "the host's own VM", ["vm", "show", OWN], |shown| shown["vm_state"] == "stopped");
     // And from here on it is of this version.
     at_level(node, LEVEL);
     node.restart_agent();

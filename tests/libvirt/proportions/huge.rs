@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use landfall_kit::process::{eventually, pair};
+use landfall_kit::process::{eventually, pair_and_enable};
 use landfall_replica::folder::Manifest;
 use landfall_replica::image::zeroes::ZeroFile;
 
@@ -40,8 +40,7 @@ fn protect_and_fail_over(bytes: u64) -> Option<CycleCost> {
     let p = one_host(&site, home, P_CAP, [GIB, GIB]);
     let metered = [Metered { host: home, node: p.first() }, Metered { host: away, node: r.first() }];
     metered.iter().for_each(|host| _ = fs::copy(zeroes(bytes), host.folders()[0].join("zeroes")).unwrap());
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
 
     let machine = Machine::at(&site, home, VM);
     let file = machine.image("vda", &bytes.to_string());
@@ -98,8 +97,7 @@ fn a_disk_past_the_limit_is_refused_and_the_wait_for_a_huge_one_is_shown() {
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let r = one_host(&site, away, R_CAP, [GIB, 64 * GIB]);
     let p = one_host(&site, home, P_CAP, [GIB, GIB]);
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let machine = Machine::at(&site, home, VM);
     machine.define(&[Disk::of("vda", &machine.image("vda", "64M")), Disk::of("vdb", &machine.image("vdb", "65T"))], "");
     machine.start();

@@ -74,11 +74,9 @@ impl Story<'_> {
         }
     }
 
+    #[track_caller]
     fn until_shown(&self, vm: &str, what: &str, is_so: impl Fn(&serde_json::Value) -> bool) {
-        eventually(LONG, what, || {
-            let shown = self.home.node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())?;
-            if is_so(&shown) { Ok(()) } else { Err(shown.to_string()) }
-        });
+        self.home.node.wait_for(LONG, what, ["vm", "show", vm], is_so);
     }
 
     /// Both guests write while nothing is sent.

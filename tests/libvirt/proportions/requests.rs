@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::process::{Cluster, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
 use landfall_replica::folder::{Manifest, PointEntry};
 
@@ -53,8 +53,7 @@ fn a_cycle_takes_few_write_requests_and_syncs_at_the_replica_host() {
         cluster.start_agents();
         cluster.form();
     }
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let machine = Machine::at(&site, home, VM);
     let file = machine.folder.join("vda.qcow2");
     image(&["create", "-f", "qcow2", path(&file), "1G"]);

@@ -1,6 +1,6 @@
 //! Long outages, whose steps chance would hardly put in a row. Beside the ledger's rules, each must end as the manual says.
 
-use landfall_kit::process::{eventually, pair};
+use landfall_kit::process::{eventually, pair, pair_and_enable};
 use serde_json::json;
 
 use super::History;
@@ -166,8 +166,7 @@ impl History<'_> {
     fn spare(&mut self) {
         self.disaster(HOME);
         let spare = cluster(&self.world.site, "Spare", "s-broker-cap.contoso.test", "s");
-        pair(&self.world.clusters[AWAY], &spare);
-        spare.first().cli(["settings", "set", "replication_enabled=true"]);
+        pair_and_enable(&self.world.clusters[AWAY], &spare);
         self.carry_out(AWAY, "site protect --to Spare --yes");
         self.living().for_each(|(number, _)| self.has_point(number, AWAY, spare.first()));
         self.power_returns(HOME);

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_kit::ledger::{Content, Disks};
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, eventually, pair_both_ways};
 use serde_json::Value;
 
 use super::files;
@@ -13,7 +13,7 @@ use super::keeping::File;
 use super::storage::Kind;
 use crate::machine::{path, uuid};
 use crate::site::{Host, Site, Users, outcome};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, allow_return, node};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
 
 /// Each host has its own.
 pub const IMAGES: &str = "/var/lib/libvirt/images";
@@ -104,9 +104,7 @@ impl World {
             }
         });
         let [home, away] = &world.clusters;
-        pair(home, away);
-        away.first().cli(["settings", "set", "replication_enabled=true"]);
-        allow_return(home);
+        pair_both_ways(home, away);
         world
     }
 

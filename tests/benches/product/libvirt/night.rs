@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use landfall_kit::process::{Cluster, as_soon_as, pair};
+use landfall_kit::process::{Cluster, as_soon_as, pair_and_enable};
 use landfall_kit::table::{Aim, Row, Unit};
 use serde_json::Value;
 
@@ -23,8 +23,7 @@ pub fn rows() -> Vec<Row> {
             let cluster = hosts.iter().fold(Cluster::of(LANDFALL, name, cap), |all, host| all.spec(node(&site, host)));
             cluster.each(|spec| drop(spec.config.remove("testing"))).start()
         });
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    pair_and_enable(&p, &r);
     let vms: Vec<_> = (0..VMS).map(|number| Machine::at(&site, &site.hosts()[0], &format!("vm{number}"))).collect();
     for vm in &vms {
         vm.define(&[Disk::of("vda", &vm.image("vda", "128M"))], "");

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Node, as_soon_as, pair};
+use landfall_kit::process::{Cluster, Node, as_soon_as, pair_and_enable};
 
 use super::disks::flush;
 use super::processor::{Cost, Meter};
@@ -51,8 +51,7 @@ impl Sites {
             cluster.form();
             cluster
         });
-        pair(&p, &r);
-        r.first().cli(["settings", "set", "replication_enabled=true"]);
+        pair_and_enable(&p, &r);
         Some(Self { p, r, site, system })
     }
 

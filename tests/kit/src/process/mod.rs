@@ -21,6 +21,7 @@ mod pairing;
 mod port;
 mod reinstall;
 mod relay;
+mod waiting;
 mod wish;
 
 pub use cluster::{Cluster, ClusterBuilder};
@@ -32,7 +33,7 @@ pub use folder::VmFolder;
 pub use limp::Limp;
 pub use line::Line;
 pub use node::{Node, NodeSpec};
-pub use pairing::pair;
+pub use pairing::{pair, pair_and_enable, pair_both_ways};
 pub use port::PortPair;
 pub use reinstall::{pair_again, reinstall, wait_for_vm_services};
 pub use relay::{Port, Relay};

@@ -1,6 +1,7 @@
 //! Two clusters that know each other.
 
 use super::cluster::Cluster;
+use super::node::Node;
 
 /// Pairs the cluster of primaries `p` with the cluster of replicas `r`, as the quick start does by hand: an invitation at
 /// `r`, accepted at `p`, and at `r` an authorization of `p`'s broker for the storage location `default`.
@@ -8,9 +9,33 @@ use super::cluster::Cluster;
 /// # Panics
 ///
 /// Where one of the calls fails.
+#[track_caller]
 pub fn pair(p: &Cluster, r: &Cluster) {
     let invited = r.first().cli(["peer", "invite"]);
     let code = invited["code"].as_str().unwrap_or_else(|| panic!("no code in {invited}"));
     p.first().cli(["peer", "accept", code]);
     r.first().cli(["authorization", "add", p.cap(), "--storage", "default"]);
+}
+
+/// As [`pair`], and then enables replication at `r`.
+#[track_caller]
+pub fn pair_and_enable(p: &Cluster, r: &Cluster) {
+    pair(p, r);
+    r.first().cli(["settings", "set", "replication_enabled=true"]);
+}
+
+/// As [`pair_and_enable`], and `p` also accepts replicas from `r`, which reverse replication and failback need.
+#[track_caller]
+pub fn pair_both_ways(p: &Cluster, r: &Cluster) {
+    pair_and_enable(p, r);
+    p.first().accept_replicas_from(r.cap());
+}
+
+impl Node {
+    /// Enables replication at this node's site, and authorizes the paired site `cap` for the storage location `default`.
+    #[track_caller]
+    pub fn accept_replicas_from(&self, cap: &str) {
+        self.cli(["settings", "set", "replication_enabled=true"]);
+        self.cli(["authorization", "add", cap, "--storage", "default"]);
+    }
 }
