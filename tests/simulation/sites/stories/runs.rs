@@ -7,6 +7,8 @@ use crate::hypervisor::equipment::Needs;
 use crate::sites::world::MINUTE;
 use crate::sites::{History, live};
 
+const WEB: usize = 1;
+
 impl History {
     /// Types a planned command at `site`, while the database passes every trial and starts on no other host.
     async fn is_given_back(&mut self, site: usize, line: &str) -> String {
@@ -22,6 +24,15 @@ impl History {
         assert_ne!(self.hypervisors().hosts[host].domains[&db].run, run, "it was never stopped");
         self.hypervisors().hosts.iter_mut().for_each(|host| host.equipment.fails.clear());
         said
+    }
+
+    /// Gives the other site's only host enough memory for either VM, but not for both.
+    async fn limit_memory_to_one_vm(&mut self) {
+        for vm in [self.id(DB), self.id(WEB)] {
+            self.hypervisors().needs.insert(vm, Needs { memory: 8, network: false, firmware: false });
+        }
+        self.hypervisors().hosts[1].equipment.memory = Some(16);
+        self.pass(MINUTE).await;
     }
 
     fn second_copy_of_db(&self) -> String {
@@ -142,6 +153,66 @@ fn a_move_that_was_planned_while_the_other_site_was_silent_still_counts_its_memo
 
             history.hypervisors().may_overcommit = true;
             history.expect(0, "failover planned db --yes --overcommit --wait", 0).await;
+            assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.limit_memory_to_one_vm().await;
+            history.hypervisors().hosts[0].holds_shutdowns = true;
+            history.expect(0, "failover planned db --yes", 0).await;
+            let output = history.expect(0, "failover planned web --yes", 3).await;
+            assert!(output.contains("needs 8192 MiB") && output.contains("--overcommit"), "{output}");
+
+            history.expect(0, "failover planned web --yes --overcommit", 0).await;
+            history.hypervisors().hosts[0].holds_shutdowns = false;
+            history.pass(2 * MINUTE).await;
+            assert_eq!((history.runs_at(DB, 1), history.runs_at(WEB, 1)), (1, 1));
+        })
+        .await
+    });
+}
+
+#[test]
+fn later_of_two_unchecked_planned_failovers_is_cancelled_if_only_one_vm_fits() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.limit_memory_to_one_vm().await;
+            let web = history.id(WEB);
+            let run = history.hypervisors().hosts[0].domains[&web].run;
+            history.world.power_off(&[1]).await;
+            history.expect(0, "failover planned db --yes", 0).await;
+            history.expect(0, "failover planned web --yes", 0).await;
+            history.repair_host(1).await;
+            history.pass(3 * MINUTE).await;
+            assert_eq!((history.runs_at(DB, 1), history.runs_at(WEB, 0)), (1, 1));
+            assert_eq!(history.hypervisors().hosts[0].domains[&web].run, run, "web was stopped");
+        })
+        .await
+    });
+}
+
+#[test]
+fn test_and_unplanned_failover_warn_of_missing_memory_without_being_refused() {
+    tell(1, |seed| async move {
+        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            history.hypervisors().needs.insert(db, Needs { memory: 12, network: false, firmware: false });
+            history.hypervisors().hosts[1].equipment.memory = Some(8);
+            history.pass(MINUTE).await;
+            let plan = history.expect(1, "failover test db --dry-run", 0).await;
+            assert!(plan.contains("needs 12288 MiB"), "{plan}");
+
+            history.lose(0).await;
+            history.pass(A_WHILE).await;
+            let plan = history.expect(1, "failover unplanned db --dry-run", 0).await;
+            assert!(plan.contains("needs 12288 MiB"), "{plan}");
+            history.expect(1, "failover unplanned db --yes --wait", 0).await;
             assert_eq!(history.host_of_db(), 1);
         })
         .await
