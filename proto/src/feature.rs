@@ -136,3 +136,5 @@ pub const STORAGE_IMPORTS: Level = Level(9);
 pub const UNUSUAL_CHANGE: Level = Level(9);
 /// Both sites recognize the temporary VM of a self-test, and keep it apart from the real ones.
 pub const SELFTESTS: Level = Level(9);
+/// The memory check of a planned failover counts the VMs of earlier ones that have not started yet.
+pub const SUMMED_DEPARTURES: Level = Level(9);

@@ -193,7 +193,10 @@ pub async fn handle_peer(
         SiteRequest::Readiness(_) => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
         SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimate::available_space(node, from)?))),
         SiteRequest::Admit { vm, overcommit, .. } => {
-            return admission::peer::handle_request(&context.failover, from, vm, overcommit).await.map(Some);
+            return admission::peer::handle_request(&context.failover, from, vm, &[], overcommit).await.map(Some);
+        }
+        SiteRequest::AdmitAfter(_, vm, earlier) => {
+            return admission::peer::handle_request(&context.failover, from, vm, &earlier, false).await.map(Some);
         }
         SiteRequest::Takeover(_, vm, is_known) => {
             return takeover::handle_query(node, from, vm, is_known).await.map(Some);

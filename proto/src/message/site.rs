@@ -86,6 +86,8 @@ pub enum SiteRequest {
     FailedOver(Form<9>, VmId, PromotionId, u64),
     /// Asks what the receiver's version of a VM has done since an unplanned failover.
     Activity(Form<9>, VmId),
+    /// Like `Admit` without `overcommit`, but the listed VMs are already on their way and get their memory first.
+    AdmitAfter(Form<9>, VmId, Vec<VmId>),
 }
 
 /// The plan of a run, with the warnings and blockers to show to the operator beforehand.

@@ -297,6 +297,7 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::Readiness(Form),
         SiteRequest::FailedOver(Form, vm(), promotion_id(), 60_000),
         SiteRequest::Activity(Form, vm()),
+        SiteRequest::AdmitAfter(Form, vm(), vec![vm()]),
     ]
 }
 

@@ -3,9 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use landfall_proto::id::VmId;
 use landfall_proto::message::admission::{Admission, Demand, Supply, Verdict};
 use landfall_proto::message::reading::Note;
+use landfall_proto::model::{Departure, DepartureState, Primary};
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
 use landfall_vm::admission::refusal;
 
 use crate::codes;
@@ -86,6 +89,23 @@ impl GroupAdmission {
         }
         admission
     }
+}
+
+/// Returns the VMs whose planned failover to the same site began before that of `primary`, and that may not be running
+/// there yet. Later ones do not count, or two VMs would each be refused because of the other.
+pub fn earlier_departures(state: &State, primary: &Primary) -> Vec<VmId> {
+    let own_departure = state.departures.get(&primary.vm.id);
+    let is_ahead = |vm: &VmId, departure: &Departure| {
+        let is_under_way = match departure.state {
+            DepartureState::Preparing | DepartureState::Released(_) => true,
+            DepartureState::Departed(_) => state.site.debts.contains(vm),
+            DepartureState::Recalling(_) => false,
+        };
+        is_under_way
+            && own_departure.is_none_or(|own| departure.order < own.order)
+            && state.primaries.get(vm).is_some_and(|other| other.to == primary.to)
+    };
+    state.departures.iter().filter(|(vm, departure)| is_ahead(vm, departure)).map(|(vm, _)| *vm).collect()
 }
 
 /// Returns the error that delays stopping a VM until the host or site `checker` has completed its preflight check.

@@ -10,9 +10,10 @@ use landfall_store::State;
 
 use super::compat::cached_checks::request_legacy_check;
 use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT, Start};
-use crate::decide::failover::admission::preflight_pending_error;
+use crate::decide::failover::admission::{earlier_departures, preflight_pending_error};
 use crate::failover::Failover;
 use crate::failover::own_disks::encryption::check_plaintext_vm;
+use crate::node::answers::count_fitting;
 use crate::node::{Node, peers, rpc};
 
 /// Returns a warning if the site `peer` is too old to run preflight checks on request.
@@ -32,7 +33,7 @@ pub async fn request_admission(node: &Node, state: &State, primary: &Primary, ov
         None => Err("that site is not paired with this site".to_owned()),
         Some(peer) => match old_version_warning(state, &primary.to) {
             Some(warning) => request_legacy_check(node, peer, primary, warning).await,
-            None => request_fresh_check(node, peer, primary.vm.id, overcommit).await,
+            None => request_fresh_check(node, peer, admission_request(state, primary, overcommit)).await,
         },
     };
     result.unwrap_or_else(|why| {
@@ -44,10 +45,20 @@ pub async fn request_admission(node: &Node, state: &State, primary: &Primary, ov
 
 pub(super) const NO_RESPONSE_REASON: &str = "it does not answer";
 
-async fn request_fresh_check(node: &Node, peer: &Peer, vm: VmId, overcommit: bool) -> Result<Admission, String> {
+/// Names the VMs that are already on their way, because the other site learns of them only when they are handed over.
+fn admission_request(state: &State, primary: &Primary, overcommit: bool) -> SiteRequest {
+    let mut earlier = earlier_departures(state, primary);
+    if overcommit || earlier.is_empty() || state.level_with(&primary.to) < feature::SUMMED_DEPARTURES {
+        return SiteRequest::Admit { form: Form, vm: primary.vm.id, overcommit };
+    }
+    earlier.truncate(count_fitting(&earlier));
+    SiteRequest::AdmitAfter(Form, primary.vm.id, earlier)
+}
+
+async fn request_fresh_check(node: &Node, peer: &Peer, request: SiteRequest) -> Result<Admission, String> {
     // Send a cheap request first, to detect an unreachable site without waiting for the preflight timeout.
     _ = peers::ask_peer(node, peer, &rpc::clock()).await.map_err(|_| NO_RESPONSE_REASON)?;
-    let request = rpc::site(SiteRequest::Admit { form: Form, vm, overcommit });
+    let request = rpc::site(request);
     let reply = peers::ask_peer_within(node, peer, &request, PREFLIGHT_TIMEOUT + CACHED_RESULT_TIMEOUT)
         .await
         .map_err(|_| NO_RESPONSE_REASON)?;
@@ -65,16 +76,22 @@ pub(super) fn authorized_replica<'a>(state: &'a State, from: &Fqdn, vm: VmId) ->
     replica.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
 }
 
-/// Handles a preflight request from the site `from`, which was authenticated by its certificate.
+/// Handles a preflight request from the site `from`, which was authenticated by its certificate. The VMs in
+/// `earlier` get their memory first, like those that come earlier in a site move.
 pub async fn handle_request(
     failover: &Failover,
     from: &Fqdn,
     vm: VmId,
+    earlier: &[VmId],
     overcommit: bool,
 ) -> Result<SiteAnswer, Refusal> {
     let state = failover.node.state();
     let holder = authorized_replica(&state, from, vm)?.holder;
-    let mut admission = failover.admissions.admit_one(Start::on(holder, vm), overcommit).await;
+    let ahead = state.replicas.values().filter(|replica| replica.primary == *from && earlier.contains(&replica.vm.id));
+    let mut starts: Vec<Start> = ahead.map(|replica| Start::on(replica.holder, replica.vm.id)).collect();
+    starts.retain(|start| start.host == holder && start.vm != vm);
+    starts.push(Start::on(holder, vm));
+    let mut admission = failover.admissions.admit(&starts, overcommit).await.remove(starts.len() - 1);
     if state.site.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
         admission
             .obstacles

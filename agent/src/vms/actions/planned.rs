@@ -121,7 +121,8 @@ pub(super) async fn check_target_host(
 ) -> Vec<Refusal> {
     let state = context.node.state();
     let vm = state.vm(plan.uuid);
-    if let Some(replica) = vm.replica.filter(|_| request.action == FailoverAction::Unplanned && request.dry_run) {
+    let only_warns = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
+    if let Some(replica) = vm.replica.filter(|_| only_warns && request.dry_run) {
         let warnings = context.failover.admissions.cached_warnings(&[Start::on(replica.holder, vm.id)], false).await;
         plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
