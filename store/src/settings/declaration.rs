@@ -1,4 +1,4 @@
-//! Declares every setting: its key, type, range, default, description and Hyper-V equivalent.
+//! Declares every setting: its level, key, type, range, default, description and Hyper-V equivalent.
 
 use std::time::Duration;
 
@@ -67,14 +67,9 @@ pub struct Declaration {
 impl Declaration {
     /// Returns the format level that introduced this setting.
     pub fn since(&self) -> Level {
-        match self.key {
-            TIME_ZONE => Level(2),
-            "application_points" | "notify_mail" | "notify_after" => Level(3),
-            "drill" | "keep_days" | "recovery_target" => Level(4),
-            "failover_reserve" | "rewind" => Level(5),
-            "heartbeat" | "unusual_change" => Level(9),
-            _ => Level::FIRST,
-        }
+        let declared = DECLARATIONS.iter().zip(LEVELS).find(|(declaration, _)| declaration.key == self.key);
+        // Only a declaration that another program has built is missing from the table.
+        declared.map_or(Level::FIRST, |(_, level)| *level)
     }
 
     /// Returns the error for the invalid value `text`.
@@ -86,16 +81,25 @@ impl Declaration {
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// All settings, in display order.
-pub const DECLARATIONS: &[Declaration] = &[
-    Declaration {
+/// Declares each setting with the level that introduced it. A new setting takes the level of the next release: an older
+/// host rejects an unknown key, so its state would diverge. `Declaration` is released API and cannot get a field.
+macro_rules! declare_settings {
+    ($(level $level:literal: $declaration:expr,)*) => {
+        /// All settings, in display order.
+        pub const DECLARATIONS: &[Declaration] = &[$($declaration),*];
+        const LEVELS: &[Level] = &[$(Level($level)),*];
+    };
+}
+
+declare_settings! {
+    level 1: Declaration {
         key: "replication_enabled",
         kind: Kind::Flag,
         default: Some("false"),
         hyper_v: "ReplicationEnabled",
         prose: "Whether this site accepts replicas from other sites.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "authentication",
         kind: Kind::Choice {
             allowed: &["certificate"],
@@ -112,7 +116,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "How primaries authenticate. The only method is a host certificate signed by the CA of a paired \
                 site.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "allowed_from_any_server",
         kind: Kind::Flag,
         default: Some("false"),
@@ -121,7 +125,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              stored in default_storage_location, which must be set. An authorization entry then only sets a \
              primary site's trust and limits.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "default_storage_location",
         kind: Kind::Storage,
         default: None,
@@ -129,7 +133,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "Where replicas are stored when allowed_from_any_server is on. Use the name of a storage location \
              from the hosts' configuration files.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "monitoring_interval",
         kind: Kind::Span { least: HOUR, most: Duration::from_secs(7 * 24 * 3600) },
         default: Some("12h"),
@@ -137,7 +141,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "The period over which replication statistics are collected. They are reset at the start of each \
              interval.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "monitoring_start_time",
         kind: Kind::TimeOfDay,
         default: Some("09:00"),
@@ -145,7 +149,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "The time of day, in UTC, at which a monitoring interval begins. The other intervals are counted from \
                 it.",
     },
-    Declaration {
+    level 2: Declaration {
         key: TIME_ZONE,
         kind: Kind::Zone,
         default: Some("UTC"),
@@ -154,7 +158,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              time. `landfall cluster init` sets it to the time zone of the first host. It requires level 2 or \
              higher, as shown by `landfall cluster status`.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "auto_resync",
         kind: Kind::Daily,
         default: Some("18:30-06:00"),
@@ -164,7 +168,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              waiting_to_resynchronize. Run `landfall vm resync` to start immediately. Routine resyncs (after a \
              migration, for a new replica host, or after a disk has grown) do not wait for the window.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "compression",
         kind: Kind::Choice { allowed: &["auto", "off"], refused: &[] },
         default: Some("auto"),
@@ -173,7 +177,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              chunk of up to 512 KiB is compressed if a sample of it shrinks by at least an eighth. This helps on \
              links slower than about 4 Gbit/s.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "maximum_active_transfers",
         kind: Kind::Count { least: 1, most: 1024 },
         default: Some("3"),
@@ -182,7 +186,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              have data to send, they take turns of two seconds each, so that a large or throttled transfer does \
              not delay the other VMs.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "maximum_initial_copies",
         kind: Kind::Count { least: 1, most: 1024 },
         default: Some("2"),
@@ -192,7 +196,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              keeps the link busy while the first freezes its VM or verifies its recovery point. Higher values \
              usually slow all of them down.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "bandwidth_limit",
         kind: Kind::Bandwidth,
         default: Some("unlimited"),
@@ -204,21 +208,21 @@ pub const DECLARATIONS: &[Declaration] = &[
              Changes take effect within a second. Control traffic is never limited. To also limit a single VM, \
              use `landfall vm set VM --limit`.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "apply_disk_limit",
         kind: Kind::Count { least: 0, most: 260 },
         default: Some("4"),
         hyper_v: "ApplyVHDLimit (registry)",
         prose: "How many disks of one VM a replica host writes at the same time; 0 means 4.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "apply_vm_limit",
         kind: Kind::Count { least: 0, most: 1024 },
         default: Some("0"),
         hyper_v: "ApplyVMLimit (registry)",
         prose: "How many replicas from one primary site a replica host writes at the same time; 0 means no limit.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "copies",
         kind: Kind::Count { least: 1, most: 2 },
         default: Some("2"),
@@ -228,7 +232,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              data only once. If no second host can store a replica, only one copy is kept; the VM's health \
              reports this if the site has another host.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "point_interval",
         kind: Kind::Span { least: Duration::from_secs(60), most: DAY },
         default: Some("1h"),
@@ -237,7 +241,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              point is always the last acknowledged change set. Changes between two older points are merged into \
              the later one. Set it at the replica site.",
     },
-    Declaration {
+    level 3: Declaration {
         key: "application_points",
         kind: Kind::Count { least: 0, most: 12 },
         default: Some("0"),
@@ -247,7 +251,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              retained as older recovery points, so the VM needs `--recovery-points` above 0. Set it at the \
              primary site. Both sites need level 3.",
     },
-    Declaration {
+    level 4: Declaration {
         key: "keep_days",
         kind: Kind::Count { least: 0, most: 90 },
         default: Some("0"),
@@ -255,7 +259,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "The retention, in days, of recovery points that the primary site cannot delete. One point a day is \
              kept for a week, then one a week. 0 deletes all of these points. Set it at the replica site.",
     },
-    Declaration {
+    level 5: Declaration {
         key: "rewind",
         kind: Kind::Span { least: Duration::from_secs(60), most: Duration::from_secs(14 * 24 * 3600) },
         default: None,
@@ -264,7 +268,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              state after any of them. The journal needs as much disk space as the VMs send in this time. It is \
              off if no value is set. Set it at the replica site.",
     },
-    Declaration {
+    level 9: Declaration {
         key: "unusual_change",
         kind: Kind::Choice { allowed: &["2", "3", "4", "5", "10", "20", "off"], refused: &[] },
         default: Some("3"),
@@ -273,7 +277,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              days to raise the warning unusual_change, which holds an earlier recovery point for 7 days. Changes of \
              up to 1 GiB never raise it. Set it at the replica site.",
     },
-    Declaration {
+    level 5: Declaration {
         key: "failover_reserve",
         kind: Kind::Count { least: 0, most: 100_000 },
         default: None,
@@ -282,7 +286,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              start and write after a failover. If no value is set, 5 % of the file system is reserved, up to 20 \
              GiB. Set it at the replica site.",
     },
-    Declaration {
+    level 4: Declaration {
         key: "drill",
         kind: Kind::Schedule,
         default: None,
@@ -290,7 +294,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "The schedule for drills, which start all replicas on a test network to check that they boot. A \
              drill needs as much memory as a failover. Set it at the replica site.",
     },
-    Declaration {
+    level 4: Declaration {
         key: "recovery_target",
         kind: Kind::Span { least: Duration::from_secs(60), most: Duration::from_secs(7 * DAY.as_secs()) },
         default: None,
@@ -298,7 +302,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "The recovery time objective (RTO): how long it may take until all VMs of another site are ready \
              here. Reports compare the measured time with this target.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "scrub_interval",
         kind: Kind::Span { least: HOUR, most: Duration::from_secs(90 * DAY.as_secs()) },
         default: Some("7d"),
@@ -308,7 +312,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              that fails verification is marked as damaged. If it is damaged on every host, failing over to it \
              requires `--force`.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "scrub_rate",
         kind: Kind::Count { least: 0, most: 10_000 },
         default: Some("10"),
@@ -316,7 +320,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "The read rate for the background verification of recovery points, in MiB/s; 0 turns it off. Empty \
              disk regions do not count. Verification pauses while a failover or a copy is reading the replica.",
     },
-    Declaration {
+    level 3: Declaration {
         key: "notify_mail",
         kind: Kind::Recipients,
         default: None,
@@ -325,7 +329,7 @@ pub const DECLARATIONS: &[Declaration] = &[
              that each can report that the other is unreachable. The hosts need a sendmail program. Run \
              `landfall notify --test` to test delivery.",
     },
-    Declaration {
+    level 3: Declaration {
         key: "notify_after",
         kind: Kind::Span { least: Duration::from_secs(1), most: HOUR },
         default: Some("5m"),
@@ -333,7 +337,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "How long a problem must last before it is reported, and how long it must be absent before it counts \
              as resolved.",
     },
-    Declaration {
+    level 9: Declaration {
         key: "heartbeat",
         kind: Kind::Span { least: Duration::from_secs(60), most: DAY },
         default: None,
@@ -342,14 +346,14 @@ pub const DECLARATIONS: &[Declaration] = &[
              man's switch notices when the site stops. The hook sees LANDFALL_KIND=heartbeat. It is off if no \
              value is set.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "placement",
         kind: Kind::Choice { allowed: &["random"], refused: &[] },
         default: Some("random"),
         hyper_v: "",
         prose: "How the host for a new replica is chosen from the eligible hosts.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "node_down_after",
         kind: Kind::Span { least: Duration::from_secs(2), most: HOUR },
         default: Some("5s"),
@@ -357,7 +361,7 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "How long a host must be unreachable before its replicas are reassigned. Both the leader and the \
              hosts that it asks to check must fail to reach the host.",
     },
-    Declaration {
+    level 1: Declaration {
         key: "rehome_without_copy_after",
         kind: Kind::Span { least: Duration::from_secs(1), most: Duration::from_secs(7 * DAY.as_secs()) },
         default: Some("15m"),
@@ -365,4 +369,4 @@ pub const DECLARATIONS: &[Declaration] = &[
         prose: "How long to wait when no host with an up-to-date copy of a replica is reachable. After this time, \
              the replica is rebuilt on another host from the primary site.",
     },
-];
+}
