@@ -34,7 +34,9 @@
 //! expires or an operator discards it, or when the VM has left and a recovery point has exactly the same content.
 
 pub mod admission;
-pub mod departure;
+mod branches;
+mod cleanup;
+mod departure;
 mod dispatch;
 pub mod failed_over;
 mod hosts;
@@ -46,9 +48,9 @@ mod vm_tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use failed_over::intended_stop::set_stays_off;
-pub use failed_over::runs::test_vm_id;
-pub(crate) use own_disks::pending_starts::clear_pending_start as end_pending_start;
+pub(crate) use hosts::intended_stop::set_stays_off;
+pub(crate) use hosts::pending_starts::clear_pending_start as end_pending_start;
+pub use hosts::runs::test_vm_id;
 pub(crate) use reversal::current_host::request_reverse_replica;
 pub(crate) use reversal::former_host::last_written;
 

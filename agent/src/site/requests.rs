@@ -20,7 +20,7 @@ use super::report::charts;
 use super::run::{drill_connections, hook_scripts, screenshots, vm_probes};
 use crate::codes;
 use crate::failover::admission;
-use crate::failover::split_brain::takeover;
+use crate::failover::failed_over::takeover;
 use crate::node::blocking::blocking;
 use crate::node::peers;
 use crate::vms::actions::rewind_points;

@@ -6,7 +6,9 @@
 
 pub(crate) mod compat;
 pub(super) mod host;
+mod obstacles;
 pub mod peer;
+pub mod remote_state;
 
 use std::sync::Arc;
 use std::time::Duration;

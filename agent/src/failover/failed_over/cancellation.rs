@@ -12,9 +12,9 @@ use landfall_replica::folder::closing::End;
 
 use super::image_cleanup::branch_expiry;
 use super::last_images::forget_resumed_images;
-use super::runs::DesiredRun;
 use crate::decide::failover::last_images::resumed_images;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::vm_locations;
 
 impl FailedOverVms {

@@ -14,14 +14,15 @@ use landfall_store::state::PlannedRestart;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 use tokio::time::timeout;
 
-use super::runs::{DesiredRun, service_timeout_error};
+use super::runs::service_timeout_error;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::pending_start;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::{failback_command, stay_command};
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::own_disks::pending_starts;
+use crate::failover::hosts::pending_starts;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::vm_locations;
 use crate::replica_host::receive::live::LiveRounds;
 use crate::send::schedule::demand::RequestedPoint;

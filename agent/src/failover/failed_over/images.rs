@@ -15,9 +15,9 @@ use landfall_vm::service::VmState;
 use tokio::time::{sleep, timeout};
 
 use super::image_cleanup::host_facts;
-use super::runs::DesiredRun;
 use crate::codes;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 

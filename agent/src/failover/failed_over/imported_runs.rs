@@ -12,8 +12,8 @@ use landfall_store::internal::awaits_start;
 use landfall_vm::launching::MACHINE_DISK;
 use landfall_vm::service::StartupImage;
 
-use super::runs::DesiredRun;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::blocking::blocking;
 
 /// The file among a run's images into which the VM's newest definition and TPM state are extracted.

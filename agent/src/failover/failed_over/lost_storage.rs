@@ -13,11 +13,11 @@ use landfall_replica::folder::run::images_of;
 use landfall_replica::image::links;
 use tokio::time::timeout;
 
-use super::runs::DesiredRun;
 use crate::codes;
 use crate::decide::vms::next_step::lost_images_remedy;
 use crate::decide::vms::verb::{no_failover_error, stay_command};
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::blocking::blocking;
 
 /// How long to wait for the VM's current task to finish.

@@ -15,6 +15,7 @@
 //! `intended_stop` (`LocalVms`) records that a VM is off on purpose, and `obstacles` (`Admissions`) monitors what would
 //! keep a VM from running.
 
+mod abandoned_runs;
 pub(super) mod blockcommit_guard;
 pub(super) mod cancellation;
 pub(super) mod copy_pruning;
@@ -24,16 +25,14 @@ mod host_change;
 pub(super) mod image_cleanup;
 pub(super) mod images;
 mod imported_runs;
-pub(super) mod intended_stop;
 pub(super) mod last_images;
 mod lost_storage;
+mod move_in;
 pub(super) mod move_rollback;
-pub(super) mod network;
-pub(super) mod obstacles;
 pub(super) mod runs;
-pub(super) mod seed_image;
 mod starting;
-pub(super) mod terms;
+mod strays;
+pub(crate) mod takeover;
 pub(super) mod test_cleanup;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,8 +45,8 @@ use parking_lot::Mutex;
 use crate::failover::failed_over::blockcommit_guard::PointGuards;
 use crate::failover::failed_over::drill_network::TestNetworks;
 use crate::failover::failed_over::move_rollback::StartAttemptsByRun;
+use crate::failover::failed_over::strays::ArchiveTimes;
 use crate::failover::hosts::LocalVms;
-use crate::failover::hosts::strays::ArchiveTimes;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::vm_tasks::VmTasks;

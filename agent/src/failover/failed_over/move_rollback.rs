@@ -6,20 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::id::NodeName;
 use landfall_proto::model::{PromotionId, StayChange};
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::runs::DesiredRun;
 use crate::codes;
 use crate::decide::vms::verb::change_command;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::{DesiredRun, MIN_START_ATTEMPTS, rollback_error};
 use crate::node::blocking::blocking;
 
-/// Minimum number of failed starts before the VM is rolled back.
-pub(in crate::failover) const MIN_START_ATTEMPTS: u32 = 3;
 /// Error codes of temporary conditions, which do not count as failed starts.
 const TRANSIENT_CODES: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];
 
@@ -35,13 +32,6 @@ pub(in crate::failover) struct StartAttempts {
     /// The reason for the rollback, once it is proposed. The VM must not start after that, because the rollback may be
     /// committed even if the proposal gets no answer.
     rollback_reason: Option<Refusal>,
-}
-
-/// Returns the error for a VM that is rolled back because it failed to start on `host`.
-pub(in crate::failover) fn rollback_error(host: &NodeName, why: Refusal) -> Refusal {
-    let message =
-        format!("the VM failed to start on {host}, so it is being rolled back to where it ran before: {}", why.message);
-    Refusal { remedy: why.remedy, ..Refusal::new(Class::Failed, codes::GIVEN_BACK, message) }
 }
 
 impl FailedOverVms {

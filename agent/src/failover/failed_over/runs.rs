@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
-use landfall_proto::model::{FailoverKind, FailoverStep, PointName, PromotionId, Replica, TestRun, VmSpec};
+use landfall_proto::model::{FailoverKind, FailoverStep, PromotionId, TestRun, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::{self, OwnDisks};
@@ -23,65 +23,20 @@ use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService
 use tokio::time::timeout;
 
 use super::copy_pruning::prune_earlier_points;
-use super::network;
 use crate::codes;
 use crate::decide::failover::launch_command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
 use crate::failover::SERVICE_DEADLINE;
-use crate::failover::failed_over::FailedOverVms;
-use crate::failover::split_brain::takeover;
+use crate::failover::failed_over::{FailedOverVms, takeover};
+use crate::failover::hosts::network;
+use crate::failover::hosts::runs::{DesiredRun, test_vm_id};
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 use crate::replica_host::replicas::SharedStore;
 
 /// Suffix for the name of a test VM, as in Hyper-V.
 const TEST_NAME_SUFFIX: &str = " - Test";
-
-/// A failover or test instance of a VM that the committed state requires on this host.
-#[derive(Clone)]
-pub(in crate::failover) struct DesiredRun {
-    pub(in crate::failover) replica: Replica,
-    /// The ID of this run.
-    pub(in crate::failover) id: PromotionId,
-    /// The ID of the failover or test. Differs from `id` after a restart on another host.
-    pub(in crate::failover) failover: PromotionId,
-    pub(in crate::failover) point: PointName,
-    pub(in crate::failover) test: bool,
-    /// Whether earlier recovery points can be pruned: the failover is complete and `point` is not being verified.
-    completed: bool,
-    /// Whether `point` is verified in the background while the VM runs.
-    needs_verification: bool,
-}
-
-impl DesiredRun {
-    /// Returns the ID under which the VM is registered with the VM service.
-    pub(super) fn vm(&self) -> VmId {
-        if self.test { test_vm_id(self.id) } else { self.replica.vm.id }
-    }
-
-    pub(super) fn is_raw(&self, target: &DiskTarget) -> bool {
-        let image = self.replica.vm.launch.images.iter().find(|image| image.target == *target);
-        image.is_some_and(|image| image.raw)
-    }
-
-    /// Returns true if the committed state still requires this run.
-    pub(in crate::failover) fn is_current(&self, state: &State) -> bool {
-        let vm = state.vm(self.replica.vm.id);
-        match self.test {
-            true => vm.test.is_some_and(|test| test.id == self.id),
-            false => {
-                let is_open = vm.promotion.is_some_and(|promotion| !promotion.state.is_over());
-                is_open && state.running(vm.id).is_some_and(|running| running.id == self.id)
-            }
-        }
-    }
-}
-
-/// Returns the UUID of the VM for the test failover `id`.
-pub fn test_vm_id(id: PromotionId) -> VmId {
-    VmId(uuid::Builder::from_random_bytes(id.0.to_be_bytes()).into_uuid())
-}
 
 pub(in crate::failover) fn service_timeout_error(action: &str) -> Refusal {
     Refusal::new(

@@ -4,8 +4,8 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_replica::folder::RunFolder;
 
-use super::runs::DesiredRun;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::DesiredRun;
 
 impl FailedOverVms {
     /// Starts the VM of `run` once in each boot of the host. A VM that is not `startable` has no start command.

@@ -19,8 +19,9 @@ use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 use tokio::time::timeout;
 
-use super::runs::{service_timeout_error, test_vm_id};
+use super::runs::service_timeout_error;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::runs::test_vm_id;
 use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};

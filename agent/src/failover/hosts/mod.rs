@@ -9,17 +9,19 @@
 //! | `abandoned_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
 //! | `selftest_cleanup` | `Failover` | deletes the domain and files of a self-test that has ended |
 
-pub(super) mod abandoned_runs;
+pub(super) mod intended_stop;
 pub(super) mod locks;
-mod selftest_cleanup;
+pub(super) mod network;
+pub(super) mod pending_starts;
+pub(super) mod runs;
+mod seed_image;
 mod shutdown;
-pub(super) mod stale_bars;
-pub(super) mod strays;
+mod terms;
 
 use std::sync::Arc;
 
 use crate::failover::hosts::locks::Locks;
-use crate::failover::own_disks::pending_starts::ShutdownRequests;
+use crate::failover::hosts::pending_starts::ShutdownRequests;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 

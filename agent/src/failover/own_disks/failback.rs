@@ -22,7 +22,7 @@ use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
 use landfall_store::internal::choices_of;
 use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::VmRole;
+use landfall_vm::service::{VmReport, VmRole};
 use tokio::sync::Semaphore;
 
 use super::encryption::fall_back_to_replica;
@@ -34,8 +34,8 @@ use crate::decide::failover::admission;
 use crate::decide::failover::own_disks::{DiskAction, Purpose, check_measured, unmeasured_note, unusable_image_error};
 use crate::decide::site::run::move_in::runs_from_replica_note;
 use crate::failover::admission::{Admissions, Start};
-use crate::failover::failed_over::runs::DesiredRun;
 use crate::failover::hosts::LocalVms;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::failover::own_disks::OwnImages;
 use crate::failover::vm_tasks::VmTasks;
 use crate::node::blocking::blocking;
@@ -333,5 +333,37 @@ impl Failbacks {
         let point =
             running.point.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
         self.check_movable(replica, running.id, point).await.map(drop)
+    }
+
+    /// Checks that a recovery point can capture all the VM's writes. Returns the failover's folder and the VM's report.
+    pub(in crate::failover) async fn check_movable(
+        &self,
+        replica: &Replica,
+        id: PromotionId,
+        point: PointName,
+    ) -> Result<(RunFolder, VmReport), Refusal> {
+        let report = self.node.vms.service()?.list_vm(replica.vm.id).await?.into_iter().next();
+        let report =
+            report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
+        // Excluded disks are in no recovery point. They already use the VM's original images.
+        let excluded = self.disks.regained_disks(replica, |_| true).await?;
+        let (this, replica) = (self.clone(), replica.clone());
+        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
+        blocking(move || {
+            let folder = store.begin_run(id, point, false)?;
+            let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
+            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|attached| attached.target != **disk);
+            if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
+                // The point would have that disk, and the VM would start with it again.
+                return Err(unusable_image_error(format!("the VM's disk '{disk}' was detached after the failover")));
+            }
+            let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
+            let images = images.filter(|image| !excluded.contains(&image.target));
+            let written_bytes = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
+            // The data is stored twice: in the change set and in the recovery point.
+            this.replicas.check_reserve(&replica, written_bytes.saturating_mul(2))?;
+            Ok((folder, report))
+        })
+        .await
     }
 }

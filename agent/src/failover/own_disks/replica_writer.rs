@@ -27,7 +27,7 @@ use crate::decide::failover::own_disks::{
 };
 use crate::failover::RETRY_PAUSE;
 use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses};
-use crate::failover::failed_over::runs::DesiredRun;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::node::blocking::blocking;
 

@@ -26,7 +26,6 @@ use tokio::time::timeout;
 use super::disk_plan::Objections;
 use crate::codes;
 use crate::failover::failed_over::image_cleanup::file_uses_by_others;
-use crate::failover::hosts::stale_bars::can_still_fail_back;
 use crate::failover::own_disks::OwnImages;
 use crate::latest::Latest;
 use crate::node::blocking::blocking;
@@ -41,6 +40,16 @@ async fn filter_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
         Ok(images)
     })
     .await
+}
+
+/// Returns true if a failback can still complete the images that `vm` left behind in the failover `left_by`.
+pub(in crate::failover) fn can_still_fail_back(state: &State, vm: VmId, left_by: PromotionId) -> bool {
+    let is_same_failover = state.left_by(vm) == Some(left_by);
+    let may_return = state.replicas.contains(&vm) || state.awaits_unreplicated(vm);
+    let vm = state.vm(vm);
+    let is_arriving =
+        vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
+    may_return && is_same_failover && (vm.promotion.is_none() || is_arriving)
 }
 
 /// Returns the bar (start block) on the volumes of `vm`, as long as a failback or restore may still write them.

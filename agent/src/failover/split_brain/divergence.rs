@@ -25,6 +25,7 @@ use tokio::time::sleep;
 use crate::decide::failover::next_task::RunProgress;
 use crate::decide::vms::verb::history_command;
 use crate::failover::Failover;
+use crate::failover::failed_over::takeover;
 use crate::node::{Node, peers, rpc};
 
 /// How often the other site is notified of a branch, or asked about one.
@@ -100,7 +101,7 @@ impl Failover {
             .is_some_and(|run| self.failed_over.run_progress(&run) > RunProgress::Down);
         if is_answered
             && is_up
-            && let Err(refusal) = super::takeover::query_home_site(&self.node, vm).await
+            && let Err(refusal) = takeover::query_home_site(&self.node, vm).await
         {
             tracing::debug!(%vm, %refusal, "could not record yet whether the home site has taken over the VM");
         }

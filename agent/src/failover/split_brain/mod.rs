@@ -6,8 +6,6 @@
 //! - `takeover` detects that the home site started a VM during an interrupted failback;
 //! - `branches` manages the saved versions.
 
-pub mod branches;
 pub(crate) mod divergence;
 pub(super) mod old_copies;
 pub mod rights;
-pub(crate) mod takeover;

@@ -1,7 +1,7 @@
 //! Ends the replication of a self-test's VM, on request or when its lifetime is over.
 //!
 //! One commit deletes the VM's rows, in any phase and at either site. The other site gets a notice and does the same.
-//! `failover::hosts::selftest_cleanup` then deletes what each host has of the VM.
+//! `failover::cleanup::selftest_cleanup` then deletes what each host has of the VM.
 
 use std::time::Duration;
 

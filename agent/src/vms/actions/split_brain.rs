@@ -12,8 +12,8 @@ use landfall_store::state::ONLY_FROM_AWAY;
 
 use crate::codes;
 use crate::decide::vms::verb::missing_keep_error;
+use crate::failover::failed_over::takeover;
 use crate::failover::request_reverse_replica;
-use crate::failover::split_brain::takeover;
 use crate::node::{peers, rpc};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;

@@ -15,7 +15,7 @@ use landfall_vm::service::BOOT_FILES;
 
 use super::census::committed_names;
 use crate::codes;
-use crate::failover::departure::remote_state::{RemoteState, query_remote_state};
+use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, notes};
 
 /// How long a node may take to return its notes.

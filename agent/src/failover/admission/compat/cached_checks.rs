@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::failover::admission::CACHED_RESULT_TIMEOUT;
 use crate::failover::admission::peer::{NO_RESPONSE_REASON, authorized_replica};
-use crate::failover::departure::remote_state::{RemoteState, query_remote_state};
+use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, notes, peers, rpc};
 
 /// Queries an older site, which can only report the results of its periodic background checks.

@@ -30,7 +30,7 @@ use crate::codes;
 use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::switch::{Adapter, Switch, SwitchOutput};
 use crate::decide::replica_host::former_replica::placeholder_replica;
-use crate::failover::test_vm_id;
+use crate::failover::hosts::runs::test_vm_id;
 use crate::node::{Node, member_view, rpc};
 
 /// Maximum size of a frame forwarded to another host: a jumbo frame with its header.

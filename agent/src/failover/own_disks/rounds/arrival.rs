@@ -23,7 +23,9 @@ use tokio::time::sleep;
 use super::FailbackDisks;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::failover::failed_over::{image_cleanup, move_rollback, network};
+use crate::failover::failed_over::image_cleanup;
+use crate::failover::hosts::network;
+use crate::failover::hosts::runs::{MIN_START_ATTEMPTS, rollback_error};
 use crate::failover::own_disks::failback::Failbacks;
 use crate::node::blocking::blocking;
 use crate::node::half_written::{is_half_written, restore_dir};
@@ -113,14 +115,14 @@ impl Failbacks {
                 return Err(why);
             }
             failures += 1;
-            if failures == move_rollback::MIN_START_ATTEMPTS || why.code == codes::IMAGES_REDEFINED {
+            if failures == MIN_START_ATTEMPTS || why.code == codes::IMAGES_REDEFINED {
                 break why;
             }
             self.tasks.set_error(vm, Task::Arrive, Some(why));
             sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 8)).await;
         };
         if self.was_handed_back(vm) && !markers.may_have_run.exists() {
-            let reason = move_rollback::rollback_error(&self.node.name, why);
+            let reason = rollback_error(&self.node.name, why);
             write_marker(&markers.refused, serde_json::to_vec(&reason).unwrap_or_default()).await?;
             return Ok(Some(reason));
         }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 use crate::decide::failover::paused_error;
-use crate::failover::departure::remote_state::{RemoteState, query_remote_state};
+use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::failover::test_vm_id;
 use crate::node::peers::ask_peer;
 use crate::node::rpc;

@@ -74,7 +74,7 @@ impl LocalVms {
     }
 
     /// Restarts a VM that was stopped here, from the current content of its disks. Fails if it runs on another host.
-    pub(super) async fn restart_vm(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn restart_vm(&self, vm: VmId) -> Result<(), Refusal> {
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         self.node.vms.set_power(vm, true).await
     }

@@ -7,9 +7,9 @@ use landfall_replica::folder::run::RunFolder;
 use landfall_store::state::Start;
 use landfall_vm::service::VmState;
 
-use super::runs::DesiredRun;
 use crate::decide::vms::verb::change_command;
 use crate::failover::hosts::LocalVms;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::Node;
 
 /// Commits whether `vm` should stay off. Does nothing unless it is failed over and all hosts support this flag.
@@ -29,7 +29,7 @@ impl LocalVms {
 
     /// Returns true if the VM should not be started, because it arrived off or was stopped on purpose. `boot` is the
     /// host's current boot ID.
-    pub(super) async fn should_stay_off(
+    pub(in crate::failover) async fn should_stay_off(
         &self,
         run: &DesiredRun,
         folder: &RunFolder,

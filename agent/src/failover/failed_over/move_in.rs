@@ -8,57 +8,20 @@ use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::model::{HistoryStep, PointName, PromotionId, Replica};
-use landfall_replica::folder::RunFolder;
-use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
+use landfall_proto::id::VmId;
+use landfall_proto::model::{HistoryStep, PromotionId};
+use landfall_vm::service::{STOP_DEADLINE, VmState};
 use tokio::time::timeout;
 
-use super::failback::Failbacks;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::unusable_image_error;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::history_command;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::failed_over::runs::{DesiredRun, service_timeout_error};
+use crate::failover::failed_over::runs::service_timeout_error;
+use crate::failover::hosts::runs::DesiredRun;
 use crate::node::assignment;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
-
-impl Failbacks {
-    /// Checks that a recovery point can capture all the VM's writes. Returns the failover's folder and the VM's report.
-    pub(super) async fn check_movable(
-        &self,
-        replica: &Replica,
-        id: PromotionId,
-        point: PointName,
-    ) -> Result<(RunFolder, VmReport), Refusal> {
-        let report = self.node.vms.service()?.list_vm(replica.vm.id).await?.into_iter().next();
-        let report =
-            report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
-        // Excluded disks are in no recovery point. They already use the VM's original images.
-        let excluded = self.disks.regained_disks(replica, |_| true).await?;
-        let (this, replica) = (self.clone(), replica.clone());
-        let mut store = self.replicas.store(&replica).await?.lock_owned().await;
-        blocking(move || {
-            let folder = store.begin_run(id, point, false)?;
-            let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
-            let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|attached| attached.target != **disk);
-            if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {
-                // The point would have that disk, and the VM would start with it again.
-                return Err(unusable_image_error(format!("the VM's disk '{disk}' was detached after the failover")));
-            }
-            let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str()));
-            let images = images.filter(|image| !excluded.contains(&image.target));
-            let written_bytes = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
-            // The data is stored twice: in the change set and in the recovery point.
-            this.replicas.check_reserve(&replica, written_bytes.saturating_mul(2))?;
-            Ok((folder, report))
-        })
-        .await
-    }
-}
 
 impl FailedOverVms {
     /// Stops `run` and takes a recovery point from which the VM continues as the failover `next`. Idempotent.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, PromotionId};
+use landfall_proto::model::Command;
 use landfall_proto::refusal::quoted;
 use landfall_replica::evidence::refuse_used;
 use landfall_replica::folder::old_images::OldImages;
@@ -26,7 +26,7 @@ use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 
 use crate::failover::Failover;
 use crate::failover::failed_over::image_cleanup::file_uses;
-use crate::failover::own_disks::volumes::active_volume_bar;
+use crate::failover::own_disks::volumes::{active_volume_bar, can_still_fail_back};
 use crate::node::blocking::blocking;
 use crate::node::half_written::is_half_written;
 use crate::node::workers::Wake;
@@ -35,16 +35,6 @@ use crate::node::workers::Wake;
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Suffix for a half-written image file that will never be completed.
 const ABANDONED_SUFFIX: &str = ".half-written";
-
-/// Returns true if a failback can still complete the images that `vm` left behind in the failover `left_by`.
-pub(in crate::failover) fn can_still_fail_back(state: &State, vm: VmId, left_by: PromotionId) -> bool {
-    let is_same_failover = state.left_by(vm) == Some(left_by);
-    let may_return = state.replicas.contains(&vm) || state.awaits_unreplicated(vm);
-    let vm = state.vm(vm);
-    let is_arriving =
-        vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
-    may_return && is_same_failover && (vm.promotion.is_none() || is_arriving)
-}
 
 fn format_paths(images: &[Image]) -> String {
     images.iter().map(|image| quoted(&image.path.to_string_lossy())).collect::<Vec<_>>().join(", ")

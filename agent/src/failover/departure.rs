@@ -14,13 +14,13 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::remote_state::{RemoteState, query_remote_state};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{final_point, handover_request, is_release_blocked, pending_start, step_after_response};
 use crate::failover::Failover;
 use crate::failover::admission::peer;
-use crate::failover::own_disks::pending_starts;
+use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
+use crate::failover::hosts::pending_starts;
 use crate::node::blocking::blocking;
 use crate::node::{peers, rpc};
 use crate::send::source::unsupported_disks;
