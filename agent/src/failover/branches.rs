@@ -5,17 +5,24 @@ use std::sync::Arc;
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{PromotionId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, remove_from};
 use landfall_replica::folder::closing::Host;
 use landfall_replica::internal::VmFolder;
 
-use crate::failover::failed_over::image_cleanup::{file_uses, host_facts};
+use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
+use crate::failover::context::{file_uses, host_facts};
+use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
 use crate::replica_host::replicas::Replicas;
+
+/// Returns the expiry time for a temporary branch that is created now.
+pub(in crate::failover) fn branch_expiry(node: &Node) -> UnixMillis {
+    UnixMillis(node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * node.config.testing.day_ms())
+}
 
 impl Replicas {
     pub(in crate::failover) fn folders(&self, vm: VmId) -> Vec<PathBuf> {

@@ -36,6 +36,7 @@
 pub mod admission;
 mod branches;
 mod cleanup;
+mod context;
 mod departure;
 mod dispatch;
 pub mod failed_over;
@@ -43,10 +44,8 @@ mod hosts;
 mod own_disks;
 mod reversal;
 pub mod split_brain;
-mod vm_tasks;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(crate) use hosts::intended_stop::set_stays_off;
 pub(crate) use hosts::pending_starts::clear_pending_start as end_pending_start;
@@ -55,25 +54,16 @@ pub(crate) use reversal::current_host::request_reverse_replica;
 pub(crate) use reversal::former_host::last_written;
 
 use crate::failover::admission::Admissions;
+use crate::failover::context::{CHECK_INTERVAL, FailoverContext, VmTasks};
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
-
-/// How often to check for work when no change has been reported.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Delay before a failed step is retried.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// Timeout for one call to the VM service, which may have to wait for processes to exit.
-const SERVICE_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Chooses the next task of each VM and dispatches it to a component. Handles planned handovers, reversals and split
 /// brain itself.
@@ -97,13 +87,14 @@ pub struct Failover {
 impl Failover {
     /// Creates the components. No work starts until [`Self::start_workers`] is called.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
-        let tasks = VmTasks::new(&node);
-        let local = LocalVms::new(&node, &tasks);
-        let disks = OwnImages::new(&node, &replicas, &senders, &tasks, &local);
-        let admissions = Admissions::new(&node, &replicas, &local, &disks);
-        let restores = Restores::new(&node, &senders, &tasks, &local, &disks);
-        let failbacks = Failbacks::new(&node, &replicas, &senders, &tasks, &local, &disks, &admissions);
-        let failed_over = FailedOverVms::new(&node, &replicas, &senders, &tasks, &local, &restores, &failbacks);
+        let context = FailoverContext { tasks: VmTasks::new(&node), node, replicas, senders };
+        let local = LocalVms::new(&context);
+        let disks = OwnImages::new(&context, local.clone());
+        let admissions = Admissions::new(&context, local.clone(), disks.clone());
+        let restores = Restores::new(&context, local.clone(), disks.clone());
+        let failbacks = Failbacks::new(&context, local.clone(), disks.clone(), admissions.clone());
+        let failed_over = FailedOverVms::new(&context, local.clone(), restores.clone(), failbacks.clone());
+        let FailoverContext { node, replicas, senders, tasks } = context;
         Self {
             node,
             replicas,

@@ -14,16 +14,14 @@ use landfall_store::State;
 use landfall_vm::admission::{self, Candidate};
 use landfall_vm::service::VmState;
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
 use super::Start;
 use crate::codes;
 use crate::decide::failover::admission::reserve_memory;
 use crate::decide::site::capacity;
 use crate::decide::site::run::cpu_proof;
-use crate::failover::SERVICE_DEADLINE;
 use crate::failover::admission::Admissions;
-use crate::failover::failed_over::runs::service_timeout_error;
+use crate::failover::context::{SERVICE_DEADLINE, call_within};
 
 /// The latest preflight result of each VM, as reported by the VM service.
 pub(in crate::failover) type VerdictCache = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
@@ -99,8 +97,8 @@ impl Admissions {
     }
 
     async fn check_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        let response = timeout(SERVICE_DEADLINE, self.node.vms.service()?.admit(vm, candidate)).await;
-        response.unwrap_or_else(|_| Err(service_timeout_error("check whether a VM can start")))
+        call_within(SERVICE_DEADLINE, "check whether a VM can start", self.node.vms.service()?.admit(vm, candidate))
+            .await
     }
 
     /// Asks the VM service to check `replica`, and caches the result. Fails if the service does not respond.

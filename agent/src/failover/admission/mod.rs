@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::decide::failover::admission::{GroupAdmission, adjust_for_host_move, unplanned_failover_warnings};
 use crate::decide::site::capacity;
 use crate::failover::admission::host::VerdictCache;
+use crate::failover::context::FailoverContext;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
 use crate::node::{Node, member_view, notes, rpc};
@@ -68,18 +69,12 @@ pub struct Admissions {
 
 impl Admissions {
     pub(in crate::failover) fn new(
-        node: &Node,
-        replicas: &Replicas,
-        local: &Arc<LocalVms>,
-        disks: &Arc<OwnImages>,
+        context: &FailoverContext,
+        local: Arc<LocalVms>,
+        disks: Arc<OwnImages>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            node: node.clone(),
-            replicas: replicas.clone(),
-            local: local.clone(),
-            disks: disks.clone(),
-            verdicts: Default::default(),
-        })
+        let FailoverContext { node, replicas, .. } = context.clone();
+        Arc::new(Self { node, replicas, local, disks, verdicts: Default::default() })
     }
 
     /// Runs a fresh preflight check for each of `starts`, adding up their memory. Returns one result per start.

@@ -18,7 +18,8 @@ use landfall_store::internal::selftests;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::time::{Instant, timeout};
 
-use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::failover::Failover;
+use crate::failover::context::SERVICE_DEADLINE;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
 use crate::node::half_written::{WRITING_MARKER, restore_dir};

@@ -25,7 +25,7 @@ use landfall_vm::service::{Terms, VmRole};
 use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 
 use crate::failover::Failover;
-use crate::failover::failed_over::image_cleanup::file_uses;
+use crate::failover::context::file_uses;
 use crate::failover::own_disks::volumes::{active_volume_bar, can_still_fail_back};
 use crate::node::blocking::blocking;
 use crate::node::half_written::is_half_written;

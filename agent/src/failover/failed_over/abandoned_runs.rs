@@ -18,15 +18,13 @@ use landfall_store::State;
 use landfall_store::state::RunEnd;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmRole, VmState};
-use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::failover::hosts::{Arrival, is_failover_revoked};
 use crate::decide::vms::verb::stay_command;
-use crate::failover::SERVICE_DEADLINE;
+use crate::failover::branches::branch_expiry;
+use crate::failover::context::{SERVICE_DEADLINE, call_within, file_uses, file_uses_by_others};
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses, file_uses_by_others};
-use crate::failover::failed_over::runs::service_timeout_error;
 use crate::node::blocking::blocking;
 use crate::node::vm_locations;
 
@@ -177,9 +175,7 @@ impl FailedOverVms {
             .await?;
         }
         self.senders.remove_failed_over_files(vm).await;
-        timeout(SERVICE_DEADLINE, service.unregister(vm))
-            .await
-            .unwrap_or_else(|_| Err(service_timeout_error("unregister a VM")))?;
+        call_within(SERVICE_DEADLINE, "unregister a VM", service.unregister(vm)).await?;
         let name = state.vm(vm).spec().map_or_else(|| format!("VM {vm}"), |spec| spec.name.to_string());
         let files = if has_files { "; the data that the VM wrote on this host is kept as a branch" } else { "" };
         let event = match was_handed_over {

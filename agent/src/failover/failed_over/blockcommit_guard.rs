@@ -20,8 +20,8 @@ use landfall_vm::qemu_locks::refuse_writers;
 use landfall_vm::service::VmReport;
 use parking_lot::Mutex;
 
-use super::image_cleanup::file_uses;
 use crate::codes;
+use crate::failover::context::file_uses;
 use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;

@@ -10,9 +10,9 @@ use landfall_proto::model::FailoverStep;
 use landfall_proto::planted::{self, Bug};
 use landfall_replica::folder::closing::End;
 
-use super::image_cleanup::branch_expiry;
 use super::last_images::forget_resumed_images;
 use crate::decide::failover::last_images::resumed_images;
+use crate::failover::branches::branch_expiry;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::vm_locations;

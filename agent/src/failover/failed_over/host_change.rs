@@ -12,14 +12,13 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::internal::serves_disks;
 use landfall_store::state::PlannedRestart;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
-use tokio::time::timeout;
 
-use super::runs::service_timeout_error;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::pending_start;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::{failback_command, stay_command};
+use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::pending_starts;
 use crate::failover::hosts::runs::DesiredRun;
@@ -178,9 +177,7 @@ impl FailedOverVms {
         }
         // Skip the shutdown if the move was cancelled in the meantime, because nothing would restart the VM.
         if self.local.commit_pending_start(vm).await? && is_running {
-            timeout(STOP_DEADLINE, service.shut_down(vm))
-                .await
-                .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
+            call_within(STOP_DEADLINE, "stop a VM", service.shut_down(vm)).await?;
         }
         self.stopped_report(run).await?;
         self.local.obstacle_to_stop(&run.replica.vm).await

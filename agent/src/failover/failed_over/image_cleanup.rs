@@ -9,50 +9,19 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Command, PromotionId, Replica};
-use landfall_replica::evidence::{USE_UNKNOWN, User, Uses};
+use landfall_replica::evidence::{USE_UNKNOWN, Uses};
 use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
-use landfall_replica::folder::closing::{End, Host};
+use landfall_replica::folder::closing::End;
 use landfall_replica::folder::overwritten::marked_in;
 use landfall_replica::folder::run::has_failovers;
 use landfall_store::State;
-use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
 use landfall_vm::service::VmRole;
-use tokio::time::timeout;
 
-use super::runs::service_timeout_error;
-use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
-use crate::failover::SERVICE_DEADLINE;
+use crate::failover::context::{file_uses, host_facts};
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::inventory::records::is_foreign_folder;
-
-/// Returns the expiry time for a temporary branch that is created now.
-pub(in crate::failover) fn branch_expiry(node: &Node) -> UnixMillis {
-    UnixMillis(node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * node.config.testing.day_ms())
-}
-
-/// Returns the files that VMs on this host use. Ignores the archived definition of `vm`, except for its backing files.
-pub(in crate::failover) async fn file_uses(node: &Node, vm: VmId) -> Uses {
-    let response = timeout(SERVICE_DEADLINE, node.vms.service()?.file_uses()).await;
-    let mut uses = response.unwrap_or_else(|_| Err(service_timeout_error("list the files that its VMs use")))?;
-    uses.retain(|file_use| file_use.is_base || !matches!(file_use.by, User::SetAside(id, _) if id == vm));
-    Ok(uses)
-}
-
-/// Like `file_uses`, but also ignores the disks in the current definition of `vm`.
-pub(in crate::failover) async fn file_uses_by_others(node: &Node, vm: VmId) -> Uses {
-    let mut uses = file_uses(node, vm).await?;
-    uses.retain(|file_use| file_use.is_base || !matches!(file_use.by, User::Vm(id, _) if id == vm));
-    Ok(uses)
-}
-
-/// Collects the facts about this host that are needed to decide whether a run's files can be deleted.
-pub(in crate::failover) async fn host_facts(node: &Node, uses: Uses) -> Result<Host, Refusal> {
-    let own_disks: &[&str] = if node.vms.defines_vms().await? { &[MACHINE_DISK, BOOT_DISK] } else { &[] };
-    Ok(Host { uses, own_disks })
-}
 
 impl FailedOverVms {
     /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.

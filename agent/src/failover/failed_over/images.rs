@@ -14,8 +14,8 @@ use landfall_replica::folder::proofs::Damage;
 use landfall_vm::service::VmState;
 use tokio::time::{sleep, timeout};
 
-use super::image_cleanup::host_facts;
 use crate::codes;
+use crate::failover::context::host_facts;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::blocking::blocking;

@@ -11,8 +11,9 @@ use landfall_replica::folder::branch::{Branch, set_expiry};
 use landfall_replica::internal::{resume_branch, return_branch};
 use landfall_store::internal::last_images;
 
-use super::image_cleanup::{branch_expiry, file_uses};
 use crate::decide::failover::last_images::resumed_images;
+use crate::failover::branches::branch_expiry;
+use crate::failover::context::file_uses;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::Node;

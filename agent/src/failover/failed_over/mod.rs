@@ -42,6 +42,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use parking_lot::Mutex;
 
+use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::failed_over::blockcommit_guard::PointGuards;
 use crate::failover::failed_over::drill_network::TestNetworks;
 use crate::failover::failed_over::move_rollback::StartAttemptsByRun;
@@ -49,7 +50,6 @@ use crate::failover::failed_over::strays::ArchiveTimes;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
@@ -79,22 +79,20 @@ pub struct FailedOverVms {
 
 impl FailedOverVms {
     pub(in crate::failover) fn new(
-        node: &Node,
-        replicas: &Replicas,
-        senders: &Senders,
-        tasks: &Arc<VmTasks>,
-        local: &Arc<LocalVms>,
-        restores: &Arc<Restores>,
-        failbacks: &Arc<Failbacks>,
+        context: &FailoverContext,
+        local: Arc<LocalVms>,
+        restores: Arc<Restores>,
+        failbacks: Arc<Failbacks>,
     ) -> Arc<Self> {
+        let FailoverContext { node, replicas, senders, tasks } = context.clone();
         Arc::new(Self {
-            node: node.clone(),
-            replicas: replicas.clone(),
-            senders: senders.clone(),
-            tasks: tasks.clone(),
-            local: local.clone(),
-            restores: restores.clone(),
-            failbacks: failbacks.clone(),
+            node,
+            replicas,
+            senders,
+            tasks,
+            local,
+            restores,
+            failbacks,
             settled_runs: Default::default(),
             held_runs: Default::default(),
             pruned_copies: Default::default(),

@@ -11,13 +11,12 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{HistoryStep, PromotionId};
 use landfall_vm::service::{STOP_DEADLINE, VmState};
-use tokio::time::timeout;
 
 use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::history_command;
+use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::failed_over::runs::service_timeout_error;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::assignment;
 use crate::node::blocking::blocking;
@@ -35,9 +34,7 @@ impl FailedOverVms {
             if !self.local.commit_pending_start(vm).await? {
                 return Ok(());
             }
-            timeout(STOP_DEADLINE, service.shut_down(vm))
-                .await
-                .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
+            call_within(STOP_DEADLINE, "stop a VM", service.shut_down(vm)).await?;
         }
         // Stopping also saves the VM's definition and firmware state next to its images.
         self.stop_vm(service.as_ref(), vm).await?;

@@ -20,14 +20,12 @@ use landfall_store::State;
 use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::{Running, Start, VmRecord};
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
-use tokio::time::timeout;
 
 use super::copy_pruning::prune_earlier_points;
-use crate::codes;
 use crate::decide::failover::launch_command;
 use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
-use crate::failover::SERVICE_DEADLINE;
+use crate::failover::context::{SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::{FailedOverVms, takeover};
 use crate::failover::hosts::network;
 use crate::failover::hosts::runs::{DesiredRun, test_vm_id};
@@ -37,15 +35,6 @@ use crate::replica_host::replicas::SharedStore;
 
 /// Suffix for the name of a test VM, as in Hyper-V.
 const TEST_NAME_SUFFIX: &str = " - Test";
-
-pub(in crate::failover) fn service_timeout_error(action: &str) -> Refusal {
-    Refusal::new(
-        Class::Unreachable,
-        codes::VM_SERVICE_SILENT,
-        format!("timed out waiting for the VM service to {action}"),
-    )
-    .remedy("run `landfall node list` to check the host's VM service, and check that libvirt responds")
-}
 
 impl FailedOverVms {
     /// Forgets the runs that should no longer be up, so that they are restarted if they are required again.
@@ -324,10 +313,9 @@ impl FailedOverVms {
     }
 
     pub(in crate::failover) async fn stop_vm(&self, service: &dyn VmService, vm: VmId) -> Result<(), Refusal> {
-        match timeout(SERVICE_DEADLINE, service.stop(vm)).await {
-            Ok(Err(refusal)) if refusal.class == Class::NotFound => Ok(()),
-            Ok(done) => done,
-            Err(_) => Err(service_timeout_error("stop a VM")),
+        match call_within(SERVICE_DEADLINE, "stop a VM", service.stop(vm)).await {
+            Err(refusal) if refusal.class == Class::NotFound => Ok(()),
+            done => done,
         }
     }
 }

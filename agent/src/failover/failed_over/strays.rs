@@ -16,13 +16,13 @@ use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::codes;
 use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, must_end_local_copies};
 use crate::decide::failover::next_task::{is_stray, is_unrecorded_failover};
+use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::failed_over::runs::service_timeout_error;
 
 /// The time at which this agent archived each VM's outdated definition.
 pub(in crate::failover) type ArchiveTimes = Arc<Mutex<BTreeMap<VmId, Instant>>>;
@@ -80,9 +80,7 @@ impl FailedOverVms {
             self.local.lock(vm, true).await?;
             // Avoid `shut_down`, after which the VM would restart if the failover were cancelled.
             let service = self.node.vms.service()?;
-            timeout(STOP_DEADLINE, service.stop(vm))
-                .await
-                .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
+            call_within(STOP_DEADLINE, "stop a VM", service.stop(vm)).await?;
         }
         self.archive_old_copy(vm).await
     }

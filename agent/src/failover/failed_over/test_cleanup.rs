@@ -17,12 +17,10 @@ use landfall_replica::internal::has_test_files;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
-use tokio::time::timeout;
 
-use super::runs::service_timeout_error;
+use crate::failover::context::{CHECK_INTERVAL, SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::test_vm_id;
-use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
@@ -131,15 +129,12 @@ impl FailedOverVms {
         }
         let service = self.node.vms.service()?;
         self.stop_vm(service.as_ref(), vm).await?;
-        timeout(SERVICE_DEADLINE, service.unregister(vm))
-            .await
-            .unwrap_or_else(|_| Err(service_timeout_error("unregister a VM")))
+        call_within(SERVICE_DEADLINE, "unregister a VM", service.unregister(vm)).await
     }
 
     async fn close_test_runs(&self, replica: &Replica, leftover: Vec<PromotionId>) -> Result<(), Refusal> {
         // The last report can lack a test VM that has just been defined. Its images would then be kept as a branch.
-        let listed = timeout(SERVICE_DEADLINE, self.node.vms.service()?.list()).await;
-        let listed = listed.unwrap_or_else(|_| Err(service_timeout_error("list its VMs")))?;
+        let listed = call_within(SERVICE_DEADLINE, "list its VMs", self.node.vms.service()?.list()).await?;
         for id in leftover {
             if listed.iter().all(|report| report.vm.id != test_vm_id(id)) && self.has_test_ended(test_vm_id(id)).await?
             {

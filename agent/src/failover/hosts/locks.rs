@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::decide::failover::hosts::is_barred;
-use crate::failover::CHECK_INTERVAL;
+use crate::failover::context::CHECK_INTERVAL;
 use crate::failover::hosts::LocalVms;
 use crate::node::workers::Wake;
 

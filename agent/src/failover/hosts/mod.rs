@@ -20,9 +20,9 @@ mod terms;
 
 use std::sync::Arc;
 
+use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::locks::Locks;
 use crate::failover::hosts::pending_starts::ShutdownRequests;
-use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 
 /// Locks, stops and restarts the VMs of this host through its VM service.
@@ -35,12 +35,8 @@ pub struct LocalVms {
 }
 
 impl LocalVms {
-    pub(in crate::failover) fn new(node: &Node, tasks: &Arc<VmTasks>) -> Arc<Self> {
-        Arc::new(Self {
-            node: node.clone(),
-            tasks: tasks.clone(),
-            locks: Default::default(),
-            shutdown_requests: Default::default(),
-        })
+    pub(in crate::failover) fn new(context: &FailoverContext) -> Arc<Self> {
+        let FailoverContext { node, tasks, .. } = context.clone();
+        Arc::new(Self { node, tasks, locks: Default::default(), shutdown_requests: Default::default() })
     }
 }

@@ -10,9 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
-use crate::failover::failed_over::runs::service_timeout_error;
+use crate::failover::context::{CHECK_INTERVAL, SERVICE_DEADLINE, call_within};
 use crate::failover::hosts::LocalVms;
-use crate::failover::{CHECK_INTERVAL, SERVICE_DEADLINE};
 use crate::node::vm_locations;
 
 impl LocalVms {
@@ -27,24 +26,18 @@ impl LocalVms {
         }
         self.commit_pending_start(vm).await?;
         let service = self.node.vms.service()?;
-        timeout(STOP_DEADLINE, service.shut_down(vm)).await.unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))
+        call_within(STOP_DEADLINE, "stop a VM", service.shut_down(vm)).await
     }
 
     /// Waits until `vm` is off and returns its report. Fails on timeout, or if another host is running the VM.
     pub(in crate::failover) async fn wait_until_stopped(&self, vm: VmId) -> Result<VmReport, Refusal> {
-        let service = self.node.vms.service()?;
         let poll_until_off = async {
             loop {
-                let reports = service.list_vm(vm).await?;
-                let report = reports.into_iter().find(|report| report.role == VmRole::Primary);
-                match report {
-                    Some(report) if report.state == VmState::Stopped => return Ok(report),
-                    Some(_) => sleep(CHECK_INTERVAL).await,
-                    None => {
-                        return Err(Refusal::not_found("vm", &vm.to_string())
-                            .remedy("the VM is no longer on this host; run `landfall vm list` to find it"));
-                    }
+                let report = self.primary_report(vm).await?;
+                if report.state == VmState::Stopped {
+                    return Ok::<_, Refusal>(report);
                 }
+                sleep(CHECK_INTERVAL).await;
             }
         };
         let report = timeout(SERVICE_DEADLINE, poll_until_off).await.unwrap_or_else(|_| {

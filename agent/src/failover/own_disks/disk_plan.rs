@@ -24,7 +24,7 @@ use crate::decide::failover::own_disks::{
     self, Change, Disk, DiskAction, DiskInspection, FileSystemSpace, FileUsage, NewImageLocation, Plan, PlanInputs,
     Purpose,
 };
-use crate::failover::failed_over::image_cleanup::file_uses_by_others;
+use crate::failover::context::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 

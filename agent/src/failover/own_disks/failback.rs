@@ -34,10 +34,10 @@ use crate::decide::failover::admission;
 use crate::decide::failover::own_disks::{DiskAction, Purpose, check_measured, unmeasured_note, unusable_image_error};
 use crate::decide::site::run::move_in::runs_from_replica_note;
 use crate::failover::admission::{Admissions, Start};
+use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::vm_tasks::VmTasks;
 use crate::node::blocking::blocking;
 use crate::node::{Node, vm_locations};
 use crate::replica_host::replicas::Replicas;
@@ -74,22 +74,20 @@ pub struct Failbacks {
 
 impl Failbacks {
     pub(in crate::failover) fn new(
-        node: &Node,
-        replicas: &Replicas,
-        senders: &Senders,
-        tasks: &Arc<VmTasks>,
-        local: &Arc<LocalVms>,
-        disks: &Arc<OwnImages>,
-        admissions: &Arc<Admissions>,
+        context: &FailoverContext,
+        local: Arc<LocalVms>,
+        disks: Arc<OwnImages>,
+        admissions: Arc<Admissions>,
     ) -> Arc<Self> {
+        let FailoverContext { node, replicas, senders, tasks } = context.clone();
         Arc::new(Self {
-            node: node.clone(),
-            replicas: replicas.clone(),
-            senders: senders.clone(),
-            tasks: tasks.clone(),
-            local: local.clone(),
-            disks: disks.clone(),
-            admissions: admissions.clone(),
+            node,
+            replicas,
+            senders,
+            tasks,
+            local,
+            disks,
+            admissions,
             log_permit: Arc::new(Semaphore::new(1)),
         })
     }

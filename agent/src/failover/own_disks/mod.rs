@@ -40,9 +40,9 @@ pub(super) mod volumes;
 
 use std::sync::Arc;
 
+use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::progress::WriteStates;
-use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
@@ -59,20 +59,8 @@ pub struct OwnImages {
 }
 
 impl OwnImages {
-    pub(in crate::failover) fn new(
-        node: &Node,
-        replicas: &Replicas,
-        senders: &Senders,
-        tasks: &Arc<VmTasks>,
-        local: &Arc<LocalVms>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            node: node.clone(),
-            replicas: replicas.clone(),
-            senders: senders.clone(),
-            tasks: tasks.clone(),
-            local: local.clone(),
-            write_states: Default::default(),
-        })
+    pub(in crate::failover) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
+        let FailoverContext { node, replicas, senders, tasks } = context.clone();
+        Arc::new(Self { node, replicas, senders, tasks, local, write_states: Default::default() })
     }
 }

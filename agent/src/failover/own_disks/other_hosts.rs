@@ -23,7 +23,7 @@ use landfall_store::internal::has_consent;
 use landfall_vm::service::Image;
 
 use crate::codes;
-use crate::failover::failed_over::image_cleanup::file_uses_by_others;
+use crate::failover::context::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::node::targets::control_target;

@@ -25,8 +25,8 @@ use crate::codes;
 use crate::decide::failover::own_disks::{
     Change, DiskAction, Plan, check_new_image_space, new_image_note, no_images_error, unusable_image_error,
 };
-use crate::failover::RETRY_PAUSE;
-use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses};
+use crate::failover::branches::branch_expiry;
+use crate::failover::context::{RETRY_PAUSE, file_uses};
 use crate::failover::hosts::runs::DesiredRun;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::node::blocking::blocking;

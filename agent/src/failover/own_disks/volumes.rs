@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::disk_plan::Objections;
 use crate::codes;
-use crate::failover::failed_over::image_cleanup::file_uses_by_others;
+use crate::failover::context::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
 use crate::latest::Latest;
 use crate::node::blocking::blocking;

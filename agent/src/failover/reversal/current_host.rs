@@ -7,13 +7,12 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
-use tokio::time::timeout;
 
 use crate::decide::failover::next_task::is_owned_by_site;
 use crate::decide::failover::own_points::next_destination;
+use crate::failover::Failover;
+use crate::failover::context::{SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::last_images::forget_resumed_images;
-use crate::failover::failed_over::runs::service_timeout_error;
-use crate::failover::{Failover, SERVICE_DEADLINE};
 use crate::node::{Node, peers, rpc};
 
 /// Asks the other site to store a replica of `vm` or, with `check_only`, whether it could. Returns any obstacles.
@@ -78,8 +77,6 @@ impl Failover {
             return Ok(());
         }
         let service = self.node.vms.service()?;
-        timeout(SERVICE_DEADLINE, service.adopt(vm))
-            .await
-            .unwrap_or_else(|_| Err(service_timeout_error("register a VM as a primary")))
+        call_within(SERVICE_DEADLINE, "register a VM as a primary", service.adopt(vm)).await
     }
 }

@@ -25,14 +25,13 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, STOP_DEADLINE, VmRole, VmState};
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::failover::own_disks::check_measured;
 use crate::decide::vms::verb::history_command;
-use crate::failover::failed_over::image_cleanup::{branch_expiry, file_uses};
-use crate::failover::failed_over::runs::service_timeout_error;
-use crate::failover::{Failover, SERVICE_DEADLINE};
+use crate::failover::Failover;
+use crate::failover::branches::branch_expiry;
+use crate::failover::context::{SERVICE_DEADLINE, call_within, file_uses};
 use crate::node::blocking::blocking;
 use crate::node::{assignment, peers, vm_locations};
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
@@ -64,9 +63,7 @@ impl Failover {
         self.replicas.refresh_stats(vm, replica.epoch, &guard);
         if let Some(mut report) = old_copy {
             if report.state != VmState::Stopped && !planted::is(Bug::OldCopyNotStopped) {
-                timeout(STOP_DEADLINE, service.stop(vm))
-                    .await
-                    .unwrap_or_else(|_| Err(service_timeout_error("stop a VM")))?;
+                call_within(STOP_DEADLINE, "stop a VM", service.stop(vm)).await?;
                 // Wait instead of failing and retrying: a site run would see the error throughout the import, and fail.
                 report = self.local.wait_until_stopped(vm).await?;
             }
@@ -85,10 +82,7 @@ impl Failover {
                 )
                 .remedy("no action is needed; Landfall reads the disks again"));
             }
-            let archiving = service.retire(vm, back.id);
-            timeout(SERVICE_DEADLINE, archiving)
-                .await
-                .unwrap_or_else(|_| Err(service_timeout_error("archive a VM's definition")))?;
+            call_within(SERVICE_DEADLINE, "archive a VM's definition", service.retire(vm, back.id)).await?;
         } else if !guard.has_taken(back.id) {
             let message =
                 format!("the directory with the original disks of {} is missing on this host", replica.vm.name);

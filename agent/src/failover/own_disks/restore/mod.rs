@@ -39,9 +39,9 @@ use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::site::run::restore::RestoreStep;
 use crate::decide::site::run::terminal_step;
+use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
-use crate::failover::vm_tasks::VmTasks;
 use crate::node::Node;
 use crate::node::rewind::{self, BuiltPoint};
 use crate::send::schedule::demand::RequestedPoint;
@@ -102,19 +102,12 @@ pub struct Restores {
 
 impl Restores {
     pub(in crate::failover) fn new(
-        node: &Node,
-        senders: &Senders,
-        tasks: &Arc<VmTasks>,
-        local: &Arc<LocalVms>,
-        disks: &Arc<OwnImages>,
+        context: &FailoverContext,
+        local: Arc<LocalVms>,
+        disks: Arc<OwnImages>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            node: node.clone(),
-            senders: senders.clone(),
-            tasks: tasks.clone(),
-            local: local.clone(),
-            disks: disks.clone(),
-        })
+        let FailoverContext { node, senders, tasks, .. } = context.clone();
+        Arc::new(Self { node, senders, tasks, local, disks })
     }
 
     pub(in crate::failover) async fn run_next_step(&self, restore: &Restore) -> Result<(), Refusal> {

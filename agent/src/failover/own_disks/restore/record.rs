@@ -21,6 +21,7 @@ use super::recovery::remove_restore_files;
 use super::{Restore, restore_ended_error};
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::decide::replica_host::arrival_times::point_name;
+use crate::failover::context::file_uses;
 use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
 use crate::node::blocking::blocking;
@@ -170,11 +171,7 @@ impl Restores {
                 Ok(disks.holds().is_none() && disks.disks().iter().any(|disk| disk.new_because.is_some()))
             })
             .await?;
-        let uses = if has_unused_images {
-            Some(crate::failover::failed_over::image_cleanup::file_uses(&self.node, vm).await)
-        } else {
-            None
-        };
+        let uses = if has_unused_images { Some(file_uses(&self.node, vm).await) } else { None };
         let indexes = self.senders.folder_path(vm).join(INDEX_DIR);
         job.with_disks(move |disks, _| {
             disks.volumes.release();

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use super::FailbackDisks;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
-use crate::failover::failed_over::image_cleanup;
+use crate::failover::context::file_uses;
 use crate::failover::hosts::network;
 use crate::failover::hosts::runs::{MIN_START_ATTEMPTS, rollback_error};
 use crate::failover::own_disks::failback::Failbacks;
@@ -154,7 +154,7 @@ impl Failbacks {
             return Ok(());
         }
         self.check_before_start(failback).await?;
-        let uses = image_cleanup::file_uses(&self.node, vm).await;
+        let uses = file_uses(&self.node, vm).await;
         let point = last_round.map(|last_round| last_round.point.clone());
         let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
         let sender_folder = self.senders.sender_folder(vm);

@@ -13,16 +13,15 @@ use landfall_proto::model::{Command, FailoverStep, Outcome};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::SERVICE_DEADLINE;
+use super::{RETRY_PAUSE, SERVICE_DEADLINE, call_within};
 use crate::decide::failover::next_task::Task;
-use crate::failover::RETRY_PAUSE;
 use crate::node::Node;
 
 /// Maximum number of concurrent `call_service` calls. Hundreds at once would time out in the VM service's queue.
 const MAX_SERVICE_CALLS: usize = 24;
 
 /// Holds a VM's task slot, and releases it on drop.
-pub(super) struct BusyGuard {
+pub(in crate::failover) struct BusyGuard {
     this: VmTasks,
     vm: VmId,
 }
@@ -35,7 +34,7 @@ impl Drop for BusyGuard {
 
 /// Serializes the tasks of each VM, and records their progress and errors.
 #[derive(Clone)]
-pub(super) struct VmTasks {
+pub(in crate::failover) struct VmTasks {
     node: Node,
     busy: Arc<Mutex<BTreeSet<VmId>>>,
     /// The VMs whose task slot a request is waiting for.
@@ -56,17 +55,14 @@ impl VmTasks {
         })
     }
 
-    /// Calls the VM service within the concurrency limit. The timeout starts once the call has a permit. `action`
-    /// completes the message "timed out waiting for the VM service to ...".
+    /// Calls the VM service within the concurrency limit. The timeout starts once the call has a permit.
     pub(in crate::failover) async fn call_service(
         &self,
         action: &str,
         call: impl Future<Output = Result<(), Refusal>>,
     ) -> Result<(), Refusal> {
         let _permit = self.service_permits.acquire().await;
-        tokio::time::timeout(SERVICE_DEADLINE, call)
-            .await
-            .unwrap_or_else(|_| Err(super::failed_over::runs::service_timeout_error(action)))
+        call_within(SERVICE_DEADLINE, action, call).await
     }
 
     /// Publishes the current `step` of `vm`. `run_vm` is the VM that its failover runs here: `vm` or its test copy.
