@@ -90,7 +90,7 @@ impl Failover {
         let context = FailoverContext { tasks: VmTasks::new(&node), node, replicas, senders };
         let local = LocalVms::new(&context);
         let disks = OwnImages::new(&context, local.clone());
-        let admissions = Admissions::new(&context, local.clone(), disks.clone());
+        let admissions = Admissions::new(&context, local.clone());
         let restores = Restores::new(&context, local.clone(), disks.clone());
         let failbacks = Failbacks::new(&context, local.clone(), disks.clone(), admissions.clone());
         let failed_over = FailedOverVms::new(&context, local.clone(), restores.clone(), failbacks.clone());

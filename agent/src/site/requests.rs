@@ -19,7 +19,6 @@ use super::protection::{estimate, pauses};
 use super::report::charts;
 use super::run::{drill_connections, hook_scripts, screenshots, vm_probes};
 use crate::codes;
-use crate::failover::admission;
 use crate::failover::failed_over::takeover;
 use crate::node::blocking::blocking;
 use crate::node::peers;
@@ -193,10 +192,10 @@ pub async fn handle_peer(
         SiteRequest::Readiness(_) => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
         SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimate::available_space(node, from)?))),
         SiteRequest::Admit { vm, overcommit, .. } => {
-            return admission::peer::handle_request(&context.failover, from, vm, &[], overcommit).await.map(Some);
+            return context.failover.failbacks.handle_preflight(from, vm, &[], overcommit).await.map(Some);
         }
         SiteRequest::AdmitAfter(_, vm, earlier) => {
-            return admission::peer::handle_request(&context.failover, from, vm, &earlier, false).await.map(Some);
+            return context.failover.failbacks.handle_preflight(from, vm, &earlier, false).await.map(Some);
         }
         SiteRequest::Takeover(_, vm, is_known) => {
             return takeover::handle_query(node, from, vm, is_known).await.map(Some);

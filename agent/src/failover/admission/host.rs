@@ -26,7 +26,26 @@ use crate::failover::context::{SERVICE_DEADLINE, call_within};
 /// The latest preflight result of each VM, as reported by the VM service.
 pub(in crate::failover) type VerdictCache = Arc<Mutex<BTreeMap<VmId, Verdict>>>;
 
+pub(super) type Arrivals = Arc<Mutex<BTreeMap<VmId, Arrival>>>;
+
+/// What a failback to this host has announced about its VM.
+#[derive(Default)]
+pub(in crate::failover) struct Arrival {
+    /// Whether the failback will start the VM on this host, so that its memory counts as reserved.
+    pub(in crate::failover) will_start: bool,
+    /// The fetched VM definition, which preflight checks use when this site has no replica.
+    pub(in crate::failover) candidate: Option<Candidate>,
+}
+
 impl Admissions {
+    pub(in crate::failover) fn update_arrival<T>(&self, vm: VmId, change: impl FnOnce(&mut Arrival) -> T) -> T {
+        change(self.arrivals.lock().entry(vm).or_default())
+    }
+
+    pub(in crate::failover) fn retain_arrivals(&self, keep: impl Fn(&VmId) -> bool) {
+        self.arrivals.lock().retain(|vm, _| keep(vm));
+    }
+
     /// Returns the replica of `vm` if this host stores a copy of it and the VM is not already failed over here.
     pub(in crate::failover) fn standby_replica<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
         let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
@@ -74,8 +93,7 @@ impl Admissions {
     /// Checks the VM definition that a failback has fetched. Until there is one, only reports what the VM's old copy on
     /// this host is missing.
     async fn check_without_replica(&self, vm: VmId) -> Verdict {
-        let fetched_definition =
-            self.disks.write_states.lock().get(&vm).and_then(|write_state| write_state.candidate.clone());
+        let fetched_definition = self.arrivals.lock().get(&vm).and_then(|arrival| arrival.candidate.clone());
         if let Some(candidate) = fetched_definition {
             return self.check_candidate(vm, &candidate).await.unwrap_or_else(|why| Verdict::pending(why.message));
         }
@@ -92,7 +110,7 @@ impl Admissions {
     /// Returns true if a failback or a planned restart is about to start `vm` on this host.
     fn is_about_to_start(&self, state: &State, vm: VmId) -> bool {
         let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
-        (is_restarted || self.disks.write_states.lock().get(&vm).is_some_and(|write_state| write_state.will_start))
+        (is_restarted || self.arrivals.lock().get(&vm).is_some_and(|arrival| arrival.will_start))
             && !self.is_running_here(vm)
     }
 

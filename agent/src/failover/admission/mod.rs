@@ -24,10 +24,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::decide::failover::admission::{GroupAdmission, adjust_for_host_move, unplanned_failover_warnings};
 use crate::decide::site::capacity;
-use crate::failover::admission::host::VerdictCache;
+use crate::failover::admission::host::{Arrivals, VerdictCache};
 use crate::failover::context::FailoverContext;
 use crate::failover::hosts::LocalVms;
-use crate::failover::own_disks::OwnImages;
 use crate::node::{Node, member_view, notes, rpc};
 use crate::replica_host::receive::rejections;
 use crate::replica_host::replicas::Replicas;
@@ -63,18 +62,14 @@ pub struct Admissions {
     pub(super) node: Node,
     pub(super) replicas: Replicas,
     pub(super) local: Arc<LocalVms>,
-    disks: Arc<OwnImages>,
+    arrivals: Arrivals,
     verdicts: VerdictCache,
 }
 
 impl Admissions {
-    pub(in crate::failover) fn new(
-        context: &FailoverContext,
-        local: Arc<LocalVms>,
-        disks: Arc<OwnImages>,
-    ) -> Arc<Self> {
+    pub(in crate::failover) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
         let FailoverContext { node, replicas, .. } = context.clone();
-        Arc::new(Self { node, replicas, local, disks, verdicts: Default::default() })
+        Arc::new(Self { node, replicas, local, arrivals: Default::default(), verdicts: Default::default() })
     }
 
     /// Runs a fresh preflight check for each of `starts`, adding up their memory. Returns one result per start.

@@ -1,4 +1,4 @@
-//! Preflight checks between sites: asks the other site whether a VM would start there, and answers such requests.
+//! Preflight checks between sites: asks the other site whether a VM would start there.
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
@@ -9,11 +9,8 @@ use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
 use super::compat::cached_checks::request_legacy_check;
-use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT, Start};
+use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT};
 use crate::decide::failover::admission::{earlier_departures, preflight_pending_error};
-use crate::failover::Failover;
-use crate::failover::own_disks::encryption::check_plaintext_vm;
-use crate::node::answers::count_fitting;
 use crate::node::{Node, peers, rpc};
 
 /// Returns a warning if the site `peer` is too old to run preflight checks on request.
@@ -71,31 +68,11 @@ async fn request_fresh_check(node: &Node, peer: &Peer, request: SiteRequest) -> 
 }
 
 /// Returns the replica of `vm` only if `from` is its primary site, so that no site learns about another's VMs.
-pub(super) fn authorized_replica<'a>(state: &'a State, from: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
-    let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
-    replica.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
-}
-
-/// Handles a preflight request from the site `from`, which was authenticated by its certificate. The VMs in
-/// `earlier` get their memory first, like those that come earlier in a site move.
-pub async fn handle_request(
-    failover: &Failover,
+pub(in crate::failover) fn authorized_replica<'a>(
+    state: &'a State,
     from: &Fqdn,
     vm: VmId,
-    earlier: &[VmId],
-    overcommit: bool,
-) -> Result<SiteAnswer, Refusal> {
-    let state = failover.node.state();
-    let holder = authorized_replica(&state, from, vm)?.holder;
-    let ahead = state.replicas.values().filter(|replica| replica.primary == *from && earlier.contains(&replica.vm.id));
-    let mut starts: Vec<Start> = ahead.map(|replica| Start::on(replica.holder, replica.vm.id)).collect();
-    starts.retain(|start| start.host == holder && start.vm != vm);
-    starts.push(Start::on(holder, vm));
-    let mut admission = failover.admissions.admit(&starts, overcommit).await.remove(starts.len() - 1);
-    if state.site.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
-        admission
-            .obstacles
-            .extend(check_plaintext_vm(&state, vm, "a planned failover starts the VM from its replica's files").err());
-    }
-    Ok(SiteAnswer::Admission(Form, admission))
+) -> Result<&'a Replica, Refusal> {
+    let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
+    replica.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
 }

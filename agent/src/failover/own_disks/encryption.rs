@@ -49,7 +49,7 @@ pub(super) fn check_plaintext_disk(state: &State, vm: VmId, disk: &DiskTarget, r
 }
 
 /// Fails if `vm` has an encrypted disk and no consent to run from its replica's files, which are never encrypted.
-pub(in crate::failover) fn check_plaintext_vm(state: &State, vm: VmId, reason: &str) -> Result<(), Refusal> {
+pub(super) fn check_plaintext_vm(state: &State, vm: VmId, reason: &str) -> Result<(), Refusal> {
     encrypted_disks(state, vm).first().map_or(Ok(()), |disk| check_plaintext_disk(state, vm, disk, reason))
 }
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::id::{DiskTarget, Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
-use landfall_proto::message::site::Signs;
+use landfall_proto::message::site::{Signs, SiteAnswer};
 use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::RunFolder;
@@ -25,7 +25,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::sync::Semaphore;
 
-use super::encryption::fall_back_to_replica;
+use super::encryption::{check_plaintext_vm, fall_back_to_replica};
 use super::image_selection::{excluded_disks, regained_disks_note};
 use super::progress::WriteState;
 use super::replica_writer::{WriteError, WritePass, run_ended_error};
@@ -33,6 +33,7 @@ use crate::codes;
 use crate::decide::failover::admission;
 use crate::decide::failover::own_disks::{DiskAction, Purpose, check_measured, unmeasured_note, unusable_image_error};
 use crate::decide::site::run::move_in::runs_from_replica_note;
+use crate::failover::admission::peer::authorized_replica;
 use crate::failover::admission::{Admissions, Start};
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
@@ -67,7 +68,7 @@ pub struct Failbacks {
     pub(super) tasks: Arc<VmTasks>,
     pub(super) local: Arc<LocalVms>,
     pub(super) disks: Arc<OwnImages>,
-    admissions: Arc<Admissions>,
+    pub(super) admissions: Arc<Admissions>,
     /// Lets one round at a time use the disk space for staging logs.
     pub(super) log_permit: Arc<Semaphore>,
 }
@@ -93,11 +94,12 @@ impl Failbacks {
     }
 
     pub(in crate::failover) fn prune_write_states(&self, state: &State) {
-        self.disks.write_states.lock().retain(|vm, _| {
+        let is_active = |vm: &VmId| {
             arrival_step(state, *vm).is_some()
                 || state.site.is_being_restored(*vm)
                 || state.site.restore_of(*vm).is_some()
-        });
+        };
+        self.disks.write_states.lock().retain(|vm, _| is_active(vm));
         // Release the volumes held for rounds. A failback through a replica opens them itself.
         for (_, write_state) in
             self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm))
@@ -109,6 +111,7 @@ impl Failbacks {
         for (_, write_state) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
             *write_state = WriteState { rounds: write_state.rounds.take(), ..WriteState::default() };
         }
+        self.admissions.retain_arrivals(|vm| is_active(vm) && !is_idle(vm));
     }
 
     /// Returns true if the original images of `vm` were updated recently, or if the VM will not use them.
@@ -157,6 +160,7 @@ impl Failbacks {
             Err(WriteError::Refused(why)) => Some(fall_back_to_replica(&self.node.state(), vm, why)?),
             Err(WriteError::RunEnded) => {
                 self.disks.write_states.lock().remove(&vm);
+                self.admissions.retain_arrivals(|other| *other != vm);
                 return Ok(());
             }
         };
@@ -177,7 +181,7 @@ impl Failbacks {
 
     /// Runs the preflight check for `vm` on this host and records the result. A VM that `stays_off` needs no memory.
     pub(super) async fn admit_locally(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
-        self.disks.update_state(vm, |write_state| write_state.will_start = !stays_off);
+        self.admissions.update_arrival(vm, |arrival| arrival.will_start = !stays_off);
         let overcommit =
             self.node.state().site.run_of(vm).is_some_and(|(run, _)| choices_of(&self.node.state(), run).overcommit);
         let admitted = admission::require_admitted(
@@ -185,6 +189,30 @@ impl Failbacks {
         );
         self.disks.update_state(vm, |write_state| write_state.status.fault = admitted.clone().err());
         admitted
+    }
+
+    /// Handles a preflight request from the site `from`, which was authenticated by its certificate. The VMs in
+    /// `earlier` get their memory first, like those that come earlier in a site move.
+    pub async fn handle_preflight(
+        &self,
+        from: &Fqdn,
+        vm: VmId,
+        earlier: &[VmId],
+        overcommit: bool,
+    ) -> Result<SiteAnswer, Refusal> {
+        let state = self.node.state();
+        let holder = authorized_replica(&state, from, vm)?.holder;
+        let ahead =
+            state.replicas.values().filter(|replica| replica.primary == *from && earlier.contains(&replica.vm.id));
+        let mut starts: Vec<Start> = ahead.map(|replica| Start::on(replica.holder, replica.vm.id)).collect();
+        starts.retain(|start| start.host == holder && start.vm != vm);
+        starts.push(Start::on(holder, vm));
+        let mut admission = self.admissions.admit(&starts, overcommit).await.remove(starts.len() - 1);
+        if state.site.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
+            let reason = "a planned failover starts the VM from its replica's files";
+            admission.obstacles.extend(check_plaintext_vm(&state, vm, reason).err());
+        }
+        Ok(SiteAnswer::Admission(Form, admission))
     }
 
     /// Decides, once per failover, which disks use the VM's original images, and writes the final changes to them.
@@ -209,6 +237,7 @@ impl Failbacks {
                     ..WriteState::default()
                 }
             });
+            self.admissions.retain_arrivals(|other| *other != vm);
         }
         if !own_disks.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
             let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own_disks.excluded.clone());

@@ -10,7 +10,6 @@ use landfall_proto::message::site::Signs;
 use landfall_proto::seam::Time;
 use landfall_replica::folder::export::PinnedPoint;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_vm::admission::Candidate;
 use parking_lot::Mutex;
 
 use crate::decide::failover::next_task::Task;
@@ -23,8 +22,6 @@ pub(in crate::failover) type WriteStates = Arc<Mutex<BTreeMap<VmId, WriteState>>
 #[derive(Default)]
 pub(in crate::failover) struct WriteState {
     pub(in crate::failover) status: Signs,
-    /// Whether the failback will start the VM on this host, so that its memory counts as reserved.
-    pub(in crate::failover) will_start: bool,
     /// When the images were last updated from a replica or, in a direct failback, the preflight check last passed.
     pub(super) written_at: Option<Time>,
     /// The recovery point that the images match. Pinning it lets the next pass find changes without reading them.
@@ -39,8 +36,6 @@ pub(in crate::failover) struct WriteState {
     pub(super) unreadable: BTreeMap<PathBuf, Refusal>,
     /// The VM's disk state, kept between the steps of a restore.
     pub(super) restore: Option<super::restore::record::RestoreJob>,
-    /// The fetched VM definition, which preflight checks use when this site has no replica.
-    pub(in crate::failover) candidate: Option<Candidate>,
 }
 
 impl OwnImages {

@@ -337,11 +337,9 @@ impl Failbacks {
             Freshness::Now,
         );
         candidate.fetched = Some(FetchedDefinition { machine: machine.path, root, targets });
-        let mut is_unchanged = false;
-        self.disks.update_state(vm, |write_state| {
-            is_unchanged = write_state.candidate.replace(candidate.clone()) == Some(candidate)
-                && write_state.status.fault.is_none()
-        });
+        let previous = self.admissions.update_arrival(vm, |arrival| arrival.candidate.replace(candidate.clone()));
+        let is_unchanged = previous == Some(candidate)
+            && self.disks.write_states.lock().get(&vm).is_none_or(|write_state| write_state.status.fault.is_none());
         // Once the VM is stopping, attempting the real start is quicker than another check.
         if (is_unchanged && self.was_admitted_recently(vm))
             || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
