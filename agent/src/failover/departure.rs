@@ -1,6 +1,7 @@
 //! Carries out a planned failover on the host that sends the VM: shuts the VM down, sends its final change set,
 //! releases the right to run it, and asks the other site to take it over.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -17,12 +18,13 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{final_point, handover_request, is_release_blocked, pending_start, step_after_response};
-use crate::failover::Failover;
 use crate::failover::admission::peer;
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
-use crate::failover::hosts::pending_starts;
+use crate::failover::context::{FailoverContext, VmTasks};
+use crate::failover::hosts::{LocalVms, pending_starts};
 use crate::node::blocking::blocking;
-use crate::node::{peers, rpc};
+use crate::node::{Node, peers, rpc};
+use crate::send::senders::Senders;
 use crate::send::source::unsupported_disks;
 use crate::send::spool::record::SenderRecord;
 
@@ -45,7 +47,20 @@ fn not_acknowledged_error(primary: &Primary) -> Refusal {
         .remedy("run `landfall vm show VM` to see the reason, or `landfall failover cancel VM` to cancel the failover")
 }
 
-impl Failover {
+/// Stops VMs of this host and hands them to the other site.
+pub(super) struct Departures {
+    node: Node,
+    senders: Senders,
+    tasks: Arc<VmTasks>,
+    local: Arc<LocalVms>,
+}
+
+impl Departures {
+    pub(super) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
+        let FailoverContext { node, senders, tasks, .. } = context.clone();
+        Arc::new(Self { node, senders, tasks, local })
+    }
+
     pub(in crate::failover) async fn advance_departure(
         &self,
         vm: VmId,

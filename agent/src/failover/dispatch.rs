@@ -1,5 +1,5 @@
-//! The reconciliation loop of `Failover`: collects facts about each VM, lets `decide` choose the next task, and
-//! dispatches that task to the responsible component.
+//! Builds the parts and runs the reconciliation loop: collects facts about each VM, lets `decide` choose the next task, and
+//! dispatches that task to the responsible part.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,17 +13,98 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::{VmReport, VmState};
 
-use super::Failover;
-use super::own_disks::restore::Restore;
 use crate::decide::failover::next_task::{HostFacts, Task, due_tasks};
+use crate::failover::admission::Admissions;
+use crate::failover::cleanup::Cleanup;
+use crate::failover::context::{CHECK_INTERVAL, FailoverContext, VmTasks};
+use crate::failover::departure::Departures;
+use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::failback::Failbacks;
+use crate::failover::own_disks::restore::{Restore, Restores};
+use crate::failover::own_disks::{OwnImages, image_mounts};
+use crate::failover::reversal::former_host::Reversals;
+use crate::failover::split_brain::divergence::SplitBrain;
+use crate::failover::split_brain::old_copies;
+use crate::node::Node;
+use crate::node::workers::Wake;
+use crate::replica_host::replicas::Replicas;
+use crate::send::senders::Senders;
+
+/// Chooses the next task of each VM and dispatches it to the responsible part.
+#[derive(Clone)]
+pub struct Failover {
+    node: Node,
+    replicas: Replicas,
+    senders: Senders,
+    tasks: Arc<VmTasks>,
+    pub(crate) local: Arc<LocalVms>,
+    pub(crate) disks: Arc<OwnImages>,
+    pub(crate) admissions: Arc<Admissions>,
+    pub(crate) restores: Arc<Restores>,
+    pub(crate) failbacks: Arc<Failbacks>,
+    pub(crate) failed_over: Arc<FailedOverVms>,
+    departures: Arc<Departures>,
+    reversals: Arc<Reversals>,
+    split_brain: Arc<SplitBrain>,
+    cleanup: Arc<Cleanup>,
+}
 
 impl Failover {
+    /// Creates the parts. No work starts until [`Self::start_workers`] is called.
+    pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
+        let context = FailoverContext { tasks: VmTasks::new(&node), node, replicas, senders };
+        let local = LocalVms::new(&context);
+        let disks = OwnImages::new(&context, local.clone());
+        let admissions = Admissions::new(&context, local.clone());
+        let restores = Restores::new(&context, local.clone(), disks.clone());
+        let failbacks = Failbacks::new(&context, local.clone(), disks.clone(), admissions.clone());
+        let failed_over = FailedOverVms::new(&context, local.clone(), restores.clone(), failbacks.clone());
+        Self {
+            departures: Departures::new(&context, local.clone()),
+            reversals: Reversals::new(&context, local.clone(), disks.clone(), failed_over.clone()),
+            split_brain: SplitBrain::new(&context, local.clone(), failed_over.clone()),
+            cleanup: Cleanup::new(&context, local.clone(), disks.clone(), restores.clone(), failed_over.clone()),
+            node: context.node,
+            replicas: context.replicas,
+            senders: context.senders,
+            tasks: context.tasks,
+            local,
+            disks,
+            admissions,
+            restores,
+            failbacks,
+            failed_over,
+        }
+    }
+
+    /// Starts the background workers of all parts.
+    pub fn start_workers(&self) {
+        if self.node.vms.service().is_err() {
+            // A witness has neither VMs nor replicas.
+            return;
+        }
+        self.node.start_loop("old-tests", self, |this| async move { this.failed_over.run_test_cleanup().await });
+        self.admissions.start_obstacle_worker();
+        self.failed_over.start_cleanup_worker();
+        self.cleanup.start_watching_bars();
+        self.cleanup.start_selftest_cleanup();
+        self.failed_over.start_watching_points();
+        self.local.start_replica_lock_worker();
+        self.failed_over.start_fork_worker();
+        self.disks.start_definition_worker();
+        image_mounts::start_worker(&self.node);
+        old_copies::start(&self.node);
+        self.node
+            .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
+    }
+
     /// Starts the next task of each idle VM.
-    pub(super) async fn reconcile(&self) {
+    async fn reconcile(&self) {
         let state = self.node.state();
         self.prune_stale_state(&state);
         self.failed_over.report_strays(&state);
-        self.exchange_branches(&state);
+        self.split_brain.exchange_branches(&state);
         let reports = self.node.vms.vms().unwrap_or_default();
         let reports: BTreeMap<VmId, &VmReport> = reports.iter().map(|report| (report.vm.id, report)).collect();
         let mut vms: BTreeSet<VmId> = reports.keys().chain(state.primaries.keys()).copied().collect();
@@ -113,13 +194,15 @@ impl Failover {
                 .failed_over
                 .prune_to_start_point(record.replica?, record.promotion?.id, record.promotion?.point)
                 .boxed(),
-            Task::Depart => self.advance_departure(vm, record.departure?.clone(), record.primary?.clone()).boxed(),
-            Task::Reverse => self.reverse_replication(vm, record.promotion?.clone()).boxed(),
-            Task::Adopt => self.register_as_primary(vm).boxed(),
-            Task::TakeHome => self.import_old_disks(vm, *record.returning?, record.replica?.clone()).boxed(),
+            Task::Depart => {
+                self.departures.advance_departure(vm, record.departure?.clone(), record.primary?.clone()).boxed()
+            }
+            Task::Reverse => self.reversals.reverse_replication(vm, record.promotion?.clone()).boxed(),
+            Task::Adopt => self.reversals.register_as_primary(vm).boxed(),
+            Task::TakeHome => self.reversals.import_old_disks(vm, *record.returning?, record.replica?.clone()).boxed(),
             Task::PrepareHome => self.failbacks.update_home_images(record.replica?).boxed(),
-            Task::ApplyResolution => self.apply_resolution(vm, record.rival?.clone()).boxed(),
-            Task::StopGivenUp => self.stop_reassigned_vm(vm, *record.unknown_right?).boxed(),
+            Task::ApplyResolution => self.split_brain.apply_resolution(vm, record.rival?.clone()).boxed(),
+            Task::StopGivenUp => self.split_brain.stop_reassigned_vm(vm, *record.unknown_right?).boxed(),
             Task::Restore => self.restores.run_next_step(restore.as_ref()?).boxed(),
             Task::StartAgain => self.local.run_pending_start(vm).boxed(),
             Task::RecordStart => self.local.record_external_start(vm).boxed(),

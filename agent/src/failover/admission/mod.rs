@@ -59,15 +59,15 @@ impl Start {
 /// Checks that a VM would start on its next host, before it is stopped (R19).
 #[derive(Clone)]
 pub struct Admissions {
-    pub(super) node: Node,
-    pub(super) replicas: Replicas,
-    pub(super) local: Arc<LocalVms>,
+    node: Node,
+    replicas: Replicas,
+    local: Arc<LocalVms>,
     arrivals: Arrivals,
     verdicts: VerdictCache,
 }
 
 impl Admissions {
-    pub(in crate::failover) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
+    pub(super) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
         let FailoverContext { node, replicas, .. } = context.clone();
         Arc::new(Self { node, replicas, local, arrivals: Default::default(), verdicts: Default::default() })
     }

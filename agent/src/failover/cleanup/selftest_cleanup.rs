@@ -18,7 +18,7 @@ use landfall_store::internal::selftests;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::time::{Instant, timeout};
 
-use crate::failover::Failover;
+use crate::failover::cleanup::Cleanup;
 use crate::failover::context::SERVICE_DEADLINE;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
@@ -59,7 +59,7 @@ fn has_image_in(report: &VmReport, folders: &[PathBuf]) -> bool {
     report.images.iter().any(|image| folders.iter().any(|folder| image.path.starts_with(folder)))
 }
 
-impl Failover {
+impl Cleanup {
     /// Starts the worker that deletes the remains of self-tests.
     pub(in crate::failover) fn start_selftest_cleanup(&self) {
         // A self-test that is cancelled at once has rows for less than the interval.

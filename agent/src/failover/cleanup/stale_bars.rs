@@ -24,7 +24,7 @@ use landfall_vm::instant::Note;
 use landfall_vm::service::{Terms, VmRole};
 use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 
-use crate::failover::Failover;
+use crate::failover::cleanup::Cleanup;
 use crate::failover::context::file_uses;
 use crate::failover::own_disks::volumes::{active_volume_bar, can_still_fail_back};
 use crate::node::blocking::blocking;
@@ -40,7 +40,7 @@ fn format_paths(images: &[Image]) -> String {
     images.iter().map(|image| quoted(&image.path.to_string_lossy())).collect::<Vec<_>>().join(", ")
 }
 
-impl Failover {
+impl Cleanup {
     /// Starts the worker that reconciles the VM service's start blocks with the committed state.
     pub(in crate::failover) fn start_watching_bars(&self) {
         self.node.start_worker("bars", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile_bars()));

@@ -57,20 +57,20 @@ use crate::send::senders::Senders;
 /// Starts, watches and removes the VMs that run from replicas on this host, including tests.
 #[derive(Clone)]
 pub struct FailedOverVms {
-    pub(super) node: Node,
-    pub(super) replicas: Replicas,
-    pub(super) senders: Senders,
-    pub(super) tasks: Arc<VmTasks>,
-    pub(super) local: Arc<LocalVms>,
+    node: Node,
+    replicas: Replicas,
+    senders: Senders,
+    tasks: Arc<VmTasks>,
+    local: Arc<LocalVms>,
     restores: Arc<Restores>,
-    pub(super) failbacks: Arc<Failbacks>,
+    failbacks: Arc<Failbacks>,
     /// The runs that have reached their desired state, each with its `DesiredRun::completed` flag at that time.
     settled_runs: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
     /// The imported runs that were left off, because no operator had started them yet.
     held_runs: Arc<Mutex<BTreeSet<PromotionId>>>,
     /// Failovers completed on another host for which the local replica copy has been pruned.
     pruned_copies: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
-    pub(super) archived_at: ArchiveTimes,
+    archived_at: ArchiveTimes,
     pub(super) guards: PointGuards,
     start_attempts: StartAttemptsByRun,
     /// The test networks of drills.
@@ -78,7 +78,7 @@ pub struct FailedOverVms {
 }
 
 impl FailedOverVms {
-    pub(in crate::failover) fn new(
+    pub(super) fn new(
         context: &FailoverContext,
         local: Arc<LocalVms>,
         restores: Arc<Restores>,

@@ -28,14 +28,14 @@ use crate::node::Node;
 /// Locks, stops and restarts the VMs of this host through its VM service.
 #[derive(Clone)]
 pub struct LocalVms {
-    pub(super) node: Node,
+    node: Node,
     tasks: Arc<VmTasks>,
     locks: Locks,
-    pub(super) shutdown_requests: ShutdownRequests,
+    shutdown_requests: ShutdownRequests,
 }
 
 impl LocalVms {
-    pub(in crate::failover) fn new(context: &FailoverContext) -> Arc<Self> {
+    pub(super) fn new(context: &FailoverContext) -> Arc<Self> {
         let FailoverContext { node, tasks, .. } = context.clone();
         Arc::new(Self { node, tasks, locks: Default::default(), shutdown_requests: Default::default() })
     }

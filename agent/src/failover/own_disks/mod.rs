@@ -55,11 +55,11 @@ pub struct OwnImages {
     senders: Senders,
     tasks: Arc<VmTasks>,
     local: Arc<LocalVms>,
-    pub(super) write_states: WriteStates,
+    write_states: WriteStates,
 }
 
 impl OwnImages {
-    pub(in crate::failover) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
+    pub(super) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
         let FailoverContext { node, replicas, senders, tasks } = context.clone();
         Arc::new(Self { node, replicas, senders, tasks, local, write_states: Default::default() })
     }

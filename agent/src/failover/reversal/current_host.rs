@@ -10,9 +10,9 @@ use landfall_store::State;
 
 use crate::decide::failover::next_task::is_owned_by_site;
 use crate::decide::failover::own_points::next_destination;
-use crate::failover::Failover;
 use crate::failover::context::{SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::last_images::forget_resumed_images;
+use crate::failover::reversal::former_host::Reversals;
 use crate::node::{Node, peers, rpc};
 
 /// Asks the other site to store a replica of `vm` or, with `check_only`, whether it could. Returns any obstacles.
@@ -35,7 +35,7 @@ pub(crate) async fn request_reverse_replica(
     peers::ask_peer(node, peer, &rpc::reverse(vm, reversal, promotion.parent, check_only)).await?
 }
 
-impl Failover {
+impl Reversals {
     pub(in crate::failover) async fn reverse_replication(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
         let state = self.node.state();
         let needs_precopy = next_destination(&state, vm).is_some() && !self.senders.is_precopy_done(vm);

@@ -29,18 +29,43 @@ use tokio::sync::OwnedMutexGuard;
 use crate::codes;
 use crate::decide::failover::own_disks::check_measured;
 use crate::decide::vms::verb::history_command;
-use crate::failover::Failover;
 use crate::failover::branches::branch_expiry;
-use crate::failover::context::{SERVICE_DEADLINE, call_within, file_uses};
+use crate::failover::context::{FailoverContext, SERVICE_DEADLINE, VmTasks, call_within, file_uses};
+use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::LocalVms;
+use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
-use crate::node::{assignment, peers, vm_locations};
+use crate::node::{Node, assignment, peers, vm_locations};
+use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::replica_host::replicas::points::disk_identity::newest_disks;
 use crate::replica_host::transfer::former_points::fetch_kept_points;
+use crate::send::senders::Senders;
 use crate::send::source::instant::capture::find_image;
 use crate::send::spool::record::SenderRecord;
 
-impl Failover {
+/// Reverses replication, on the host that a VM has left and on the one that runs it.
+pub(in crate::failover) struct Reversals {
+    pub(super) node: Node,
+    replicas: Replicas,
+    pub(super) senders: Senders,
+    pub(super) tasks: Arc<VmTasks>,
+    local: Arc<LocalVms>,
+    disks: Arc<OwnImages>,
+    failed_over: Arc<FailedOverVms>,
+}
+
+impl Reversals {
+    pub(in crate::failover) fn new(
+        context: &FailoverContext,
+        local: Arc<LocalVms>,
+        disks: Arc<OwnImages>,
+        failed_over: Arc<FailedOverVms>,
+    ) -> Arc<Self> {
+        let FailoverContext { node, replicas, senders, tasks } = context.clone();
+        Arc::new(Self { node, replicas, senders, tasks, local, disks, failed_over })
+    }
+
     /// Imports the old disks of `vm` into its replica. Idempotent: the disks are read again until the definition is
     /// archived, and by then they are a recovery point.
     pub(in crate::failover) async fn import_old_disks(

@@ -14,7 +14,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side};
+use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal, feature};
 use landfall_store::State;
@@ -24,17 +24,37 @@ use tokio::time::sleep;
 
 use crate::decide::failover::next_task::RunProgress;
 use crate::decide::vms::verb::history_command;
-use crate::failover::Failover;
-use crate::failover::failed_over::takeover;
+use crate::failover::context::{FailoverContext, VmTasks};
+use crate::failover::failed_over::{FailedOverVms, takeover};
+use crate::failover::hosts::LocalVms;
 use crate::node::{Node, peers, rpc};
+use crate::send::senders::Senders;
 
 /// How often the other site is notified of a branch, or asked about one.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The VMs for which a branch notification or query is in flight.
-pub(in crate::failover) type BranchRequests = Arc<Mutex<BTreeSet<VmId>>>;
+/// Exchanges branches with the other site, and applies the decisions of an operator.
+#[derive(Clone)]
+pub(in crate::failover) struct SplitBrain {
+    node: Node,
+    senders: Senders,
+    tasks: Arc<VmTasks>,
+    local: Arc<LocalVms>,
+    failed_over: Arc<FailedOverVms>,
+    /// The VMs for which a branch notification or query is in flight.
+    branch_requests: Arc<Mutex<BTreeSet<VmId>>>,
+}
 
-impl Failover {
+impl SplitBrain {
+    pub(in crate::failover) fn new(
+        context: &FailoverContext,
+        local: Arc<LocalVms>,
+        failed_over: Arc<FailedOverVms>,
+    ) -> Arc<Self> {
+        let FailoverContext { node, senders, tasks, .. } = context.clone();
+        Arc::new(Self { node, senders, tasks, local, failed_over, branch_requests: Default::default() })
+    }
+
     /// Announces the branches that run here, and asks about those at the other site. Does not occupy any VM's task
     /// slot.
     pub(in crate::failover) fn exchange_branches(&self, state: &State) {
@@ -161,6 +181,20 @@ impl Failover {
         }
         Ok(())
     }
+
+    /// Stops a VM that an operator has assigned to the other cluster.
+    pub(in crate::failover) async fn stop_reassigned_vm(
+        &self,
+        vm: VmId,
+        unknown_right: UnknownRight,
+    ) -> Result<(), Refusal> {
+        self.local.lock(vm, true).await?;
+        if self.node.state().vm(vm).unknown_right == Some(&unknown_right) {
+            self.local.stop_primary(vm).await
+        } else {
+            Ok(())
+        }
+    }
 }
 
 /// Commits a step that the other site requested. Fails if that site is marked suspect and the step would end the VM
@@ -185,7 +219,7 @@ pub(crate) fn is_active_branch(promotion: &Promotion) -> bool {
 
 /// Removes `vm` from the branch requests in flight when it is dropped.
 struct NoticeGuard {
-    this: Failover,
+    this: SplitBrain,
     vm: VmId,
 }
 

@@ -18,7 +18,6 @@ use tokio::time::Instant;
 
 use super::divergence::commit_peer_step;
 use crate::codes;
-use crate::failover::Failover;
 use crate::node::workers::Wake;
 use crate::node::{Node, peers, rpc};
 
@@ -105,21 +104,5 @@ pub async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, before: Position, 
             .remedy(Refusal::UPGRADE),
         ),
         Err(refusal) => ControlAnswer::Refused(refusal),
-    }
-}
-
-impl Failover {
-    /// Stops a VM that an operator has assigned to the other cluster.
-    pub(in crate::failover) async fn stop_reassigned_vm(
-        &self,
-        vm: VmId,
-        unknown_right: UnknownRight,
-    ) -> Result<(), Refusal> {
-        self.local.lock(vm, true).await?;
-        if self.node.state().vm(vm).unknown_right == Some(&unknown_right) {
-            self.local.stop_primary(vm).await
-        } else {
-            Ok(())
-        }
     }
 }
