@@ -20,16 +20,16 @@ use crate::node::exports::{self, Export};
 use crate::replica_host::replicas::Replicas;
 
 /// Returns the expiry time for a temporary branch that is created now.
-pub(in crate::failover) fn branch_expiry(node: &Node) -> UnixMillis {
+pub(super) fn branch_expiry(node: &Node) -> UnixMillis {
     UnixMillis(node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * node.config.testing.day_ms())
 }
 
 impl Replicas {
-    pub(in crate::failover) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
+    pub(super) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
         self.candidate_folders(vm).into_iter().map(|(_, folder)| folder).collect()
     }
 
-    pub(in crate::failover) async fn find_branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+    pub(super) async fn find_branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
         let folders = self.folders(vm);
         blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
     }
@@ -96,12 +96,7 @@ impl Replicas {
         blocking(move || VmFolder::discarded(&folders, &uses)).await
     }
 
-    pub(in crate::failover) async fn remove_branch(
-        &self,
-        vm: VmId,
-        id: PromotionId,
-        evidence: Evidence,
-    ) -> Result<bool, Refusal> {
+    pub(super) async fn remove_branch(&self, vm: VmId, id: PromotionId, evidence: Evidence) -> Result<bool, Refusal> {
         let (state, folders) = (self.node.state(), self.folders(vm));
         let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
         let mut store = match replica {

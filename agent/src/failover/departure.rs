@@ -61,7 +61,7 @@ impl Departures {
         Arc::new(Self { node, senders, tasks, local })
     }
 
-    pub(in crate::failover) async fn advance_departure(
+    pub(super) async fn advance_departure(
         &self,
         vm: VmId,
         departure: Departure,

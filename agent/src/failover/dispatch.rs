@@ -1,5 +1,5 @@
-//! Builds the parts and runs the reconciliation loop: collects facts about each VM, lets `decide` choose the next task, and
-//! dispatches that task to the responsible part.
+//! Builds the parts and runs the reconciliation loop: collects facts about each VM, lets `decide` choose the next
+//! task, and dispatches that task to the responsible part.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,10 +34,7 @@ use crate::send::senders::Senders;
 /// Chooses the next task of each VM and dispatches it to the responsible part.
 #[derive(Clone)]
 pub struct Failover {
-    node: Node,
-    replicas: Replicas,
-    senders: Senders,
-    tasks: Arc<VmTasks>,
+    context: FailoverContext,
     pub(crate) local: Arc<LocalVms>,
     pub(crate) disks: Arc<OwnImages>,
     pub(crate) admissions: Arc<Admissions>,
@@ -65,10 +62,7 @@ impl Failover {
             reversals: Reversals::new(&context, local.clone(), disks.clone(), failed_over.clone()),
             split_brain: SplitBrain::new(&context, local.clone(), failed_over.clone()),
             cleanup: Cleanup::new(&context, local.clone(), disks.clone(), restores.clone(), failed_over.clone()),
-            node: context.node,
-            replicas: context.replicas,
-            senders: context.senders,
-            tasks: context.tasks,
+            context,
             local,
             disks,
             admissions,
@@ -80,11 +74,12 @@ impl Failover {
 
     /// Starts the background workers of all parts.
     pub fn start_workers(&self) {
-        if self.node.vms.service().is_err() {
+        let node = &self.context.node;
+        if node.vms.service().is_err() {
             // A witness has neither VMs nor replicas.
             return;
         }
-        self.node.start_loop("old-tests", self, |this| async move { this.failed_over.run_test_cleanup().await });
+        node.start_loop("old-tests", self, |this| async move { this.failed_over.run_test_cleanup().await });
         self.admissions.start_obstacle_worker();
         self.failed_over.start_cleanup_worker();
         self.cleanup.start_watching_bars();
@@ -93,35 +88,35 @@ impl Failover {
         self.local.start_replica_lock_worker();
         self.failed_over.start_fork_worker();
         self.disks.start_definition_worker();
-        image_mounts::start_worker(&self.node);
-        old_copies::start(&self.node);
-        self.node
-            .start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
+        image_mounts::start_worker(node);
+        old_copies::start(node);
+        node.start_worker("failovers", Wake::on_commit(CHECK_INTERVAL), self, |this, ()| Box::pin(this.reconcile()));
     }
 
     /// Starts the next task of each idle VM.
     async fn reconcile(&self) {
-        let state = self.node.state();
+        let FailoverContext { node, tasks, .. } = &self.context;
+        let state = node.state();
         self.prune_stale_state(&state);
         self.failed_over.report_strays(&state);
         self.split_brain.exchange_branches(&state);
-        let reports = self.node.vms.vms().unwrap_or_default();
+        let reports = node.vms.vms().unwrap_or_default();
         let reports: BTreeMap<VmId, &VmReport> = reports.iter().map(|report| (report.vm.id, report)).collect();
         let mut vms: BTreeSet<VmId> = reports.keys().chain(state.primaries.keys()).copied().collect();
         vms.extend(state.failovers().map(|vm| vm.id).chain(state.vms_with_ended_runs()));
         vms.extend(state.site.active().flat_map(|(_, run)| &run.vms).map(|row| row.vm));
-        self.tasks.retain_errors(&vms);
+        tasks.retain_errors(&vms);
         for vm in vms {
             // Check before collecting the facts. Otherwise a task that finishes in between would be chosen again.
-            let is_idle = !self.tasks.is_busy(vm);
+            let is_idle = !tasks.is_busy(vm);
             let record = state.vm(vm);
             let facts = self.collect_facts(&state, &record, reports.get(&vm).copied());
-            let pending_tasks = due_tasks(&state, self.node.me, &record, &facts);
-            self.tasks.release_stale_error(vm, &pending_tasks);
+            let pending_tasks = due_tasks(&state, node.me, &record, &facts);
+            tasks.release_stale_error(vm, &pending_tasks);
             self.failed_over.report_runs(&state, &record, &facts);
             if let Some(&task) = pending_tasks.first().filter(|_| is_idle) {
                 let state = Arc::clone(&state);
-                self.tasks.spawn_task(self, vm, task, |this| async move {
+                tasks.spawn_task(self, vm, task, |this| async move {
                     this.run_task(&state, vm, task).await.unwrap_or(Ok(()))
                 });
             }
@@ -133,15 +128,16 @@ impl Failover {
         self.failed_over.prune_runs(state);
         self.failbacks.prune_write_states(state);
         self.failed_over.test_networks.prune_ended(state);
-        self.tasks.prune_waiters();
+        self.context.tasks.prune_waiters();
         self.failed_over.forget_pruned_copies(state);
         self.local.prune_shutdown_requests(state);
-        self.node.failover_progress.lock().retain(|vm, _| {
+        self.context.node.failover_progress.lock().retain(|vm, _| {
             state.vm(*vm).is_in_failover() || state.site.restore_of(*vm).is_some() || state.site.inbound.contains(vm)
         });
     }
 
     fn collect_facts(&self, state: &State, vm: &VmRecord<'_>, report: Option<&VmReport>) -> HostFacts {
+        let FailoverContext { replicas, senders, .. } = &self.context;
         let run = self.failed_over.desired_failover(state, vm);
         HostFacts {
             role: report.map(|report| report.role),
@@ -150,10 +146,10 @@ impl Failover {
                 .local
                 .cached_lock_state(vm.id)
                 .filter(|is_locked| *is_locked || !self.restores.has_leftover_log(state, vm.id)),
-            knows_history: vm.replica.is_some() || self.replicas.cached_replica(state, vm.id).is_some(),
+            knows_history: vm.replica.is_some() || replicas.cached_replica(state, vm.id).is_some(),
             run: run.as_ref().map(|run| self.failed_over.run_progress(run)).unwrap_or_default(),
-            is_verifying: run.is_some_and(|run| self.replicas.is_verifying(vm.id, run.point.sequence)),
-            is_sending_ahead: self.senders.precopy_status(vm.id).is_some() && !self.senders.is_precopy_done(vm.id),
+            is_verifying: run.is_some_and(|run| replicas.is_verifying(vm.id, run.point.sequence)),
+            is_sending_ahead: senders.precopy_status(vm.id).is_some() && !senders.is_precopy_done(vm.id),
             is_test_up: self.failed_over.is_test_up(vm),
             has_retained_point: self.failed_over.has_retained_point(vm),
             is_home_fresh: self.failbacks.are_images_fresh(vm.id),
@@ -166,14 +162,14 @@ impl Failover {
     async fn run_task(&self, state: &State, vm: VmId, task: Task) -> Option<Result<(), Refusal>> {
         let record = state.vm(vm);
         let run = self.failed_over.desired_failover(state, &record);
-        let history = self.replicas.cached_replica(state, vm);
+        let history = self.context.replicas.cached_replica(state, vm);
         let restore = Restore::from_state(state, vm);
         let work: BoxFuture<'_, Result<(), Refusal>> = match task {
             Task::Vacate => self.failed_over.clean_up_ended_run(vm).boxed(),
             Task::Lock => self.restores.reconcile_lock(vm).boxed(),
             Task::EndOldCopy => self.failed_over.stop_old_copy(vm).boxed(),
             Task::GiveWay => self.failed_over.stop_superseded_vm(vm).boxed(),
-            Task::ReadHistory => self.replicas.find_replica(vm).map(|found| found.map(drop)).boxed(),
+            Task::ReadHistory => self.context.replicas.find_replica(vm).map(|found| found.map(drop)).boxed(),
             Task::FindNewestPoint => self.failed_over.commit_restart_point(history.as_ref()?).boxed(),
             Task::TakeBack => self
                 .failed_over

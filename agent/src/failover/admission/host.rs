@@ -47,7 +47,7 @@ impl Admissions {
     }
 
     /// Returns the replica of `vm` if this host stores a copy of it and the VM is not already failed over here.
-    pub(in crate::failover) fn standby_replica<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
+    pub(super) fn standby_replica<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
         let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
         state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
     }
@@ -120,11 +120,7 @@ impl Admissions {
     }
 
     /// Asks the VM service to check `replica`, and caches the result. Fails if the service does not respond.
-    pub(in crate::failover) async fn check_replica(
-        &self,
-        replica: &Replica,
-        freshness: Freshness,
-    ) -> Result<Verdict, Refusal> {
+    pub(super) async fn check_replica(&self, replica: &Replica, freshness: Freshness) -> Result<Verdict, Refusal> {
         let vm = replica.vm.id;
         let command = replica.vm.launch.command.clone();
         let verdict = if command.is_empty() {
@@ -143,7 +139,7 @@ impl Admissions {
     }
 
     /// Publishes the cached results to `vm show` and `doctor`, dropping those of VMs that have left or started here.
-    pub(in crate::failover) fn publish_verdicts(&self) {
+    pub(super) fn publish_verdicts(&self) {
         let state = self.node.state();
         let mut notes = Vec::new();
         self.verdicts.lock().retain(|vm, verdict| {

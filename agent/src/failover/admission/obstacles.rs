@@ -90,7 +90,7 @@ impl Admissions {
     }
 
     /// Returns the status of a test failover of `vm` that is failing to start on this host.
-    pub(in crate::failover) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
+    pub(super) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
         state.vm(vm).test?;
         let is_failing = |run: &&RunFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
         self.node.failover_progress.lock().get(&vm).filter(is_failing).cloned()

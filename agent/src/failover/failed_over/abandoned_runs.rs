@@ -33,7 +33,7 @@ const INCARNATIONS_DIR: &str = "failovers";
 
 impl FailedOverVms {
     /// Records the cluster's incarnation, which `cluster recover` changes, before a failover starts `vm` on this host.
-    pub(in crate::failover) async fn record_incarnation(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn record_incarnation(&self, vm: VmId) -> Result<(), Refusal> {
         let (folder, current_incarnation) =
             (self.node.config.data_dir.join(INCARNATIONS_DIR), self.node.state().incarnation);
         if current_incarnation == 0 {
@@ -117,7 +117,7 @@ impl FailedOverVms {
 
     /// Stops the failed-over `vm`, even if its storage is lost. Returns true if this host still has failover files.
     /// `is_in_points` says that recovery points hold all its writes, so a failure to save its definition is ignored.
-    pub(in crate::failover) async fn stop_failed_over(&self, vm: VmId, is_in_points: bool) -> Result<bool, Refusal> {
+    pub(super) async fn stop_failed_over(&self, vm: VmId, is_in_points: bool) -> Result<bool, Refusal> {
         let stop_result = self.stop_vm(self.node.vms.service()?.as_ref(), vm).await;
         let has_files = self.has_failover_files(vm).await?;
         // Stopping also saves the VM's definition next to its images, which fails if they are gone or the disk is full.

@@ -61,7 +61,7 @@ fn replica_from_path(path: &Path) -> Option<VmId> {
 
 impl FailedOverVms {
     /// Locks the backing files of all failovers and tests of `vm`, and releases its other locks.
-    pub(in crate::failover) async fn lock_backing_files(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn lock_backing_files(&self, vm: VmId) -> Result<(), Refusal> {
         let folders = self.replicas.folders(vm);
         let locked = Arc::clone(&self.guards.locked);
         blocking(move || {
@@ -76,7 +76,7 @@ impl FailedOverVms {
 
     /// Refreshes the locks of the VMs in `with_runs` and of those already guarded. For the replicas in
     /// `with_overwrites`, reclaims overwritten files that no VM uses any more.
-    pub(in crate::failover) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, with_overwrites: &BTreeSet<VmId>) {
+    pub(super) async fn sweep_guards(&self, with_runs: &BTreeSet<VmId>, with_overwrites: &BTreeSet<VmId>) {
         let guarded: BTreeSet<VmId> = self.guards.locked.lock().keys().copied().collect();
         for vm in guarded.union(with_runs) {
             _ = self.lock_backing_files(*vm).await;
@@ -119,7 +119,7 @@ impl FailedOverVms {
     }
 
     /// Marks a recovery point's file as overwritten if a VM in `reports` uses it as its active image.
-    pub(in crate::failover) async fn mark_overwritten_points(&self, reports: &[VmReport]) -> Result<(), Refusal> {
+    pub(super) async fn mark_overwritten_points(&self, reports: &[VmReport]) -> Result<(), Refusal> {
         let images = reports.iter().flat_map(|report| report.images.iter().map(|image| (report.vm.id, image)));
         let may_be_point = |path: &Path| {
             let is_beside_run = |folder: &Path| folder.ends_with("images") && !folder.iter().any(|part| part == "..");

@@ -190,7 +190,7 @@ impl FailedOverVms {
     }
 
     /// Takes a recovery point that includes all writes of the stopped VM.
-    pub(in crate::failover) async fn send_last_writes(&self, run: &DesiredRun) -> Result<RequestedPoint, Refusal> {
+    pub(super) async fn send_last_writes(&self, run: &DesiredRun) -> Result<RequestedPoint, Refusal> {
         let vm = run.replica.vm.id;
         let excluded = self.node.state().site.excluded(vm).to_vec();
         for _ in 0..FINAL_POINT_ATTEMPTS {

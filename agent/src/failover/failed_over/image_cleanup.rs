@@ -25,7 +25,7 @@ use crate::replica_host::replicas::inventory::records::is_foreign_folder;
 
 impl FailedOverVms {
     /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.
-    pub(in crate::failover) async fn close_run(
+    pub(super) async fn close_run(
         &self,
         replica: &Replica,
         id: PromotionId,
@@ -64,7 +64,7 @@ impl FailedOverVms {
     }
 
     /// Records a warning that images were unexpectedly kept as a branch instead of being deleted.
-    pub(in crate::failover) fn report_kept_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
+    pub(super) fn report_kept_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
         let (vm, name) = (replica.vm.id, &replica.vm.name);
         let message = format!(
             "disk images of {name} were kept as branch {id} because {}; run `landfall failover status {vm}` to \

@@ -70,11 +70,7 @@ impl FailedOverVms {
     }
 
     /// Deletes the images of the previous failover, if `run` is the result of moving the VM into its original images.
-    pub(in crate::failover) async fn close_previous_run(
-        &self,
-        run: &DesiredRun,
-        store: &SharedStore,
-    ) -> Result<(), Refusal> {
+    pub(super) async fn close_previous_run(&self, run: &DesiredRun, store: &SharedStore) -> Result<(), Refusal> {
         let Some((previous_run, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
         let keep_reason = self.close_run(&run.replica, previous_run, end).await?;

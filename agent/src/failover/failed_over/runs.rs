@@ -234,7 +234,7 @@ impl FailedOverVms {
     }
 
     /// Returns true if this host has ever started `vm` for the run `id`, even before a reboot.
-    pub(in crate::failover) async fn was_started(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+    pub(super) async fn was_started(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
         let folders = self.replicas.folders(vm);
         blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
     }
@@ -294,7 +294,7 @@ impl FailedOverVms {
         self.start_if_due(run, folder, startable).await
     }
 
-    pub(in crate::failover) async fn register_vm(
+    pub(super) async fn register_vm(
         &self,
         run: &DesiredRun,
         vm: VmSpec,

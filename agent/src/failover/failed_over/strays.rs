@@ -86,7 +86,7 @@ impl FailedOverVms {
     }
 
     /// Archives the definition of this host's old copy of `vm`. Does nothing if there is none, or if it is running.
-    pub(in crate::failover) async fn archive_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(super) async fn archive_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node.state();
         if !is_old_copy(&state.vm(vm), self.node.me) && !is_outdated(&state, vm, self.node.me) {
             return Ok(());

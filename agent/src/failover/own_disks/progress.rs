@@ -40,7 +40,7 @@ pub(in crate::failover) struct WriteState {
 
 impl OwnImages {
     /// Reports the progress of a restore of `vm`, and clears its last error if `percent` has increased.
-    pub(in crate::failover) fn report_restore_percent(&self, vm: VmId, percent: u8) {
+    pub(super) fn report_restore_percent(&self, vm: VmId, percent: u8) {
         let mut previous = None;
         self.update_state(vm, |write_state| previous = write_state.status.written_percent.replace(percent));
         if previous < Some(percent) {
@@ -48,7 +48,7 @@ impl OwnImages {
         }
     }
 
-    pub(in crate::failover) fn update_state(&self, vm: VmId, change: impl FnOnce(&mut WriteState)) {
+    pub(super) fn update_state(&self, vm: VmId, change: impl FnOnce(&mut WriteState)) {
         change(self.write_states.lock().entry(vm).or_default());
     }
 }

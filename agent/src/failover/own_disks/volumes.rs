@@ -72,7 +72,7 @@ fn quoted_path(image: &Image) -> String {
 impl OwnImages {
     /// Returns the `images` that other hosts must block. Empty if the VM service does not manage VM definitions,
     /// because such a service only blocks images that it writes itself.
-    pub(in crate::failover) async fn shared_images(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
+    pub(super) async fn shared_images(&self, images: &[Image]) -> Result<Vec<Image>, Refusal> {
         if self.node.vms.defines_vms().await? { filter_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
     }
 
