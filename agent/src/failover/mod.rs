@@ -4,16 +4,21 @@
 //! starts the missing work (`dispatch`), one task per VM at a time. A step that a crash interrupted is therefore
 //! repeated, and nothing depends on the process that issued the command.
 //!
+//! Each part imports and holds only those below it in this table, which `tests/tidy` checks.
+//!
 //! | module | main type | purpose |
 //! |---|---|---|
-//! | `vm_tasks` | `VmTasks` | serializes each VM's tasks, and records their progress and errors |
-//! | `hosts` | `LocalVms` | locks and stops the VMs that this host may not run |
-//! | `admission` | `Admissions` | checks that a VM would start on its next host |
-//! | `own_disks` | `OwnImages`, `Restores`, `Failbacks` | writes a restore or failback into a VM's original images |
+//! | `dispatch` | `Failover` | builds the parts, starts their workers, and chooses each VM's next task |
+//! | `cleanup` | `Cleanup` | removes stale bars and the remains of self-tests |
+//! | `split_brain` | `SplitBrain` | detects and resolves diverged versions of a VM |
+//! | `reversal` | `Reversals` | reverses the direction of replication after a failover |
+//! | `departure` | `Departures` | stops a VM and hands it over in a planned failover |
 //! | `failed_over` | `FailedOverVms` | runs VMs from replicas, for real and test failovers |
-//! | `departure` | `Failover` | stops a VM and hands it over in a planned failover |
-//! | `reversal` | `Failover` | reverses the direction of replication after a failover |
-//! | `split_brain` | `Failover` | detects and resolves diverged versions of a VM |
+//! | `own_disks` | `Failbacks`, `Restores`, `OwnImages` | writes a failback or restore into a VM's original images |
+//! | `admission` | `Admissions` | checks that a VM would start on its next host |
+//! | `hosts` | `LocalVms` | locks, stops and restarts this host's VMs, and sets the terms of a start |
+//! | `branches` | extends `Replicas` | finds, exports and deletes the saved versions of a VM's disks |
+//! | `context` | `FailoverContext`, `VmTasks` | holds the shared handles, and serializes each VM's tasks |
 //!
 //! `vms::peer` handles requests from the other site.
 //!

@@ -3,6 +3,7 @@
 //!
 //! `Admissions` queries the hosts of this site, `host` runs the preflight check on each, and `peer` queries the other
 //! site. `decide::failover::admission` evaluates the results. `compat` handles sites below format level 7.
+//! `obstacles` repeats the check periodically, and `remote_state` asks whether a VM runs at the other site.
 
 pub(crate) mod compat;
 pub(super) mod host;

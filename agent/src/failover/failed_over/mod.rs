@@ -3,17 +3,15 @@
 //!
 //! - `runs` registers the VM and `starting` starts it, from the files that `images` creates or `last_images` has kept;
 //! - `imported_runs` continues the failovers of another installation;
-//! - `network`, `seed_image` and `drill_network` set up its network;
+//! - `drill_network` connects the VMs of a drill;
 //! - `forks` lets it add recovery points, and `blockcommit_guard` keeps it from overwriting existing ones;
-//! - `host_change` hands it to another host or to its home site;
+//! - `host_change` hands it to another host or to its home site, where `move_in` moves it into its own images;
+//! - `takeover` detects that the home site started it during an interrupted failback;
+//! - `strays` and `abandoned_runs` handle local VMs that the committed state places elsewhere;
 //! - `move_rollback` returns a VM that fails to start, and `lost_storage` reassigns one whose images are lost;
 //! - `cancellation` ends a failover, `test_cleanup` ends a test, and `image_cleanup` deletes their files once that is
 //!   safe;
 //! - `copy_pruning` prunes the replica's other copies after a failover is completed.
-//!
-//! Three modules extend other types. `terms` (`LocalVms`) sets the conditions for starting another site's VM,
-//! `intended_stop` (`LocalVms`) records that a VM is off on purpose, and `obstacles` (`Admissions`) monitors what would
-//! keep a VM from running.
 
 mod abandoned_runs;
 pub(super) mod blockcommit_guard;

@@ -1,13 +1,8 @@
 //! Keeps each host from running VMs that it has no right to run (rule R18 in ARCHITECTURE.md).
 //!
-//! | module | type | purpose |
-//! |---|---|---|
-//! | `locks` | `LocalVms` | sets bars (start blocks) on VMs |
-//! | `shutdown` | `LocalVms` | shuts a VM down and confirms that it is off |
-//! | `stale_bars` | `Failover` | removes bars that are no longer needed |
-//! | `strays` | `FailedOverVms` | handles local VMs that the committed state places elsewhere |
-//! | `abandoned_runs` | `FailedOverVms` | stops a VM whose failover was cancelled or moved without this host |
-//! | `selftest_cleanup` | `Failover` | deletes the domain and files of a self-test that has ended |
+//! - `locks` sets bars (start blocks) on VMs, and `shutdown` shuts a VM down and confirms that it is off;
+//! - `pending_starts` restarts a VM after an incomplete operation, and `intended_stop` records that it should stay off;
+//! - `runs`, `terms`, `network` and `seed_image` describe how a failover or failback starts a VM.
 
 pub(super) mod intended_stop;
 pub(super) mod locks;

@@ -4,8 +4,7 @@
 //! wrote while it was failed over:
 //!
 //! - `rounds` fetches the changes directly from the other site;
-//! - `failback` and `replica_writer` copy them from a replica at this site;
-//! - `move_in` handles a VM that was failed over to its own home site.
+//! - `failback` and `replica_writer` copy them from a replica at this site.
 //!
 //! `OwnImages` provides what both need:
 //!
@@ -17,8 +16,7 @@
 //! - `fetch_session` fetches changed blocks, and `staging_log` stores them until they are written;
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
 //!
-//! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `pending_starts` (part of
-//! `LocalVms`) restarts a VM that was stopped for an operation that did not complete.
+//! In addition, `growth` reserves disk space, and `encryption` guards encrypted disks.
 
 mod damage;
 mod disk_plan;

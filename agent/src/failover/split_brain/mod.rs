@@ -2,9 +2,7 @@
 //!
 //! - `divergence` notifies the other site and applies the operator's resolution;
 //! - `old_copies` notifies former sites that still have an old copy of the VM;
-//! - `rights` determines which site may run a VM after `cluster recover`;
-//! - `takeover` detects that the home site started a VM during an interrupted failback;
-//! - `branches` manages the saved versions.
+//! - `rights` determines which site may run a VM after `cluster recover`.
 
 pub(crate) mod divergence;
 pub(super) mod old_copies;
