@@ -68,6 +68,28 @@ fn the_stages_of_the_sender_import_only_those_below_them() {
 }
 
 #[test]
+fn failover_parts_import_only_those_below_them() {
+    hold(&rules::failover_order(&Tree::here()));
+    let breaches = |path, text| rules::failover_order(&planted(path, text)).len();
+    assert_eq!(breaches("agent/src/failover/hosts/a.rs", "use crate::failover::failed_over::FailedOverVms;"), 1);
+    assert_eq!(breaches("agent/src/failover/cleanup/a.rs", "use crate::failover::Failover;"), 1);
+    assert_eq!(breaches("agent/src/failover/context/mod.rs", "use super::hosts::LocalVms;"), 1);
+    assert_eq!(breaches("agent/src/failover/hosts/a.rs", "use crate::failover::context::VmTasks;"), 0);
+    assert_eq!(breaches("agent/src/failover/unlisted.rs", ""), 1);
+}
+
+#[test]
+fn failover_part_adds_no_methods_to_a_type_of_another_part() {
+    hold(&rules::failover_extensions(&Tree::here()));
+    let breaches = |path| {
+        let files = [("agent/src/failover/hosts/mod.rs", "pub struct LocalVms {"), (path, "impl LocalVms {")];
+        rules::failover_extensions(&Tree::of(files)).len()
+    };
+    assert_eq!(breaches("agent/src/failover/failed_over/a.rs"), 1);
+    assert_eq!(breaches("agent/src/failover/hosts/a.rs"), 0);
+}
+
+#[test]
 fn only_the_programs_that_start_a_vm_service_name_it() {
     hold(&rules::vm_services(&Tree::here()));
     let breaches = |path, text| rules::vm_services(&planted(path, text)).len();

@@ -41,6 +41,21 @@ const LAYERS: [(&str, &[&str]); 9] = [
 const SEND_ORDER: [&str; 9] =
     ["senders", "seed", "schedule", "source", "transport", "spool", "statistics", "context", "destination"];
 
+/// The parts of `agent/src/failover`. Each imports only those after it.
+const FAILOVER_ORDER: [&str; 11] = [
+    "dispatch",
+    "cleanup",
+    "split_brain",
+    "reversal",
+    "departure",
+    "failed_over",
+    "own_disks",
+    "admission",
+    "hosts",
+    "branches",
+    "context",
+];
+
 /// The folders and files of `agent/src`. Each imports only those after it.
 const AGENT_ORDER: [&str; 20] = [
     "daemon",
@@ -119,6 +134,32 @@ pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
 
 pub fn send_order(tree: &Tree) -> Vec<Trespass> {
     import_order(tree, &["send"], &SEND_ORDER)
+}
+
+pub fn failover_order(tree: &Tree) -> Vec<Trespass> {
+    import_order(tree, &["failover"], &FAILOVER_ORDER)
+}
+
+/// Finds the parts of `failover` that add methods to a type of another part. Calls of such methods need no import, so
+/// they could go upward unnoticed.
+pub fn failover_extensions(tree: &Tree) -> Vec<Trespass> {
+    const SRC: &str = "agent/src/failover/";
+    let mut structs = BTreeSet::new();
+    let mut impls = Vec::new();
+    for (path, text) in tree.sources(SRC).filter(|(path, _)| !is_test(path)) {
+        let part = module_of(SRC, path).first().copied();
+        for (number, line) in code_lines(without_tests(text)) {
+            let name_after = |keyword: &str| line.split_once(keyword)?.1.split(|c: char| !c.is_alphanumeric()).next();
+            structs.extend(name_after("struct ").map(|name| (part, name)));
+            let extended = line.strip_prefix("impl ").and_then(|rest| rest.strip_suffix(" {"));
+            impls.extend(extended.map(|name| (path, number, part, name)));
+        }
+    }
+    impls
+        .into_iter()
+        .filter(|&(_, _, part, name)| !structs.contains(&(part, name)) && structs.iter().any(|known| known.1 == name))
+        .map(|(path, number, _, name)| Trespass::new(path, number, format!("{name} belongs to another part")))
+        .collect()
 }
 
 /// Checks that each child of the agent's module `parent` is listed in `order`, and imports no sibling that is listed before it.
