@@ -1,5 +1,7 @@
 //! Fetches a restore's changed blocks into the staging log, verifies them, and writes them to the images.
 
+use std::path::Path;
+
 use landfall_proto::id::VmId;
 use landfall_proto::internal::RestoreRequest;
 use landfall_proto::level::Form;
@@ -59,6 +61,16 @@ fn reserve_growth(job: &RestoreJob, growth: Vec<(Image, u64)>) -> Result<Reserve
 }
 
 impl Restores {
+    /// Returns the error for a log that does not fit. Not retryable, because each attempt would fetch everything again.
+    pub(super) fn no_space_error(&self, folder: &Path) -> Refusal {
+        let message = format!(
+            "{} does not have enough disk space in {} to stage the data for the restore",
+            self.node.name,
+            folder.display()
+        );
+        Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY)
+    }
+
     async fn open_target(&self, job: &RestoreJob) -> Result<OpenTarget, Refusal> {
         let (vm, token) = (job.vm, job.record.token);
         let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(restore_ended_error)?;
@@ -116,14 +128,10 @@ impl Restores {
                     return Ok(false);
                 }
                 if !in_place {
-                    let message = format!(
-                        "{} does not have enough disk space in {} to stage the data for the restore",
-                        self.node.name,
-                        location.folder.display()
-                    );
-                    return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY));
+                    return Err(self.no_space_error(&location.folder));
                 }
-                return ensure_parts_allowed(job, point).map(|()| false);
+                ensure_aligned(job.record.written_disks())?;
+                return if point.has_all_copies { Ok(false) } else { Err(single_copy_error()) };
             }
             disks.begin_round(point.clone(), Scope::Whole, self.disks.reset_log(job.vm, &location)?)?;
         }
@@ -370,14 +378,10 @@ impl Restores {
     }
 }
 
-/// Fails if the images cannot safely be overwritten in parts: a disk is unaligned, or a replica copy is missing.
-fn ensure_parts_allowed(job: &RestoreJob, point: &OfferedPoint) -> Result<(), Refusal> {
+/// Fails if one of `disks` cannot be overwritten in parts, because its size is unaligned.
+pub(super) fn ensure_aligned<'a>(mut disks: impl Iterator<Item = &'a RestoredDisk>) -> Result<(), Refusal> {
     // A partial block in the middle of an image has no index entry of its own.
-    if let Some(disk) = job
-        .record
-        .written_disks()
-        .find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES))
-    {
+    if let Some(disk) = disks.find(|disk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES)) {
         let why = format!(
             "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored in place",
             disk.image.target
@@ -387,5 +391,5 @@ fn ensure_parts_allowed(job: &RestoreJob, point: &OfferedPoint) -> Result<(), Re
                  restore without --in-place",
         ));
     }
-    if point.has_all_copies { Ok(()) } else { Err(single_copy_error()) }
+    Ok(())
 }

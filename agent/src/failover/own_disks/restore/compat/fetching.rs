@@ -11,7 +11,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::data::{DataRequest, Hello};
 use landfall_proto::message::rewind::{FetchAnswer, FetchHello, FetchPlace, FetchUse};
 use landfall_proto::model::{PointName, Primary};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Refusal, feature};
 use landfall_replica::image::change_set::{ChangeSetWriter, logged_bytes};
 use landfall_replica::image::durable::{self, total_bytes};
 use landfall_replica::image::extent::{self, Order};
@@ -25,8 +25,6 @@ use tokio::time::timeout;
 
 use super::parts::PartProgress;
 use super::record::LegacyPlan;
-use crate::codes;
-use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::fetch_session;
@@ -147,23 +145,13 @@ impl Restores {
                 _ => return Err(unexpected_response_error("the replica host")),
             }
             if writer.lacks().is_some() {
-                return Err(self.no_space_error(&path));
+                return Err(self.no_space_error(durable::folder_of(&path)));
             }
         };
         writer
             .seal(None)
             .map(|()| next)
-            .map_err(|why| if writer.lacks().is_some() { self.no_space_error(&path) } else { why })
-    }
-
-    /// Returns the error for a log that does not fit. Not retryable, because each attempt would fetch everything again.
-    fn no_space_error(&self, log: &Path) -> Refusal {
-        let message = format!(
-            "{} does not have enough disk space in {} to stage the data for the restore",
-            self.node.name,
-            durable::folder_of(log).display()
-        );
-        Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(log_space::REMEDY)
+            .map_err(|why| if writer.lacks().is_some() { self.no_space_error(durable::folder_of(&path)) } else { why })
     }
 
     /// Requests the changed blocks from the replica host, and forwards its frames to `frame_sender` until they end.

@@ -7,16 +7,17 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rewind::FetchPlace;
 use landfall_replica::evidence::Uses;
+use landfall_replica::image::IndexFolder;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::image::{BLOCK_BYTES, IndexFolder};
 use serde::{Deserialize, Serialize};
 
 use super::record::{LegacyPlan, images_of};
 use crate::decide::failover::log_space;
 use crate::decide::failover::next_task::Task;
-use crate::decide::failover::own_disks::{Plan, unusable_image_error};
+use crate::decide::failover::own_disks::Plan;
 use crate::failover::own_disks::growth::ReservedGrowth;
+use crate::failover::own_disks::restore::writing::ensure_aligned;
 use crate::failover::own_disks::restore::{Restore, Restores};
 use crate::node::blocking::blocking;
 
@@ -87,20 +88,7 @@ impl Restores {
 
     /// Sizes the parts for the disk space that is currently free on this host.
     async fn size_parts(&self, legacy_plan: &LegacyPlan) -> Result<PartProgress, Refusal> {
-        // A partial block in the middle of an image has no index entry of its own.
-        let is_unaligned =
-            |disk: &&RestoredDisk| disk.bytes != disk.image.bytes && !disk.bytes.is_multiple_of(BLOCK_BYTES);
-        if let Some(disk) = legacy_plan.disks.iter().find(is_unaligned) {
-            let why = format!(
-                "the VM's disk {} was enlarged from a size that is not block-aligned, so it cannot be restored \
-                 in place",
-                disk.image.target
-            );
-            return Err(unusable_image_error(why).remedy(
-                "free up disk space in a storage location or `work_dir` on the VM's host, then repeat the \
-                     restore without --in-place",
-            ));
-        }
+        ensure_aligned(legacy_plan.disks.iter())?;
         let location = self.disks.find_log_location(images_of(&legacy_plan.disks)).await?;
         Ok(PartProgress { bytes: location.part_bytes(), ..PartProgress::default() })
     }
