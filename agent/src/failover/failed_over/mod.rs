@@ -39,12 +39,12 @@ use std::sync::Arc;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::failed_over::blockcommit_guard::PointGuards;
 use crate::failover::failed_over::drill_network::TestNetworks;
-use crate::failover::failed_over::move_rollback::StartAttemptsByRun;
-use crate::failover::failed_over::strays::ArchiveTimes;
+use crate::failover::failed_over::move_rollback::StartAttempts;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::restore::Restores;
@@ -68,9 +68,11 @@ pub struct FailedOverVms {
     held_runs: Arc<Mutex<BTreeSet<PromotionId>>>,
     /// Failovers completed on another host for which the local replica copy has been pruned.
     pruned_copies: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
-    archived_at: ArchiveTimes,
+    /// The time at which this agent archived each VM's outdated definition.
+    archived_at: Arc<Mutex<BTreeMap<VmId, Instant>>>,
     pub(super) guards: PointGuards,
-    start_attempts: StartAttemptsByRun,
+    /// The start attempts of each run that can still be rolled back.
+    start_attempts: Arc<Mutex<BTreeMap<PromotionId, StartAttempts>>>,
     /// The test networks of drills.
     pub test_networks: TestNetworks,
 }

@@ -1,14 +1,11 @@
 //! Rolls back a handover when the new host cannot start the VM. The host locks the VM, confirms that it never ran, and
 //! returns it to where it ran before.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::model::{PromotionId, StayChange};
+use landfall_proto::model::StayChange;
 use landfall_proto::{Class, Refusal};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::codes;
@@ -19,9 +16,6 @@ use crate::node::blocking::blocking;
 
 /// Error codes of temporary conditions, which do not count as failed starts.
 const TRANSIENT_CODES: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];
-
-/// The start attempts of each run that can still be rolled back.
-pub(in crate::failover) type StartAttemptsByRun = Arc<Mutex<BTreeMap<PromotionId, StartAttempts>>>;
 
 #[derive(Clone, Default)]
 pub(in crate::failover) struct StartAttempts {

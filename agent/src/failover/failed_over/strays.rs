@@ -4,8 +4,6 @@
 //!
 //! A running stray is stopped only by a committed decision about that VM (R18). Otherwise `doctor` reports it.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -15,7 +13,6 @@ use landfall_proto::model::{Command, PromotionId};
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::codes;
@@ -23,9 +20,6 @@ use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, m
 use crate::decide::failover::next_task::{is_stray, is_unrecorded_failover};
 use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
-
-/// The time at which this agent archived each VM's outdated definition.
-pub(in crate::failover) type ArchiveTimes = Arc<Mutex<BTreeMap<VmId, Instant>>>;
 
 fn old_copy_note(vm: VmId, message: String, remedy: String) -> Note {
     Note { vm, code: codes::OLD_COPY.to_owned(), message, remedy }

@@ -4,15 +4,12 @@
 //! A lock is set as soon as the commit that requires it is applied. It is removed only after a new commit has confirmed
 //! that this host's state is current: a host that was offline must not unlock a VM that was handed over.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
-use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::decide::failover::hosts::is_barred;
@@ -23,18 +20,14 @@ use crate::node::workers::Wake;
 /// Delay after a failure to lock a replica. `doctor` reports the cause, which usually needs an operator.
 const LOCK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The lock state that this agent last set for each VM. Not persisted.
-#[derive(Clone, Default)]
-pub(in crate::failover) struct Locks(Arc<Mutex<BTreeMap<VmId, bool>>>);
-
 impl LocalVms {
     pub(in crate::failover) fn prune_lock_cache(&self, state: &State) {
-        self.locks.0.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
+        self.locks.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
     }
 
     /// Returns the lock state that was last set for `vm`, or `None` if it is unknown.
     pub(in crate::failover) fn cached_lock_state(&self, vm: VmId) -> Option<bool> {
-        self.locks.0.lock().get(&vm).copied()
+        self.locks.lock().get(&vm).copied()
     }
 
     /// Starts the worker that locks replicas one at a time. Its errors do not delay a VM's other tasks, because a host
@@ -48,7 +41,7 @@ impl LocalVms {
     async fn lock_replicas(&self) {
         let state = self.node.state();
         let needs_lock =
-            |vm: &VmId| self.locks.0.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
+            |vm: &VmId| self.locks.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
         for vm in state.replicas.keys().copied().filter(needs_lock) {
             let Some(guard) = self.tasks.try_acquire(vm) else { continue };
             let result = self.lock(vm, true).await;
@@ -69,14 +62,14 @@ impl LocalVms {
     pub(in crate::failover) async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let service = self.node.vms.service()?;
         // Forget the cached state first, because a call that fails may still have taken effect.
-        self.locks.0.lock().remove(&vm);
+        self.locks.lock().remove(&vm);
         let is_planted = planted::is(Bug::LeavingVmNotBarred);
         match self.tasks.call_service("lock a VM", service.lock(vm, locked && !is_planted)).await {
             // A VM service without locking has nothing to unlock, and can still store replicas.
             Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().is_locked(vm) => {}
             done => done?,
         }
-        self.locks.0.lock().insert(vm, locked);
+        self.locks.lock().insert(vm, locked);
         Ok(())
     }
 }

@@ -13,10 +13,13 @@ mod seed_image;
 mod shutdown;
 mod terms;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use landfall_proto::id::VmId;
+use parking_lot::Mutex;
+
 use crate::failover::context::{FailoverContext, VmTasks};
-use crate::failover::hosts::locks::Locks;
 use crate::failover::hosts::pending_starts::ShutdownRequests;
 use crate::node::Node;
 
@@ -25,7 +28,8 @@ use crate::node::Node;
 pub struct LocalVms {
     node: Node,
     tasks: Arc<VmTasks>,
-    locks: Locks,
+    /// The lock state that this agent last set for each VM. Not persisted.
+    locks: Arc<Mutex<BTreeMap<VmId, bool>>>,
     shutdown_requests: ShutdownRequests,
 }
 

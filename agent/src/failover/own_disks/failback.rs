@@ -81,16 +81,8 @@ impl Failbacks {
         admissions: Arc<Admissions>,
     ) -> Arc<Self> {
         let FailoverContext { node, replicas, senders, tasks } = context.clone();
-        Arc::new(Self {
-            node,
-            replicas,
-            senders,
-            tasks,
-            local,
-            disks,
-            admissions,
-            log_permit: Arc::new(Semaphore::new(1)),
-        })
+        let log_permit = Arc::new(Semaphore::new(1));
+        Arc::new(Self { node, replicas, senders, tasks, local, disks, admissions, log_permit })
     }
 
     pub(in crate::failover) fn prune_write_states(&self, state: &State) {
