@@ -12,9 +12,9 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use super::branches::own_disks::read_own_disks;
+use super::branches::run::{IMAGES_FOLDER, STARTED_FILE, list_files, list_runs, read_base_point, run_name};
 use super::failovers::old_images::RECORD_FILE;
-use super::failovers::own_disks::read_own_disks;
-use super::failovers::run::{IMAGES_FOLDER, STARTED_FILE, list_files, list_runs, read_base_point, run_name};
 use super::layout::{LOCK, Layout, MANIFEST, is_plain};
 use super::manifest::Manifest;
 use super::overwritten::read_marked;

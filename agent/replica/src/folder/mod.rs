@@ -45,23 +45,29 @@
 //! All functions perform blocking I/O, and none needs an async runtime. A [`ReplicaStore`] serves one caller at a time.
 //! [`PinnedPoint`] and [`CopySource`] can read concurrently from any thread.
 
+mod branches;
 mod chains;
 mod copying;
 mod damage;
 mod failovers;
 pub(crate) mod foreign;
 pub(crate) mod identity;
+mod intake;
 pub mod layout;
 pub mod leftover;
 pub mod manifest;
+mod merging;
 mod open_check;
 pub mod pins;
 mod reading;
 mod receiving;
+pub(crate) mod reclaim;
 pub(crate) mod record;
 mod remote_points;
+pub mod retention;
 pub mod store;
 pub mod trail;
+mod verifying;
 
 #[cfg(test)]
 mod fault_tests;
@@ -80,21 +86,22 @@ mod record_tests;
 #[cfg(test)]
 pub(crate) mod test_primary;
 
-pub use chains::scheduler::Merges;
-pub use chains::{base, chain, retention};
-pub(crate) use chains::{fold_counter, reclaim};
+pub(crate) use branches::removal;
+pub use branches::run::{NetworkPlaces, RunFolder};
+pub use branches::{branch, run};
+pub(crate) use chains::fold_counter;
+pub use chains::{base, chain};
 pub use copying::alike::Similar;
 pub use copying::copy::CopySource;
 pub use copying::import::{CopyStep, Import};
 pub(crate) use copying::relocation;
 pub use copying::{alike, copy, import};
-pub use damage::{overwritten, proofs, repair, sweep};
+pub use damage::{overwritten, proofs, sweep};
 pub use failovers::old_copy::Upload;
 pub use failovers::prune::{OwnPoints, Surplus};
-pub(crate) use failovers::removal;
-pub use failovers::run::{NetworkPlaces, RunFolder};
-pub use failovers::{branch, closing, old_images, run};
+pub use failovers::{closing, old_images};
 pub use manifest::{DiskEntry, Manifest, PointEntry};
+pub use merging::scheduler::Merges;
 pub use reading::export::{ExportReport, PinnedPoint};
 pub use reading::offer::Offer;
 pub use reading::overlap::PointsDisk;
@@ -103,3 +110,4 @@ pub use receiving::agreed::StagedLog;
 pub use receiving::stage::{Begun, SHRUNK_REMEDY};
 pub use receiving::{agreed, fill, landing, local, stage};
 pub use store::{Epochs, ReplicaState, ReplicaStore, check_acknowledged, make_folder};
+pub use verifying::repair;

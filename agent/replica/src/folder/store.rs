@@ -13,18 +13,16 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
+use super::branches::branch::{self, Branches};
+use super::branches::run::{self, Runs};
 use super::chains::base::Base;
-use super::chains::scheduler::MergeQueue;
 use super::damage::proofs::Proofs;
 use super::damage::sweep::Sweep;
-use super::failovers::branch::{self, Branches};
-use super::failovers::run::{self, Runs};
 use super::identity::FolderIdentity;
 use super::layout::{APPLYING, Layout, MANIFEST};
 use super::manifest::{self, Manifest, POINTS_MAX, PointEntry, RECOVERY_POINTS_MAX, SenderSeen};
-pub(super) use super::open_check::list_folder;
+use super::merging::scheduler::MergeQueue;
 use super::open_check::load_manifest;
-pub use super::open_check::{check_acknowledged, make_folder};
 use super::pins::{FolderLock, Nothing, Pin, Shared, Wants};
 use super::reading::export::PinnedPoint;
 use super::receiving::parts::Parts;
@@ -35,6 +33,9 @@ use crate::image::digest::Digest;
 use crate::image::durable::{self, fault};
 use crate::image::index::HashIndex;
 use crate::image::tree;
+
+pub(super) use super::open_check::list_folder;
+pub use super::open_check::{check_acknowledged, make_folder};
 
 /// The epochs that identify a replication session. Data from lower epochs is rejected (R3). Sender epochs are compared
 /// only within one cluster. The replica site's Raft state decides which cluster may send at all.

@@ -11,7 +11,7 @@ use crate::image::durable::TEMPORARY;
 use crate::image::source::Readable;
 use landfall_kit::content::{random_bytes, with_qemu_img};
 
-pub(super) fn qemu(qemu_img: &Path, args: &[&str]) {
+pub(in crate::folder) fn qemu(qemu_img: &Path, args: &[&str]) {
     let output = Command::new(qemu_img).args(args).output().unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "qemu-img {args:?}: {text}");

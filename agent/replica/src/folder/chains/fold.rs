@@ -105,7 +105,7 @@ pub(in crate::folder) fn write_folded(
 
 /// The work remaining in a time slice, measured in bytes that could be copied in the same time.
 #[derive(Debug)]
-pub(super) struct Budget(pub(super) u64);
+pub(in crate::folder) struct Budget(pub(in crate::folder) u64);
 
 impl Budget {
     fn spend(&mut self, cost: u64) {

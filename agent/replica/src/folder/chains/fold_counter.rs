@@ -6,7 +6,7 @@ use super::job::Job;
 use crate::folder::ReplicaStore;
 
 /// The number of unfinished folds at which a host is busy. More would only take turns on the same disks.
-pub(super) const BUSY_FOLDS: usize = 8;
+pub(in crate::folder) const BUSY_FOLDS: usize = 8;
 
 /// The number of unfinished folds on a host. Clones share the same count.
 #[derive(Clone, Debug, Default)]
@@ -14,11 +14,11 @@ pub struct FoldCounter(Arc<()>);
 
 impl FoldCounter {
     /// Counts one fold until the result is dropped.
-    pub(super) fn ticket(&self) -> Weak<()> {
+    pub(in crate::folder) fn ticket(&self) -> Weak<()> {
         Arc::downgrade(&self.0)
     }
 
-    pub(super) fn is_busy(&self) -> bool {
+    pub(in crate::folder) fn is_busy(&self) -> bool {
         Arc::weak_count(&self.0) >= BUSY_FOLDS
     }
 }

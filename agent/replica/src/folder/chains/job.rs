@@ -20,13 +20,13 @@ use crate::image::source::Readable;
 use crate::image::{FileStamp, durable, qcow2};
 
 /// A merge or fold in progress.
-pub(super) struct Job {
+pub(in crate::folder) struct Job {
     /// The input overlays, topmost first. The result takes the name of the topmost.
-    pub(super) layers: Vec<String>,
+    pub(in crate::folder) layers: Vec<String>,
     /// The backing file of the lowest input overlay.
-    pub(super) backing: String,
+    pub(in crate::folder) backing: String,
     /// The total size of the input overlays.
-    pub(super) bytes: u64,
+    pub(in crate::folder) bytes: u64,
     stamps: Vec<FileStamp>,
     layout: Layout,
     cursor: LayerCursor,
@@ -51,7 +51,7 @@ enum Target {
 }
 
 /// The result of one time slice of a job.
-pub(super) enum Outcome {
+pub(in crate::folder) enum Outcome {
     Unfinished,
     NoRoom(Refusal),
     /// The job is done. This file is synced and must be renamed over the topmost layer.
@@ -66,12 +66,17 @@ fn read_stamps(layout: &Layout, layers: &[String]) -> Result<Vec<FileStamp>, Ref
 
 impl Job {
     /// Creates a job that merges `overlay` into its `base`.
-    pub(super) fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<Self, Refusal> {
+    pub(in crate::folder) fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<Self, Refusal> {
         Self::new(layout, &[overlay.to_owned()], base, Target::Closed)
     }
 
     /// Creates a job that folds `layers` into one overlay on top of `below`, using `needed` bytes of disk space.
-    pub(super) fn fold(layout: &Layout, layers: &[String], below: &str, needed: u64) -> Result<Self, Refusal> {
+    pub(in crate::folder) fn fold(
+        layout: &Layout,
+        layers: &[String],
+        below: &str,
+        needed: u64,
+    ) -> Result<Self, Refusal> {
         let mut job = Self::new(layout, layers, below, Target::Draft(None))?;
         job.target = Target::Draft(Some(Box::new(Overlay::create(layout, &layers[0], below, job.cursor.end)?)));
         job.space_needed = needed;
@@ -95,22 +100,22 @@ impl Job {
         })
     }
 
-    pub(super) fn is_merge(&self) -> bool {
+    pub(in crate::folder) fn is_merge(&self) -> bool {
         !matches!(self.target, Target::Draft(_))
     }
 
     /// Counts the job in `counter` until it is dropped, if it is a fold.
-    pub(super) fn count_in(&mut self, counter: &FoldCounter) {
+    pub(in crate::folder) fn count_in(&mut self, counter: &FoldCounter) {
         self._ticket = (!self.is_merge()).then(|| counter.ticket());
     }
 
     /// Returns true if no input overlay has changed since the job opened it.
-    pub(super) fn is_current(&self) -> bool {
+    pub(in crate::folder) fn is_current(&self) -> bool {
         read_stamps(&self.layout, &self.layers).is_ok_and(|now| now == self.stamps)
     }
 
     /// Runs the job for at most one time slice. After an error, the job must be dropped.
-    pub(super) fn advance(&mut self, budget: &mut Budget) -> Result<Outcome, Refusal> {
+    pub(in crate::folder) fn advance(&mut self, budget: &mut Budget) -> Result<Outcome, Refusal> {
         // Reserve again for each slice, because guests use disk space without reserving it.
         if let Err(refusal) = self.reserve_space()? {
             self.reservation.written(u64::MAX);

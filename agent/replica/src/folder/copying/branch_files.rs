@@ -11,8 +11,8 @@ use std::time::SystemTime;
 
 use landfall_proto::Refusal;
 
-use crate::folder::failovers::branch::{branch_folder, list_branches};
-use crate::folder::failovers::run::{list_files, remove_folder};
+use crate::folder::branches::branch::{branch_folder, list_branches};
+use crate::folder::branches::run::{list_files, remove_folder};
 use crate::image::durable::{self, fault};
 use crate::image::holes;
 

@@ -22,7 +22,7 @@ use super::branch_files::BranchCopy;
 use super::copy::CopySource;
 use super::import::Import;
 use crate::codes;
-use crate::folder::failovers::branch::ensure_no_vm_images;
+use crate::folder::branches::branch::ensure_no_vm_images;
 use crate::folder::failovers::old_images::RECORD_FILE;
 use crate::folder::layout::MANIFEST;
 use crate::folder::leftover::{self, REMOVED, hidden_sibling, manifest_of};

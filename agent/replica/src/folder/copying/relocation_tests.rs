@@ -6,7 +6,7 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{PointName, PromotionId};
 
 use super::*;
-use crate::folder::failovers::branch::{described, set_expiry};
+use crate::folder::branches::branch::{described, set_expiry};
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 
 const BRANCH: PromotionId = PromotionId(0xabc);

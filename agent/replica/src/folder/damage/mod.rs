@@ -1,9 +1,7 @@
 //! Detects damage in a replica's files and repairs it from another copy.
 
-pub(super) mod external_changes;
 pub mod overwritten;
 pub mod proofs;
-pub mod repair;
 pub mod sweep;
 pub(super) mod verify;
 

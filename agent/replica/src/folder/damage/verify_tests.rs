@@ -4,17 +4,17 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use landfall_kit::content::random_bytes;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::PointState;
 
-use super::repair::{Fetched, LeafSource, WantedLeaf};
 use crate::folder::chains::chain_tests;
 use crate::folder::reading::read_back;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed};
+use crate::folder::verifying::repair::{Fetched, LeafSource, WantedLeaf};
 use crate::folder::*;
 use crate::image::durable;
-use landfall_kit::content::random_bytes;
 
 /// Two copies of one replica with four points, each of which changes a leaf of its own.
 struct Pair {

@@ -8,8 +8,8 @@
 
 use landfall_proto::{Class, Refusal};
 
-use super::run::{RunFolder, run_name};
 use crate::codes;
+use crate::folder::branches::run::{RunFolder, run_name};
 use crate::folder::chains::chain;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;

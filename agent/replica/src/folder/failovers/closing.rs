@@ -10,10 +10,10 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::PromotionId;
 
-use super::branch::set_expiry;
-use super::branch_disks::origin_file;
-use super::run::{IMAGES_FOLDER, is_metadata_file, list_files, run_name};
 use crate::evidence::{self, Data, IN_USE, USE_UNKNOWN, Uses};
+use crate::folder::branches::branch::set_expiry;
+use crate::folder::branches::branch_disks::origin_file;
+use crate::folder::branches::run::{IMAGES_FOLDER, is_metadata_file, list_files, run_name};
 use crate::folder::store::{ReplicaStore, list_folder};
 use crate::image::durable::{self, fault};
 use crate::image::{FileStamp, links};

@@ -2,10 +2,10 @@ use std::os::unix::fs::FileExt;
 
 use landfall_proto::model::PointName;
 
-use super::super::branch::{Branch, described};
-use super::super::run::{has_failovers, tests_in};
 use super::*;
 use crate::evidence::{FileUse, User};
+use crate::folder::branches::branch::{Branch, described};
+use crate::folder::branches::run::{has_failovers, tests_in};
 use crate::folder::copying::import::Import;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 

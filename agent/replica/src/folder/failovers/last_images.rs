@@ -3,10 +3,10 @@
 use landfall_proto::Refusal;
 use landfall_proto::model::PromotionId;
 
-use super::branch::{branch_folder, described_in, retain_base};
-use super::branch_disks::origin_file;
-use super::run::{IMAGES_FOLDER, list_files, run_name};
 use crate::evidence::{Uses, refuse_used};
+use crate::folder::branches::branch::{branch_folder, described_in, retain_base};
+use crate::folder::branches::branch_disks::origin_file;
+use crate::folder::branches::run::{IMAGES_FOLDER, list_files, run_name};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 

@@ -1,7 +1,5 @@
 //! The files that failovers add to a replica's folder: writable images, branches and the record of a VM's old images.
 
-pub mod branch;
-pub(super) mod branch_disks;
 pub(super) mod chain_depth;
 pub mod closing;
 mod fork;
@@ -9,10 +7,7 @@ mod last_images;
 pub(super) mod move_in;
 pub mod old_copy;
 pub mod old_images;
-pub(super) mod own_disks;
 pub(super) mod prune;
-pub(crate) mod removal;
-pub mod run;
 
 #[cfg(test)]
 mod outage_tests;

@@ -8,8 +8,8 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 
 use super::closing::End;
-use super::run::RunFolder;
 use crate::codes;
+use crate::folder::branches::run::RunFolder;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::receiving::local::Local;
 use crate::folder::store::{Epochs, ReplicaStore};

@@ -13,11 +13,11 @@ use landfall_proto::message::rounds::OldCopyBranch;
 use landfall_proto::model::{DiskSpec, PointName, PromotionId};
 use landfall_proto::{Class, Code, Refusal};
 
-use super::branch::{branch_folder, described_in, set_expiry};
 use super::closing::{End, Host};
-use super::run::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::codes;
 use crate::evidence::{self, Data, Evidence};
+use crate::folder::branches::branch::{EXPIRY_FILE, branch_folder, described_in, set_expiry};
+use crate::folder::branches::run::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::folder::chains::chain;
 use crate::folder::reading::read_back;
 use crate::folder::{PinnedPoint, PointEntry, ReplicaStore};
@@ -158,7 +158,7 @@ impl ReplicaStore {
         if !self.branches.contains_key(&id) || !folder.join(IMAGES_FOLDER).exists() {
             return Err(Refusal::not_found("branch", &id.to_string()));
         }
-        match set_expiry(&folder, folder.join(super::branch::EXPIRY_FILE).exists().then_some(until)) {
+        match set_expiry(&folder, folder.join(EXPIRY_FILE).exists().then_some(until)) {
             // A complete branch expires only if the start point has its content, and never during a failback.
             Err(refusal) if Code::of(&refusal) == Some(Code::DiskFull) => Ok(()),
             postponed => postponed,

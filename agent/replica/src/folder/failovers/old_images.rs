@@ -15,9 +15,9 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use self::leaf_ranges::{align_to_leaves, mismatched_ranges};
-use super::branch;
 use crate::codes;
 use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
+use crate::folder::branches::branch;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::diff::disk_difference;
 use crate::folder::reading::export::{PinnedPoint, Progress};

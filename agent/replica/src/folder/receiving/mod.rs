@@ -1,13 +1,12 @@
 //! Receives data into a replica: stages, verifies and applies each change set, and lists its recovery point.
 
 pub mod agreed;
+mod external_changes;
 pub mod fill;
-mod index_realignment;
 pub mod landing;
 pub mod local;
 pub(super) mod parts;
 pub(super) mod rehash;
-pub(super) mod renamed_disks;
 pub(super) mod rewrite;
 pub mod stage;
 

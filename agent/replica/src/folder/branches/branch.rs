@@ -33,7 +33,7 @@ const BRANCH_PREFIX: &str = "branch-";
 pub(super) const FORMER_FOLDER_SUFFIX: &str = ".branches-";
 
 /// The file that stores a branch's expiry time.
-pub(super) const EXPIRY_FILE: &str = "expires";
+pub(in crate::folder) const EXPIRY_FILE: &str = "expires";
 
 /// A branch on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ pub(in crate::folder) fn load_branches(shared: &Arc<Shared>) -> Result<Branches,
 }
 
 /// Keeps a branch's base point listed. Unlike a reader's pin, this does not block folds, as a branch may last months.
-pub(super) fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
+pub(in crate::folder) fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
     Ok(read_base_point(&shared.layout.path(&folder_name(id)))?.map(|point| BranchPin::new(shared, point)))
 }
 
@@ -144,7 +144,7 @@ pub fn branches_in(folder: &Path) -> Vec<PromotionId> {
 }
 
 /// Returns the former folders of the replica in `folder` that a copy replaced but that still contain branches.
-pub(super) fn former_folders(folder: &Path) -> Vec<PathBuf> {
+pub(in crate::folder) fn former_folders(folder: &Path) -> Vec<PathBuf> {
     let Some(replica_name) = folder.file_name().and_then(|name| name.to_str()) else { return Vec::new() };
     let parent = durable::folder_of(folder);
     let is_former =
@@ -153,7 +153,7 @@ pub(super) fn former_folders(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Fails if a folder that may contain a branch of the replica in `folder` cannot be listed.
-pub(super) fn ensure_listable(folder: &Path) -> Result<(), Refusal> {
+pub(in crate::folder) fn ensure_listable(folder: &Path) -> Result<(), Refusal> {
     let list = |folder: &Path| {
         let listed = fs::read_dir(folder).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop)));
         listed.map_err(|error| fault("list", folder, &error))
@@ -215,7 +215,7 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
 impl ReplicaStore {
     /// Turns a run (failover or test) into a branch, keeping its writes and its base point. With `in_place`, the files
     /// keep their paths.
-    pub(super) fn keep_run_as_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
+    pub(in crate::folder) fn keep_run_as_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
         let Some(state) = self.runs.get(&id) else { return Ok(()) };
         let (run, branch) = (run_name(id, state.is_test), self.layout().path(&folder_name(id)));
         if !in_place {

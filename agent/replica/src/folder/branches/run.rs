@@ -144,7 +144,7 @@ pub(in crate::folder) fn list_files(folder: &Path) -> Result<Vec<PathBuf>, Refus
 }
 
 /// Returns true if `file` in a run's `folder` is Landfall's metadata, or an image that is still being created.
-pub(super) fn is_metadata_file(folder: &Path, file: &Path) -> bool {
+pub(in crate::folder) fn is_metadata_file(folder: &Path, file: &Path) -> bool {
     let matches_file = |record: PathBuf| file == record || file == durable::temporary(&record);
     METADATA_FILES.iter().any(|name| matches_file(folder.join(name)))
         || file.starts_with(durable::temporary(&folder.join(IMAGES_FOLDER)))
@@ -269,7 +269,7 @@ impl ReplicaStore {
     }
 
     /// Deletes a run with all data written to it.
-    pub(super) fn delete_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+    pub(in crate::folder) fn delete_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
         let Some(state) = self.runs.get(&id) else { return Ok(()) };
         remove_run(&self.layout().path(&run_name(id, state.is_test)), id, evidence)?;
         self.accept_relabeling();

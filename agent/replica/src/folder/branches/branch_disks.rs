@@ -23,7 +23,7 @@ use crate::image::{Image, ImageFormat, LEAF_BYTES, Readable, Source, links, qcow
 const COPY_CHUNK_BYTES: u64 = 16 * LEAF_BYTES;
 
 /// Returns the path of the file that names the branch from whose disks the run `id` starts.
-pub(super) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
+pub(in crate::folder) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
     layout.path(&format!("origin-{id}"))
 }
 

@@ -6,11 +6,11 @@ use std::path::Path;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 
-use super::chain::chain;
-use crate::folder::ReplicaStore;
-use crate::folder::layout::Layout;
-use crate::folder::leftover::manifest_of;
-use crate::folder::trail::Trail;
+use super::ReplicaStore;
+use super::chains::chain::chain;
+use super::layout::Layout;
+use super::leftover::manifest_of;
+use super::trail::Trail;
 
 /// Removes expired points from the manifest of `store`, so that their files can be merged.
 pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {

@@ -10,8 +10,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::chain_tests::{check_with_qemu, qemu};
-use super::fold_counter::{BUSY_FOLDS, FoldCounter, count_folds};
+use crate::folder::chains::chain_tests::{check_with_qemu, qemu};
+use crate::folder::chains::fold_counter::{BUSY_FOLDS, FoldCounter, count_folds};
 use crate::folder::failovers::chain_depth::BACKING_FILES_MAX;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};

@@ -9,10 +9,9 @@ use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back::open_valid_leaves;
 use crate::folder::store::ReplicaStore;
-use crate::image::block_hashes;
 use crate::image::regions::REGION_BYTES;
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
-use crate::image::{HashIndex, Readable};
+use crate::image::{HashIndex, Readable, block_hashes};
 
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
@@ -26,7 +25,7 @@ impl ReplicaStore {
     }
 
     /// Updates the index of `disk` by reading only the leaves that differ. Returns true if the index then matches.
-    pub(super) fn realign_index(&mut self, disk: &DiskEntry) -> Result<bool, Refusal> {
+    pub(in crate::folder) fn realign_index(&mut self, disk: &DiskEntry) -> Result<bool, Refusal> {
         self.invalidate_index(&disk.target)?;
         let layout = self.layout();
         let index = HashIndex::open_writable(&layout.index(&disk.target))?;

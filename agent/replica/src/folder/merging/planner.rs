@@ -8,9 +8,9 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use landfall_proto::planted::{self, Bug};
 
-use super::chain;
 use super::fold_policy::{Layer, OverlayStack};
-use super::job::Job;
+use crate::folder::chains::chain;
+use crate::folder::chains::job::Job;
 use crate::folder::failovers::chain_depth::BACKING_FILES_MAX;
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::ReplicaStore;

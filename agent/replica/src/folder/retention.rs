@@ -12,15 +12,15 @@ use std::collections::BTreeSet;
 use landfall_proto::model::{Hold, HoldReason, PointName};
 use landfall_proto::{Class, Refusal};
 
-use super::chain;
-use crate::codes;
-use crate::folder::layout::{
+use super::chains::chain;
+use super::layout::{
     LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name,
     rebuilt_leaves_name, spare_leaves_name,
 };
-use crate::folder::manifest::{PointEntry, RECOVERY_POINTS_MAX};
-use crate::folder::store::{ReplicaStore, list_folder};
-use crate::folder::trail::REPLAY_INFIX;
+use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
+use super::store::{ReplicaStore, list_folder};
+use super::trail::REPLAY_INFIX;
+use crate::codes;
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
 
@@ -31,7 +31,7 @@ const EARLY_PRUNE_THRESHOLD: usize = 48;
 
 impl ReplicaStore {
     /// Unlists expired points, runs the small merges that are due, and removes unreferenced files.
-    pub(in crate::folder) fn apply_retention(&mut self) -> Result<(), Refusal> {
+    pub(super) fn apply_retention(&mut self) -> Result<(), Refusal> {
         self.identity.ensure_unchanged()?;
         if !self.overwritten.is_empty() {
             return Ok(());
@@ -151,7 +151,7 @@ impl ReplicaStore {
 
     /// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
     /// next listed point. The caller must save the manifest.
-    pub(in crate::folder) fn unlist_transient_points(&mut self) {
+    pub(super) fn unlist_transient_points(&mut self) {
         let mut points = std::mem::take(&mut self.manifest.points);
         let newest = points.last().map(|point| point.sequence);
         let mut unlisted_bytes = 0;
@@ -168,7 +168,7 @@ impl ReplicaStore {
     }
 
     /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
-    pub(in crate::folder) fn remove_unused_files(&self) -> Result<(), Refusal> {
+    pub(super) fn remove_unused_files(&self) -> Result<(), Refusal> {
         self.identity.ensure_unchanged()?;
         let mut needed_files = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
         needed_files.extend(self.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));

@@ -13,12 +13,12 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::Tip;
 use landfall_proto::refusal::Class;
 
-use super::proofs::Damage;
-use super::verify::confirm_damage;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay, OwnClusters, PointDisk};
 use crate::folder::chains::fold::{Patch, write_folded};
+use crate::folder::damage::proofs::Damage;
+use crate::folder::damage::verify::confirm_damage;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back::{open_leaves, open_valid_leaves};

@@ -10,8 +10,8 @@
 
 use landfall_proto::{Code, Refusal};
 
-use super::proofs::Proof;
 use crate::folder::chains::chain;
+use crate::folder::damage::proofs::Proof;
 use crate::folder::store::ReplicaStore;
 
 impl ReplicaStore {

@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 
 use landfall_proto::Refusal;
 
-use super::fold::Budget;
-use super::fold_counter::FoldCounter;
-use super::job::{Job, Outcome};
 use super::planner::{ChainSurvey, FoldPurpose};
+use crate::folder::chains::fold::Budget;
+use crate::folder::chains::fold_counter::FoldCounter;
+use crate::folder::chains::job::{Job, Outcome};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
 
@@ -43,10 +43,10 @@ pub enum Merges {
 /// The merges and folds in progress.
 #[derive(Debug, Default)]
 pub(in crate::folder) struct MergeQueue {
-    pub(super) jobs: Vec<Job>,
+    pub(in crate::folder) jobs: Vec<Job>,
     /// The files of points that were removed to free space. These files are folded regardless of cost.
-    pub(super) removed_files: BTreeSet<String>,
-    pub(super) host_folds: FoldCounter,
+    pub(in crate::folder) removed_files: BTreeSet<String>,
+    pub(in crate::folder) host_folds: FoldCounter,
 }
 
 impl MergeQueue {
@@ -61,7 +61,7 @@ impl MergeQueue {
     }
 
     /// Returns the names of the temporary files that the jobs may be writing.
-    pub(super) fn temporary_names(&self) -> impl Iterator<Item = String> {
+    pub(in crate::folder) fn temporary_names(&self) -> impl Iterator<Item = String> {
         self.jobs.iter().map(|job| format!("{}{}", job.layers[0], durable::TEMPORARY))
     }
 }
@@ -81,7 +81,7 @@ impl ReplicaStore {
     }
 
     /// Runs the merges and folds that fit into one time slice, and schedules the rest for later.
-    pub(super) fn run_small_jobs(&mut self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn run_small_jobs(&mut self) -> Result<(), Refusal> {
         // Without new file stamps, a partly merged base would appear to have been modified by another program.
         let state =
             self.run_slice(self.shared.slice_bytes().unwrap_or(u64::MAX)).inspect_err(|_| _ = self.record_stamps())?;

@@ -1,0 +1,3 @@
+//! Acts on the results of verification, and repairs damage from another copy.
+
+pub mod repair;
