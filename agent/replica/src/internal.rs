@@ -7,12 +7,13 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{PointName, PromotionId};
 
 use crate::folder::export::Progress;
-pub use crate::folder::fold_counter::{FoldCounter, count_folds};
+pub use crate::folder::fold_counter::FoldCounter;
 pub use crate::folder::foreign::{StoredRun, check_foreign_folder, claim_folder, disown_start, stored_runs};
-pub use crate::folder::identity::{FolderIdentity, folder_identity};
+pub use crate::folder::identity::FolderIdentity;
 use crate::folder::layout::MANIFEST;
 use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};
-pub use crate::folder::reclaim::{expire_points, mergeable_bytes};
+pub use crate::folder::opening::folder_identity;
+pub use crate::folder::reclaim::{count_folds, expire_points, mergeable_bytes};
 pub use crate::folder::record::{decode_record, encode_record, read_former_name, read_record, write_record};
 pub use crate::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 pub use crate::folder::removal::VmFolder;

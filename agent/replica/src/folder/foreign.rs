@@ -14,10 +14,10 @@ use landfall_proto::{Class, Refusal};
 
 use super::branches::own_disks::read_own_disks;
 use super::branches::run::{IMAGES_FOLDER, STARTED_FILE, list_files, list_runs, read_base_point, run_name};
+use super::damage::overwritten::read_marked;
 use super::failovers::old_images::RECORD_FILE;
 use super::layout::{LOCK, Layout, MANIFEST, is_plain};
 use super::manifest::Manifest;
-use super::overwritten::read_marked;
 use super::pins::FolderLock;
 use crate::codes;
 use crate::image::durable::{self, fault};

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use landfall_proto::Refusal;
 use landfall_proto::refusal::{Class, quoted};
 
-use super::store::ReplicaStore;
 use crate::codes;
 use crate::image::durable::fault;
 
@@ -23,11 +22,6 @@ pub struct FolderIdentity {
     path: PathBuf,
     device_and_inode: (u64, u64),
     is_retired: Arc<AtomicBool>,
-}
-
-/// Returns a handle that can check the directory of `store` while others use the store.
-pub fn folder_identity(store: &ReplicaStore) -> FolderIdentity {
-    store.identity.clone()
 }
 
 fn device_and_inode(path: &Path) -> std::io::Result<(u64, u64)> {
@@ -69,6 +63,8 @@ impl FolderIdentity {
 mod tests {
     use super::super::test_primary::{VM, check_points, listed, setup, stage};
     use super::*;
+    use crate::folder::opening::folder_identity;
+    use crate::folder::store::ReplicaStore;
 
     #[test]
     fn a_store_changes_nothing_in_a_directory_that_has_replaced_its_own() {

@@ -32,15 +32,36 @@
 //! that was only staged is left for the caller to commit or drop, because the store cannot know whether it was
 //! acknowledged.
 //!
+//! Each module imports and calls only those below it in these tables, which `tests/tidy` checks. The upper modules
+//! contain the methods of [`ReplicaStore`] that involve several of its components:
+//!
 //! | module | purpose |
 //! |---|---|
+//! | `foreign` | checks and claims a folder for `storage import` |
+//! | `copying` | copies the folder to another host or storage location |
+//! | `opening` | opens a store, and recovers from a crash |
+//! | `failovers` | begins and closes runs, forks, and records a VM's own images |
+//! | `rewind` | lists replayed rewind points |
+//! | `verifying` | acts on the results of verification, and repairs |
+//! | `reclaim` | removes and merges points on request |
 //! | `receiving` | turns change sets, initial replications and seeds into points |
-//! | `chains` | the qcow2 files of the points, retention and merging |
-//! | `reading` | exports and compares points |
-//! | `trail` | the rewind journal |
-//! | `copying` | copies the folder to another node |
-//! | `damage` | verification and repair |
-//! | `failovers` | runs, forks, branches, and the record of a VM's own images |
+//! | `retention` | unlists expired points, and deletes unused files |
+//! | `store` | [`ReplicaStore`], which holds one of each component |
+//!
+//! A component owns its state and never sees the store. Its methods take the lower components that they need:
+//!
+//! | module | component | state or purpose |
+//! |---|---|---|
+//! | `merging` | `MergeQueue` | the merges and folds in progress |
+//! | `branches` | `Branches` | runs and branches, and the pins on their points |
+//! | `intake` | `Intake` | the session, the change set in flight, and the indexes |
+//! | `damage` | `Verifier` | verification results, file stamps and the scrub |
+//! | `trail` | `Journal` | the rewind journal |
+//! | `core` | `Core` | the folder, its lock, the manifest and the parts |
+//! | `reading` | | exports and compares points |
+//! | `chains` | | the qcow2 files of the points |
+//!
+//! Below those are `record`, `leftover`, `open_check`, `identity`, `pins`, `manifest` and `layout`.
 //!
 //! All functions perform blocking I/O, and none needs an async runtime. A [`ReplicaStore`] serves one caller at a time.
 //! [`PinnedPoint`] and [`CopySource`] can read concurrently from any thread.
@@ -48,6 +69,7 @@
 mod branches;
 mod chains;
 mod copying;
+mod core;
 mod damage;
 mod failovers;
 pub(crate) mod foreign;
@@ -58,13 +80,14 @@ pub mod leftover;
 pub mod manifest;
 mod merging;
 mod open_check;
+pub(crate) mod opening;
 pub mod pins;
 mod reading;
 mod receiving;
 pub(crate) mod reclaim;
 pub(crate) mod record;
-mod remote_points;
 pub mod retention;
+mod rewind;
 pub mod store;
 pub mod trail;
 mod verifying;

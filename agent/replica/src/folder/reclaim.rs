@@ -1,20 +1,32 @@
-//! Frees the disk space of expired recovery points without waiting for the next change set. Performs blocking I/O.
+//! Frees disk space on request, without waiting for the next change set: removes recovery points, and runs merges and
+//! folds. Performs blocking I/O.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::model::PointName;
+use landfall_proto::{Class, Refusal};
 
-use super::ReplicaStore;
 use super::chains::chain::chain;
+use super::chains::fold::Budget;
+use super::chains::fold_counter::FoldCounter;
+use super::chains::job::{Job, Outcome};
 use super::layout::Layout;
 use super::leftover::manifest_of;
+use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
+use super::merging::planner::{FoldPurpose, survey_chains};
+use super::merging::scheduler::Merges;
+use super::store::ReplicaStore;
 use super::trail::Trail;
+use crate::codes;
+
+/// Maximum bytes folded to free space before a failover: a few seconds of work for a hard disk.
+const FAILOVER_FOLD_BYTES_MAX: u64 = 512 << 20;
 
 /// Removes expired points from the manifest of `store`, so that their files can be merged.
 pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {
-    if store.applying.is_some() || !store.overwritten.is_empty() {
+    if store.intake.applying.is_some() || !store.verifier.overwritten.is_empty() {
         return Ok(());
     }
     store.detect_external_changes()?;
@@ -34,4 +46,114 @@ pub fn mergeable_bytes(folder: &Path, vm: VmId, is_held: impl Fn(u64) -> bool) -
     let chains = oldest.into_iter().flat_map(|point| &point.disks).filter_map(|disk| chain(&layout, &disk.file).ok());
     let overlays = chains.flat_map(|names| names.into_iter().rev().skip(1));
     overlays.filter_map(|name| layout.path(&name).metadata().ok()).map(|file| file.len()).sum()
+}
+
+impl ReplicaStore {
+    /// Sets how many older points are kept in addition to the newest, and unlists any excess.
+    pub fn set_recovery_points(&mut self, count: u8) -> Result<(), Refusal> {
+        if count > RECOVERY_POINTS_MAX {
+            return Err(Refusal::invalid(
+                "recovery_points",
+                &count.to_string(),
+                "specify 0 to 24 older recovery points",
+            ));
+        }
+        if self.core.manifest.recovery_points != count {
+            let before = std::mem::replace(&mut self.core.manifest.recovery_points, count);
+            self.core.save_manifest().inspect_err(|_| self.core.manifest.recovery_points = before)?;
+        }
+        if self.intake.applying.is_some() {
+            return Ok(());
+        }
+        self.detect_external_changes()?;
+        self.apply_retention()
+    }
+
+    /// Removes `points` at an operator's request, ignoring unlisted ones. Removes nothing if any of them is needed.
+    pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
+        let refuse = |message: String, remedy: &str| {
+            Err(Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy))
+        };
+        let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
+        let newest = self.core.manifest.newest().map(|point| point.sequence);
+        for number in self.core.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
+            if Some(number) == newest {
+                return refuse(
+                    format!("point {number} is the newest recovery point and cannot be removed"),
+                    "remove older recovery points instead",
+                );
+            }
+            if self.core.shared.is_in_use(number) {
+                let remedy = "stop the test, failover, export or copy that is using this recovery point, or remove other \
+                     points";
+                return refuse(format!("recovery point {number} is in use"), remedy);
+            }
+            if self.core.shared.is_branch_base(number) {
+                let remedy = "run `landfall failover status VM` to find the branch and discard the branch first, or \
+                     remove other points";
+                return refuse(
+                    format!("a branch (a saved version of the VM's disks) is based on point {number}"),
+                    remedy,
+                );
+            }
+        }
+        if self.intake.applying.is_some() {
+            let remedy = "run the command again; if the storage is full, remove another VM's recovery points first";
+            return refuse(
+                "recovery points cannot be removed while replicated changes are being applied".to_owned(),
+                remedy,
+            );
+        }
+        self.verifier.ensure_not_overwritten()?;
+        self.detect_external_changes()?;
+        let named = self.core.manifest.points.iter().filter(|point| is_named(point));
+        self.merge_queue.removed_files.extend(named.flat_map(|point| &point.disks).map(|disk| disk.file.clone()));
+        self.core.change_points(|points| points.retain(|point| !is_named(point)))?;
+        self.apply_retention()
+    }
+
+    /// Runs merges and folds for one time slice, and for further slices while `should_continue` returns true.
+    pub fn merge_some(&mut self, should_continue: &dyn Fn() -> bool) -> Result<Merges, Refusal> {
+        if self.intake.applying.is_some() || !self.verifier.overwritten.is_empty() {
+            return Ok(Merges::Waiting);
+        }
+        self.detect_external_changes()?;
+        let mut state = self.merge_queue.run_slice(&self.core, &mut self.verifier, &self.branches, u64::MAX);
+        while state == Ok(Merges::Unfinished) && should_continue() {
+            state = self.merge_queue.run_slice(&self.core, &mut self.verifier, &self.branches, u64::MAX);
+        }
+        self.verifier.record_stamps(&self.core).and(state)
+    }
+
+    /// Frees disk space for an imminent failover by dropping unfinished folds and folding away superseded blocks. Skips
+    /// points whose files are open, and folds that would take long.
+    pub fn fold_superseded(&mut self) -> Result<(), Refusal> {
+        if self.intake.applying.is_some() || !self.verifier.overwritten.is_empty() {
+            return Ok(());
+        }
+        self.detect_external_changes()?;
+        self.merge_queue.jobs.retain(Job::is_merge);
+        let mut bytes_left = FAILOVER_FOLD_BYTES_MAX;
+        while let Some(mut job) =
+            self.merge_queue.next_fold(&self.core, &survey_chains(&self.core, FoldPurpose::Room)?, bytes_left)?
+        {
+            let Outcome::Complete(file) = job.advance(&mut Budget(u64::MAX))? else { break };
+            self.verifier.replace_layer(&self.core, &job.layers[0], &file)?;
+            bytes_left = bytes_left.saturating_sub(job.bytes);
+            self.remove_unused_files()?;
+            self.verifier.record_stamps(&self.core)?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts the folds of a newly opened `store` in its host's `counter`. Performs blocking I/O.
+pub fn count_folds(store: &mut ReplicaStore, counter: FoldCounter) {
+    let queue = &mut store.merge_queue;
+    if counter.is_busy() {
+        // Opening the store has started folds regardless of the host's load. They restart later.
+        queue.jobs.retain(Job::is_merge);
+    }
+    queue.jobs.iter_mut().for_each(|job| job.count_in(&counter));
+    queue.host_folds = counter;
 }

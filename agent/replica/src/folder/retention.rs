@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::model::{Hold, HoldReason, PointName};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::Refusal;
+use landfall_proto::model::{Hold, HoldReason};
 
 use super::chains::chain;
 use super::layout::{
@@ -18,9 +18,11 @@ use super::layout::{
     rebuilt_leaves_name, spare_leaves_name,
 };
 use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
-use super::store::{ReplicaStore, list_folder};
+use super::open_check::list_folder;
+use super::store::ReplicaStore;
 use super::trail::REPLAY_INFIX;
-use crate::codes;
+use super::trail::recording::reconcile_journal;
+use super::trail::replay::replayed_points;
 use crate::image::durable;
 use crate::image::leaves::hashed_pages;
 
@@ -32,36 +34,35 @@ const EARLY_PRUNE_THRESHOLD: usize = 48;
 impl ReplicaStore {
     /// Unlists expired points, runs the small merges that are due, and removes unreferenced files.
     pub(super) fn apply_retention(&mut self) -> Result<(), Refusal> {
-        self.identity.ensure_unchanged()?;
-        if !self.overwritten.is_empty() {
+        self.core.identity.ensure_unchanged()?;
+        if !self.verifier.overwritten.is_empty() {
             return Ok(());
         }
-        if self.shared.has_trail() {
-            self.reconcile_journal()?;
+        if self.core.shared.has_trail() {
+            reconcile_journal(&self.core)?;
         }
-        let before = self.manifest.points.clone();
+        let before = self.core.manifest.points.clone();
         self.unlist_transient_points();
-        if self.manifest.points != before
-            && let Err(refusal) = self.save_manifest()
-        {
-            self.manifest.points = before;
-            return Err(refusal);
+        if self.core.manifest.points != before {
+            self.core.save_manifest().inspect_err(|_| self.core.manifest.points = before)?;
         }
-        let keep_count = usize::from(self.manifest.recovery_points).min(self.retention_limit()) + 1;
+        let keep_count = usize::from(self.core.manifest.recovery_points).min(self.retention_limit()) + 1;
         while let Some(at) = self.next_expired_point(keep_count).or_else(|| self.next_cancelled_point()) {
-            self.change_points(|points| drop(points.remove(at)))?;
+            self.core.change_points(|points| drop(points.remove(at)))?;
         }
-        self.run_small_jobs()?;
+        self.merge_queue.run_small_jobs(&self.core, &mut self.verifier, &self.branches)?;
         self.remove_unused_files()?;
-        self.record_stamps()
+        self.verifier.record_stamps(&self.core)
     }
 
     /// Returns how many older points retention may keep. Held points reduce this number, to bound the chain depth.
     fn retention_limit(&self) -> usize {
-        let retained =
-            self.main_chain_points().map(|(_, point)| point.sequence).filter(|point| self.shared.is_retained(*point));
+        let retained = self
+            .main_chain_points()
+            .map(|(_, point)| point.sequence)
+            .filter(|point| self.core.shared.is_retained(*point));
         let (failover_points, others): (Vec<u64>, Vec<u64>) =
-            retained.partition(|point| self.shared.is_held_for(*point, HoldReason::is_apart));
+            retained.partition(|point| self.core.shared.is_held_for(*point, HoldReason::is_apart));
         usize::from(RECOVERY_POINTS_MAX)
             .min(OLDER_POINTS_MAX.saturating_sub(failover_points.len()))
             .saturating_sub(others.len())
@@ -70,71 +71,30 @@ impl ReplicaStore {
     /// Returns the index of the oldest point of a cancelled failover, if there are too many points to add new ones.
     fn next_cancelled_point(&self) -> Option<usize> {
         let is_only_cancelled = |point: &PointEntry| {
-            let reasons: Vec<HoldReason> = self.shared.holds(point.sequence).iter().map(|hold| hold.reason).collect();
+            let reasons: Vec<HoldReason> =
+                self.core.shared.holds(point.sequence).iter().map(|hold| hold.reason).collect();
             reasons.contains(&HoldReason::Cancelled) && reasons.iter().all(|reason| reason.is_apart())
         };
-        let (_, older) = self.manifest.points.split_last().filter(|(_, older)| older.len() > EARLY_PRUNE_THRESHOLD)?;
+        let (_, older) =
+            self.core.manifest.points.split_last().filter(|(_, older)| older.len() > EARLY_PRUNE_THRESHOLD)?;
         older.iter().position(is_only_cancelled)
     }
 
     /// Returns the reasons why `point` remains listed.
     pub fn holds(&self, point: &PointEntry) -> Vec<Hold> {
-        let mut holds = self.shared.holds(point.sequence);
-        if self.manifest.newest().is_some_and(|newest| newest.sequence == point.sequence) {
+        let mut holds = self.core.shared.holds(point.sequence);
+        if self.core.manifest.newest().is_some_and(|newest| newest.sequence == point.sequence) {
             holds.insert(0, HoldReason::Newest.undated());
-        } else if point.stays && !self.shared.is_retained(point.sequence) {
+        } else if point.stays && !self.core.shared.is_retained(point.sequence) {
             holds.insert(0, HoldReason::RecoveryPoint.undated());
         }
         holds
     }
 
-    /// Removes `points` at an operator's request, ignoring unlisted ones. Removes nothing if any of them is needed.
-    pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
-        let refuse = |message: String, remedy: &str| {
-            Err(Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy))
-        };
-        let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
-        let newest = self.manifest.newest().map(|point| point.sequence);
-        for number in self.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
-            if Some(number) == newest {
-                return refuse(
-                    format!("point {number} is the newest recovery point and cannot be removed"),
-                    "remove older recovery points instead",
-                );
-            }
-            if self.shared.is_in_use(number) {
-                let remedy = "stop the test, failover, export or copy that is using this recovery point, or remove other \
-                     points";
-                return refuse(format!("recovery point {number} is in use"), remedy);
-            }
-            if self.shared.is_branch_base(number) {
-                let remedy = "run `landfall failover status VM` to find the branch and discard the branch first, or \
-                     remove other points";
-                return refuse(
-                    format!("a branch (a saved version of the VM's disks) is based on point {number}"),
-                    remedy,
-                );
-            }
-        }
-        if self.applying.is_some() {
-            let remedy = "run the command again; if the storage is full, remove another VM's recovery points first";
-            return refuse(
-                "recovery points cannot be removed while replicated changes are being applied".to_owned(),
-                remedy,
-            );
-        }
-        self.ensure_not_overwritten()?;
-        self.detect_external_changes()?;
-        let named = self.manifest.points.iter().filter(|point| is_named(point));
-        self.merge_queue.removed_files.extend(named.flat_map(|point| &point.disks).map(|disk| disk.file.clone()));
-        self.change_points(|points| points.retain(|point| !is_named(point)))?;
-        self.apply_retention()
-    }
-
     /// Returns the listed points and their indexes, except those built from rewind points, which displace no others.
     fn main_chain_points(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
-        let side_points: Vec<u64> = self.replayed_points().collect();
-        self.manifest.points.iter().enumerate().filter(move |(_, point)| !side_points.contains(&point.sequence))
+        let side_points: Vec<u64> = replayed_points(&self.core).collect();
+        self.core.manifest.points.iter().enumerate().filter(move |(_, point)| !side_points.contains(&point.sequence))
     }
 
     /// Returns the index of the oldest unpinned point outside the newest `keep_count`. Held points are not counted.
@@ -142,21 +102,22 @@ impl ReplicaStore {
     /// A long-running copy can pin so many points that newer points must expire early.
     fn next_expired_point(&self, keep_count: usize) -> Option<usize> {
         let counted: Vec<_> =
-            self.main_chain_points().filter(|(_, point)| !self.shared.is_retained(point.sequence)).collect();
+            self.main_chain_points().filter(|(_, point)| !self.core.shared.is_retained(point.sequence)).collect();
         let keep_count =
             if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep_count.min(2) } else { keep_count };
         let expired = &counted[..counted.len().saturating_sub(keep_count)];
-        expired.iter().find(|(_, point)| !self.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
+        expired.iter().find(|(_, point)| !self.core.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
     }
 
     /// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
     /// next listed point. The caller must save the manifest.
     pub(super) fn unlist_transient_points(&mut self) {
-        let mut points = std::mem::take(&mut self.manifest.points);
+        let mut points = std::mem::take(&mut self.core.manifest.points);
         let newest = points.last().map(|point| point.sequence);
         let mut unlisted_bytes = 0;
         points.retain_mut(|point| {
-            let stays_listed = point.stays || Some(point.sequence) == newest || self.shared.is_pinned(point.sequence);
+            let stays_listed =
+                point.stays || Some(point.sequence) == newest || self.core.shared.is_pinned(point.sequence);
             if stays_listed {
                 point.bytes += std::mem::take(&mut unlisted_bytes);
             } else {
@@ -164,15 +125,15 @@ impl ReplicaStore {
             }
             stays_listed
         });
-        self.manifest.points = points;
+        self.core.manifest.points = points;
     }
 
     /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
     pub(super) fn remove_unused_files(&self) -> Result<(), Refusal> {
-        self.identity.ensure_unchanged()?;
+        self.core.identity.ensure_unchanged()?;
         let mut needed_files = BTreeSet::from([MANIFEST, LOCK].map(str::to_owned));
-        needed_files.extend(self.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));
-        for disk in self.entries().flat_map(|point| &point.disks) {
+        needed_files.extend(self.verifier.overwritten.iter().cloned().chain(self.merge_queue.temporary_names()));
+        for disk in self.core.entries().flat_map(|point| &point.disks) {
             // If a chain is broken, the files that it needs are unknown, so remove nothing.
             let Ok(names) = chain::chain(self.layout(), &disk.file) else { return Ok(()) };
             needed_files.extend(names);
@@ -181,24 +142,25 @@ impl ReplicaStore {
             let rebuilt = rebuilt_leaves_name(&disk.target, disk.root);
             needed_files.extend([format!("{rebuilt}{}", durable::TEMPORARY), rebuilt]);
         }
-        for disk in self.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
+        for disk in self.core.manifest.newest().into_iter().chain(self.last_part()).flat_map(|point| &point.disks) {
             needed_files.insert(index_name(&disk.target));
         }
-        needed_files.extend(self.renamed_disks.keys().map(index_name));
-        for disk in &self.manifest.filling {
+        needed_files.extend(self.intake.renamed_disks.keys().map(index_name));
+        for disk in &self.core.manifest.filling {
             needed_files.extend([index_name(&disk.target), filling_name(&disk.target)]);
         }
-        let staged = self.staging.as_ref().map(|staging| &staging.set);
-        for set in staged.into_iter().chain(&self.applying) {
+        let staged = self.intake.staging.as_ref().map(|staging| &staging.set);
+        for set in staged.into_iter().chain(&self.intake.applying) {
             needed_files.extend(set.disks.iter().map(|(disk, _)| leaves_name(&disk.target, set.tip.sequence)));
         }
-        let newest_disks = self.top_entry().into_iter().flat_map(|point| &point.disks);
+        let newest_disks = self.core.top_entry().into_iter().flat_map(|point| &point.disks);
         needed_files.extend(
             newest_disks.filter(|disk| hashed_pages(disk.bytes) > 0).map(|disk| spare_leaves_name(&disk.target)),
         );
         let layout = self.layout();
-        let is_needed =
-            |name: &String| needed_files.contains(name) || (name.contains(REPLAY_INFIX) && self.shared.is_replaying());
+        let is_needed = |name: &String| {
+            needed_files.contains(name) || (name.contains(REPLAY_INFIX) && self.core.shared.is_replaying())
+        };
         for name in list_folder(layout)?.iter().filter(|name| is_ours(name) && !is_needed(name)) {
             match parse_leaves_name(name)
                 .map(|disk| spare_leaves_name(&disk))

@@ -14,17 +14,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::PromotionId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use super::Branches;
 use super::run::{
     check_for_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name,
 };
 use crate::evidence::{self, Data, Evidence, Uses};
+use crate::folder::core::Core;
+use crate::folder::damage::Verifier;
 use crate::folder::layout::{Layout, is_plain};
 use crate::folder::pins::{BranchPin, FolderLock, Shared};
-use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault, none_if_missing};
 
 /// The name prefix of a branch folder.
@@ -108,11 +110,10 @@ pub(in crate::folder) fn ensure_no_vm_images(folder: &Path) -> Result<(), Refusa
     Err(Refusal::new(Class::Failed, evidence::IN_USE, message).remedy(remedy))
 }
 
-/// The branches of a replica, each with a guard that keeps its base point listed.
-pub(in crate::folder) type Branches = BTreeMap<PromotionId, Option<BranchPin>>;
-
 /// Finds the branches in a replica's folder and retains their base points.
-pub(in crate::folder) fn load_branches(shared: &Arc<Shared>) -> Result<Branches, Refusal> {
+pub(in crate::folder) fn load_branches(
+    shared: &Arc<Shared>,
+) -> Result<BTreeMap<PromotionId, Option<BranchPin>>, Refusal> {
     let ids = list_branches(shared.layout.folder())?;
     ids.into_iter().map(|id| Ok((id, retain_base(shared, id)?))).collect()
 }
@@ -188,7 +189,7 @@ pub(in crate::folder) fn new_former_path(folder: &Path) -> PathBuf {
     durable::folder_of(folder).join(format!("{replica_name}{FORMER_FOLDER_SUFFIX}{number}"))
 }
 
-fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+pub(in crate::folder) fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
     remove_run(&branch_folder(replica, id), id, evidence)?;
     durable::remove(&replica.join(folder_name(id)))?;
     durable::sync_folder(replica)
@@ -212,47 +213,39 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
     remove_branch(folder, id, evidence).map(|()| true)
 }
 
-impl ReplicaStore {
+impl Branches {
     /// Turns a run (failover or test) into a branch, keeping its writes and its base point. With `in_place`, the files
     /// keep their paths.
-    pub(in crate::folder) fn keep_run_as_branch(&mut self, id: PromotionId, in_place: bool) -> Result<(), Refusal> {
+    pub(in crate::folder) fn keep_run_as_branch(
+        &mut self,
+        core: &Core,
+        verifier: &mut Verifier,
+        id: PromotionId,
+        in_place: bool,
+    ) -> Result<(), Refusal> {
         let Some(state) = self.runs.get(&id) else { return Ok(()) };
-        let (run, branch) = (run_name(id, state.is_test), self.layout().path(&folder_name(id)));
+        let (run, branch) = (run_name(id, state.is_test), core.layout().path(&folder_name(id)));
         if !in_place {
-            durable::rename(&self.layout().path(&run), &branch)?;
+            durable::rename(&core.layout().path(&run), &branch)?;
         } else if !branch.is_symlink() {
             std::os::unix::fs::symlink(&run, &branch).map_err(|error| fault("create", &branch, &error))?;
         }
-        durable::sync_folder(self.layout().folder())?;
-        self.branches.insert(id, retain_base(&self.shared, id)?);
-        self.accept_relabeling();
+        durable::sync_folder(core.layout().folder())?;
+        self.saved.insert(id, retain_base(&core.shared, id)?);
+        self.accept_relabeling(core, verifier);
         self.runs.remove(&id);
         Ok(())
     }
 
-    /// Keeps `point` as the branch `id`, unless that branch exists.
-    pub fn hold_point(&mut self, id: PromotionId, point: PointName) -> Result<(), Refusal> {
-        if self.branches.contains_key(&id) {
-            return Ok(());
+    /// Accepts metadata-only changes while a test, failover or branch uses the files. libvirt changes the SELinux label
+    /// or owner of a VM's whole backing chain on start and stop, which is no reason to verify it.
+    pub(in crate::folder) fn accept_relabeling(&mut self, core: &Core, verifier: &mut Verifier) {
+        if !(self.runs.is_empty() && self.saved.is_empty())
+            && verifier.proofs.accept_relabeling(core.layout())
+            && let Err(refusal) = verifier.proofs.save_lightly(core.layout())
+        {
+            tracing::warn!(vm = %core.manifest.vm, %refusal, "failed to save the verification state; the replica's files will be verified again after a restart");
         }
-        self.begin_run(id, point, false)?.make(&|_| false, &mut |_| Ok(()))?;
-        self.keep_run_as_branch(id, false)
-    }
-
-    /// Removes a branch and releases its base point. Returns true if the branch existed.
-    pub fn drop_branch(&mut self, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
-        if !self.branches.contains_key(&id) {
-            return Ok(false);
-        }
-        remove_branch(self.layout().folder(), id, evidence)?;
-        self.accept_relabeling();
-        self.branches.remove(&id);
-        self.apply_retention().map(|()| true)
-    }
-
-    /// Returns the ids of the replica's branches on this node.
-    pub fn branches(&self) -> Vec<PromotionId> {
-        all_of(self.layout().folder())
     }
 }
 

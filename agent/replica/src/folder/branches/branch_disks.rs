@@ -10,12 +10,13 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
+use super::Branches;
 use super::branch::{Branch, described_in};
 use super::run::IMAGES_FOLDER;
 use crate::codes;
+use crate::folder::core::Core;
 use crate::folder::layout::Layout;
 use crate::folder::reading::export::{Progress, ensure_absent, write_sparse};
-use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::{Image, ImageFormat, LEAF_BYTES, Readable, Source, links, qcow2};
 
@@ -145,11 +146,15 @@ pub(super) fn origin_branch(layout: &Layout, id: PromotionId) -> Result<Option<B
     })
 }
 
-impl ReplicaStore {
-    /// Makes the failover or test `id` start from the disks of `branch` instead of its recovery point. Call before the
-    /// site commits to that run. `own_disks` names Landfall's internal disks.
-    pub fn begin_from(&self, id: PromotionId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
-        if !self.branches.contains_key(&branch.id) {
+impl Branches {
+    pub(in crate::folder) fn begin_from(
+        &self,
+        core: &Core,
+        id: PromotionId,
+        branch: &Branch,
+        own_disks: &[&str],
+    ) -> Result<(), Refusal> {
+        if !self.saved.contains_key(&branch.id) {
             let remedy =
                 format!("run `landfall point export VM DIR --branch {}` to export the branch's disks", branch.id);
             return Err(unusable_branch_error(
@@ -159,6 +164,6 @@ impl ReplicaStore {
             .remedy(remedy));
         }
         branch.disks(own_disks)?;
-        durable::replace(&origin_file(self.layout(), id), branch.id.to_string().as_bytes())
+        durable::replace(&origin_file(core.layout(), id), branch.id.to_string().as_bytes())
     }
 }

@@ -1,7 +1,10 @@
 //! Branches: they outlive retention, copies that take the replica's place, and nothing but an operator's word.
 
+use landfall_proto::model::PointName;
+
 use super::*;
 use crate::folder::copying::import::Import;
+use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 use crate::image::durable::faults;
 

@@ -24,6 +24,7 @@ use landfall_proto::id::{DiskTarget, UnixMillis};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 
+use super::Branches;
 use super::branch::{EXPIRY_FILE, list_branches, list_names};
 use super::branch_disks::{origin_branch, origin_file};
 pub use super::own_disks::OwnDisks;
@@ -31,12 +32,14 @@ use super::own_disks::{OWN_DISKS_FILE, read_own_disks};
 use crate::codes;
 use crate::evidence::Evidence;
 use crate::folder::chains::chain;
+use crate::folder::core::Core;
+use crate::folder::damage::Verifier;
+use crate::folder::damage::overwritten::marked_in;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
-use crate::folder::overwritten::marked_in;
+use crate::folder::open_check::list_folder;
 use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::store::{ReplicaStore, list_folder};
 use crate::image::durable::{self, fault, none_if_missing};
 use crate::image::links;
 
@@ -51,9 +54,6 @@ const METADATA_FILES: [&str; 7] =
     [BASE_POINT_FILE, OWN_DISKS_FILE, EXPIRY_FILE, "network", "seed.img", STARTED_FILE, "switch"];
 /// Name suffix of a run's folder while it is being created or deleted.
 const PARTIAL_SUFFIX: &str = ".begun";
-
-/// The runs of a replica.
-pub(in crate::folder) type Runs = BTreeMap<PromotionId, RunState>;
 
 /// The in-memory state of a run.
 #[derive(Debug)]
@@ -164,9 +164,11 @@ pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) ->
 }
 
 /// Finds the runs in a replica's folder and pins their base points. Removes partial run folders left by a crash.
-pub(in crate::folder) fn load_runs(shared: &std::sync::Arc<Shared>) -> Result<Runs, Refusal> {
+pub(in crate::folder) fn load_runs(
+    shared: &std::sync::Arc<Shared>,
+) -> Result<BTreeMap<PromotionId, RunState>, Refusal> {
     let layout = &shared.layout;
-    let mut runs = Runs::new();
+    let mut runs = BTreeMap::new();
     let branches = list_branches(layout.folder())?;
     for name in list_folder(layout)? {
         if name.strip_suffix(PARTIAL_SUFFIX).and_then(parse_run_name).is_some() {
@@ -219,108 +221,6 @@ fn point_pruned_error(sequence: u64, is_test: bool) -> Refusal {
 fn choose_again_remedy(is_test: bool) -> String {
     let undo = if is_test { "test VM --stop" } else { "cancel VM" };
     format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`")
-}
-
-impl ReplicaStore {
-    /// Creates or reopens a run on a listed point, which then remains listed, even across restarts. Fails if the
-    /// point's root hash has changed.
-    pub fn begin_run(&mut self, id: PromotionId, point: PointName, is_test: bool) -> Result<RunFolder, Refusal> {
-        self.ensure_not_rewriting()?;
-        // A fork may have relisted the same content under a new number, and the original point may be gone.
-        let relisted = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
-        let relisted = self.manifest.newest().filter(relisted);
-        let sequence = match self.manifest.point(point.sequence) {
-            Some(listed) => listed.sequence,
-            None => relisted.ok_or_else(|| point_pruned_error(point.sequence, is_test))?.sequence,
-        };
-        let pinned = self.pin(Some(sequence))?;
-        if pinned.entry().root != point.root {
-            let message = format!("the content of recovery point {} has changed since it was selected", point.sequence);
-            let remedy = choose_again_remedy(is_test);
-            return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point").remedy(remedy));
-        }
-        let (layout, shared) = (self.layout().clone(), std::sync::Arc::clone(&self.shared));
-        let folder = layout.path(&run_name(id, is_test));
-        let exists = self.runs.contains_key(&id);
-        if !exists {
-            let partial = layout.path(&partial_name(id, is_test));
-            remove_folder(&partial)?;
-            fs::create_dir(&partial).map_err(|error| fault("create", &partial, &error))?;
-            durable::replace(&partial.join(BASE_POINT_FILE), sequence.to_string().as_bytes())?;
-            durable::rename(&partial, &folder)?;
-            durable::sync_folder(layout.folder())?;
-            let pin = Some(Pin::new(&shared, vec![sequence], false));
-            self.runs.insert(id, RunState { is_test, pin });
-        }
-        Ok(RunFolder { id, point: pinned, folder, layout })
-    }
-
-    /// Releases the base point of a run whose images no longer depend on it.
-    pub fn release_run(&mut self, id: PromotionId) -> Result<(), Refusal> {
-        if let Some(state) = self.runs.get_mut(&id)
-            && state.pin.is_some()
-        {
-            let folder = self.shared.layout.path(&run_name(id, state.is_test));
-            durable::remove(&folder.join(BASE_POINT_FILE))?;
-            durable::sync_folder(&folder)?;
-            state.pin = None;
-        }
-        Ok(())
-    }
-
-    /// Deletes a run with all data written to it.
-    pub(in crate::folder) fn delete_run(&mut self, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
-        let Some(state) = self.runs.get(&id) else { return Ok(()) };
-        remove_run(&self.layout().path(&run_name(id, state.is_test)), id, evidence)?;
-        self.accept_relabeling();
-        self.runs.remove(&id);
-        Ok(())
-    }
-
-    /// Returns the ids of this replica's runs.
-    pub fn runs(&self) -> Vec<PromotionId> {
-        self.runs.keys().copied().collect()
-    }
-
-    /// Unlists all points except `sequence`, held points, those used by a test, and those numbered `first_own` or
-    /// later, which were made of the failed-over VM. Call once a failover is final.
-    pub fn retain_only_and_from(&mut self, sequence: u64, first_own: u64) -> Result<(), Refusal> {
-        let shared = std::sync::Arc::clone(&self.shared);
-        let is_tested = |point: &u64| {
-            self.runs.values().any(|state| state.is_test && state.pin.as_ref().is_some_and(|pin| pin.contains(*point)))
-        };
-        let mut needed: Vec<u64> = self.manifest.points.iter().map(|point| point.sequence).filter(is_tested).collect();
-        // The rewind journal remains, so its sequence numbers must not be reused.
-        needed.extend(self.manifest.newest().filter(|_| shared.has_trail()).map(|newest| newest.sequence));
-        let is_kept = |point: &PointEntry| {
-            let is_wanted = point.sequence == sequence || point.sequence >= first_own;
-            is_wanted || shared.is_retained(point.sequence) || needed.contains(&point.sequence)
-        };
-        let has_no_other = self.manifest.points.iter().all(is_kept) && self.manifest.point(sequence).is_some();
-        if has_no_other || !self.overwritten.is_empty() {
-            return Ok(());
-        }
-        if self.manifest.point(sequence).is_none() {
-            return Err(Refusal::not_found("point", &sequence.to_string()));
-        }
-        if !self.has_fork(first_own) {
-            self.drop_staged()?;
-            self.drop_parts()?;
-            // The indexes describe the former newest point.
-            self.trusted_indexes.clear();
-        } else if self.applying.is_some() {
-            self.commit()?;
-        }
-        let before = self.manifest.clone();
-        self.manifest.points.retain(is_kept);
-        self.manifest.elsewhere.clear();
-        if let Err(refusal) = self.save_manifest() {
-            self.manifest = before;
-            return Err(refusal);
-        }
-        self.detect_external_changes()?;
-        self.apply_retention()
-    }
 }
 
 impl RunFolder {
@@ -444,4 +344,75 @@ fn image_path(folder: &Path, target: &DiskTarget, raw: bool) -> PathBuf {
 
 pub(in crate::folder) fn remove_folder(folder: &Path) -> Result<(), Refusal> {
     none_if_missing("remove", folder, fs::remove_dir_all(folder)).map(drop)
+}
+
+impl Branches {
+    pub(in crate::folder) fn begin_run(
+        &mut self,
+        core: &Core,
+        id: PromotionId,
+        point: PointName,
+        is_test: bool,
+    ) -> Result<RunFolder, Refusal> {
+        // A fork may have relisted the same content under a new number, and the original point may be gone.
+        let relisted = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
+        let relisted = core.manifest.newest().filter(relisted);
+        let sequence = match core.manifest.point(point.sequence) {
+            Some(listed) => listed.sequence,
+            None => relisted.ok_or_else(|| point_pruned_error(point.sequence, is_test))?.sequence,
+        };
+        let pinned = core.pin(Some(sequence))?;
+        if pinned.entry().root != point.root {
+            let message = format!("the content of recovery point {} has changed since it was selected", point.sequence);
+            let remedy = choose_again_remedy(is_test);
+            return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point").remedy(remedy));
+        }
+        let (layout, shared) = (core.layout().clone(), std::sync::Arc::clone(&core.shared));
+        let folder = layout.path(&run_name(id, is_test));
+        let exists = self.runs.contains_key(&id);
+        if !exists {
+            let partial = layout.path(&partial_name(id, is_test));
+            remove_folder(&partial)?;
+            fs::create_dir(&partial).map_err(|error| fault("create", &partial, &error))?;
+            durable::replace(&partial.join(BASE_POINT_FILE), sequence.to_string().as_bytes())?;
+            durable::rename(&partial, &folder)?;
+            durable::sync_folder(layout.folder())?;
+            let pin = Some(Pin::new(&shared, vec![sequence], false));
+            self.runs.insert(id, RunState { is_test, pin });
+        }
+        Ok(RunFolder { id, point: pinned, folder, layout })
+    }
+
+    pub(in crate::folder) fn release_run(&mut self, core: &Core, id: PromotionId) -> Result<(), Refusal> {
+        if let Some(state) = self.runs.get_mut(&id)
+            && state.pin.is_some()
+        {
+            let folder = core.shared.layout.path(&run_name(id, state.is_test));
+            durable::remove(&folder.join(BASE_POINT_FILE))?;
+            durable::sync_folder(&folder)?;
+            state.pin = None;
+        }
+        Ok(())
+    }
+
+    /// Deletes a run with all data written to it.
+    pub(in crate::folder) fn delete_run(
+        &mut self,
+        core: &Core,
+        verifier: &mut Verifier,
+        id: PromotionId,
+        evidence: &Evidence,
+    ) -> Result<(), Refusal> {
+        let Some(state) = self.runs.get(&id) else { return Ok(()) };
+        remove_run(&core.layout().path(&run_name(id, state.is_test)), id, evidence)?;
+        self.accept_relabeling(core, verifier);
+        self.runs.remove(&id);
+        Ok(())
+    }
+
+    /// Returns true if a run is based on a point and its VM has not opened the files yet.
+    pub(in crate::folder) fn has_starting_run(&self, core: &Core) -> bool {
+        let mut pinned_runs = self.runs.iter().filter(|(_, run)| run.pin.is_some());
+        pinned_runs.any(|(id, run)| !core.layout().path(&run_name(*id, run.is_test)).join("started").exists())
+    }
 }

@@ -5,17 +5,11 @@
 //! either the old files or the new one.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 
-use landfall_proto::{Class, Refusal};
+use landfall_proto::Refusal;
 
-use super::chain::{self, Overlay, OwnClusters};
-use crate::codes;
+use super::chain::{Overlay, OwnClusters};
 use crate::folder::layout::{Layout, Pulse};
-use crate::folder::manifest::POINTS_MAX;
-use crate::folder::reading::export::Progress;
-use crate::folder::store::ReplicaStore;
-use crate::image::durable;
 use crate::image::source::{Layers, Readable};
 
 /// Maximum size of a single copy between files.
@@ -24,43 +18,6 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 const WRITE_COST: u64 = 128 << 10;
 /// Budget charged for one lookup in the cluster tables.
 const LOOKUP_COST: u64 = 256;
-
-impl ReplicaStore {
-    /// Fails if no overlay can be added to the newest point because a chain is broken or too deep.
-    pub(in crate::folder) fn check_chain_depth(&self) -> Result<(), Refusal> {
-        for disk in self.top_entry().iter().flat_map(|point| &point.disks) {
-            let depth = chain::chain(self.layout(), &disk.file)?.len();
-            if depth >= POINTS_MAX {
-                let message = format!(
-                    "the replica of disk {} has reached the backing chain limit, with {depth} overlays",
-                    disk.target
-                );
-                return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, message)
-                    .remedy("run `landfall vm show` to see why older recovery points are not being merged"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Folds `layers` into a new overlay with the backing file `below`, and returns its temporary path. On any error,
-    /// including one from `progress`, the file is removed.
-    pub(in crate::folder) fn fold_to_temporary(
-        &self,
-        layers: &[String],
-        below: &str,
-        progress: Progress<'_>,
-    ) -> Result<PathBuf, Refusal> {
-        write_folded(self.layout(), layers, below, None, progress)?.complete()
-    }
-
-    /// Durably renames the completed file `draft` over the chain file named `layer`.
-    pub(in crate::folder) fn replace_layer(&mut self, layer: &str, draft: &Path) -> Result<(), Refusal> {
-        self.announce_write(layer)?;
-        let _rename_guard = self.shared.lock_for_rename();
-        durable::rename(draft, &self.layout().path(layer))?;
-        durable::sync_folder(self.layout().folder())
-    }
-}
 
 /// Replacement data for a range of a layer.
 pub(in crate::folder) struct Patch {
@@ -84,7 +41,7 @@ pub(in crate::folder) fn write_folded(
     layers: &[String],
     below: &str,
     patch: Option<&Patch>,
-    progress: Progress<'_>,
+    progress: &mut dyn FnMut(u64) -> Result<(), Refusal>,
 ) -> Result<Overlay, Refusal> {
     let mut cursor = LayerCursor::open(layout, layers)?;
     let overlay = Overlay::create(layout, &layers[0], below, cursor.end)?;

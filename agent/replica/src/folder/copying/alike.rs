@@ -17,7 +17,7 @@ use super::import::Import;
 use crate::folder::layout::{Layout, MANIFEST, is_point_name};
 use crate::folder::leftover;
 use crate::folder::manifest::Manifest;
-use crate::folder::store::list_folder;
+use crate::folder::open_check::list_folder;
 use crate::folder::trail::transfer::is_log;
 use crate::image::change_set::HEADER_BYTES;
 use crate::image::durable::{self, fault};

@@ -15,10 +15,10 @@ use landfall_proto::id::DiskTarget;
 
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
 use crate::folder::damage::proofs::Damage;
-use crate::folder::damage::verify::{find_disk_damage, leaf_byte_range, push_damage};
+use crate::folder::damage::verify::{find_disk_damage, push_damage};
 use crate::folder::layout::{Layout, spare_leaves_name};
 use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
-use crate::folder::reading::read_back::open_valid_leaves;
+use crate::folder::reading::read_back::{leaf_byte_range, open_valid_leaves};
 use crate::folder::receiving::fill::build_index;
 use crate::image::index::{HashIndex, UNKNOWN};
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES};

@@ -46,7 +46,7 @@ impl ReplicaStore {
     /// fully staged, because the copy would lack it.
     pub fn copy_source(&mut self, freeze: bool) -> Result<CopySource, Refusal> {
         // A change set that is still being applied is followed by merges, which would change files during the copy.
-        if self.applying.is_some() || (freeze && self.state().staged_whole) {
+        if self.intake.applying.is_some() || (freeze && self.state().staged_whole) {
             return Err(Refusal::new(
                 Class::Failed,
                 Code::StagedPending.word(),
@@ -63,7 +63,7 @@ impl ReplicaStore {
         // Run small merges now. Large merges wait until the copy ends.
         self.apply_retention()?;
         let sequences = self.manifest().points.iter().map(|point| point.sequence).collect();
-        let pin = Pin::for_copy(&self.shared, sequences, freeze);
+        let pin = Pin::for_copy(&self.core.shared, sequences, freeze);
         let mut names = BTreeSet::new();
         for disk in self.manifest().points.iter().flat_map(|point| &point.disks) {
             names.extend(chain::chain(self.layout(), &disk.file)?);
@@ -80,7 +80,7 @@ impl ReplicaStore {
         files.extend(self.trail().metadata_files());
         let damaged = self.manifest().points.iter().filter(|point| self.is_damaged(point)).map(|point| point.sequence);
         let listing = CopyListing { files, damaged: damaged.collect() };
-        Ok(CopySource { pin, manifest, listing, replacements: self.shared.replacements(), open_file: None })
+        Ok(CopySource { pin, manifest, listing, replacements: self.core.shared.replacements(), open_file: None })
     }
 }
 
@@ -138,7 +138,7 @@ impl CopySource {
 
     /// Fails if `store` has been reopened or a listed file replaced, so that what was read may be out of date.
     pub(super) fn ensure_valid_for(&self, store: &ReplicaStore) -> Result<(), Refusal> {
-        if !std::ptr::eq(self.pin.shared(), &*store.shared) {
+        if !std::ptr::eq(self.pin.shared(), &*store.core.shared) {
             let message = "the replica was reopened while it was being copied";
             return Err(Refusal::new(Class::Failed, Code::NotListed.word(), message).remedy("start the copy again"));
         }

@@ -34,10 +34,25 @@ use crate::folder::failovers::old_images;
 use crate::folder::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
 use crate::folder::leftover;
 use crate::folder::manifest::{self, Manifest, POINTS_MAX, PointEntry};
+use crate::folder::open_check::make_folder;
 use crate::folder::pins::FolderLock;
-use crate::folder::trail::transfer::{LogCopyProgress, is_journal_metadata};
+use crate::folder::trail::leg::{LOGS_EXTENSION, TICKS_EXTENSION};
+use crate::folder::trail::transfer::is_journal_metadata;
+use crate::folder::trail::{Leg, Tick, Trail};
 use crate::image::durable::{self, fault};
 use crate::image::{hash_log, tree};
+
+/// Maximum number of logs requested per batch.
+const LOGS_PER_BATCH: usize = 1024;
+
+/// The progress of copying the journal's logs.
+#[derive(Debug, Default)]
+struct LogCopyProgress {
+    /// The sequence number of the newest rewind point whose log has been fetched or requested.
+    last_sequence: u64,
+    /// The rewind points whose logs are being fetched, and their segment.
+    pending: Option<(Leg, Vec<Tick>)>,
+}
 
 /// Maximum accepted file size: the base image of the largest disk, with its tables and a margin.
 const FILE_BYTES_MAX: u64 = tree::MAX_DISK_BYTES + (tree::MAX_DISK_BYTES >> 8);
@@ -72,7 +87,7 @@ pub struct Import {
     /// The ranges to request, for the files of this pass that are not fetched in full.
     pub(in crate::folder) fetch_ranges: BTreeMap<String, FetchRanges>,
     verifier: CopyVerifier,
-    pub(in crate::folder) logs: LogCopyProgress,
+    logs: LogCopyProgress,
 }
 
 impl Import {
@@ -83,7 +98,7 @@ impl Import {
         ensure_no_vm_images(folder)?;
         remove_folder(&temporary)?;
         fs::create_dir_all(durable::folder_of(&temporary)).map_err(|error| fault("create", &temporary, &error))?;
-        crate::folder::make_folder(&temporary)?;
+        make_folder(&temporary)?;
         let layout = Layout::new(&temporary);
         Ok(Self {
             vm,
@@ -316,6 +331,41 @@ impl Import {
         durable::sync_folder(parent)?;
         remove_folder(from)
     }
+
+    /// Verifies the journal logs received so far and queues the next batch. Returns false if no logs remain.
+    ///
+    /// Call once all requests have been answered. Intact logs that this node already has are hard-linked, not fetched.
+    pub fn next_logs(&mut self) -> Result<bool, Refusal> {
+        self.complete_pass()?;
+        if let Some((leg, requested)) = self.logs.pending.take() {
+            self.files.truncate(self.files.len() - requested.len());
+            self.next_request = (self.files.len(), 0);
+            let mut damaged = requested.iter().filter(|tick| !is_log_intact(&leg, tick));
+            damaged.try_for_each(|tick| leg.record_damage(tick.tip.sequence))?;
+            durable::sync_folder(&leg.path(LOGS_EXTENSION))?;
+        }
+        for leg in Trail::of(self.layout.folder()).legs {
+            leg.create_logs_folder()?;
+            durable::set_read_only(&leg.path(TICKS_EXTENSION), false)?;
+            let until = self.logs.last_sequence;
+            let batch = leg.ticks().flatten().filter(|tick| tick.log_bytes > 0 && tick.tip.sequence > until);
+            let (batch, mut requested) = (Vec::from_iter(batch.take(LOGS_PER_BATCH)), Vec::new());
+            let Some(last) = batch.last() else { continue };
+            self.logs.last_sequence = last.tip.sequence;
+            for tick in batch {
+                let name = leg.log_name(&tick);
+                let path = self.layout.path(&name);
+                if fs::hard_link(self.folder.join(&name), &path).is_err() || !is_log_intact(&leg, &tick) {
+                    durable::remove(&path)?;
+                    self.files.push((name, tick.log_bytes));
+                    requested.push(tick);
+                }
+            }
+            self.logs.pending = Some((leg, requested));
+            return Ok(true);
+        }
+        Ok(false)
+    }
 }
 
 /// Returns the temporary folder into which a replica is imported.
@@ -348,4 +398,8 @@ fn validate_listing(CopyListing { files, damaged }: &CopyListing) -> Result<(), 
 
 fn bad_copy_error(what: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::BAD_COPY, format!("the other host sent {what}")).remedy("copy the replica again")
+}
+
+fn is_log_intact(leg: &Leg, tick: &Tick) -> bool {
+    leg.verify_log(tick, 0, &mut { u64::MAX }).is_ok()
 }

@@ -64,7 +64,7 @@ impl Relocation {
     pub fn begin(store: &mut ReplicaStore, to: &Path) -> Result<Self, Refusal> {
         let vm = store.manifest().vm;
         ensure_no_vm_images(store.folder())?;
-        store.ensure_not_overwritten()?;
+        store.verifier.ensure_not_overwritten()?;
         if to.exists() && fs::remove_dir(to).is_err() {
             let message =
                 format!("{} already exists, and may hold other recovery points", quoted(&to.to_string_lossy()));
@@ -142,8 +142,11 @@ impl Relocation {
     pub fn next_step(&self, store: &ReplicaStore) -> Result<RelocationStep, Refusal> {
         self.source.ensure_valid_for(store)?;
         // The copy has neither staged data nor batches, and both may have been acknowledged.
-        let is_receiving = store.staging.is_some() || store.applying.is_some() || store.last_part().is_some();
-        let is_read = store.shared.has_several_readers() || store.shared.is_replaying() || !store.runs.is_empty();
+        let is_receiving =
+            store.intake.staging.is_some() || store.intake.applying.is_some() || store.last_part().is_some();
+        let is_read = store.core.shared.has_several_readers()
+            || store.core.shared.is_replaying()
+            || !store.branches.runs.is_empty();
         Ok(if is_receiving || is_read {
             RelocationStep::Wait
         } else if self.source.has_manifest_of(store)? && self.branches.is_current()? {
@@ -162,7 +165,7 @@ impl Relocation {
         let from = store.folder().to_owned();
         let to = self.import.folder.clone();
         ensure_no_vm_images(&from)?;
-        store.ensure_not_overwritten()?;
+        store.verifier.ensure_not_overwritten()?;
         let old_images = from.join(RECORD_FILE);
         if let Some(bytes) = none_if_missing("read", &old_images, fs::read(&old_images))? {
             durable::replace(&self.import.layout.path(RECORD_FILE), &bytes)?;
@@ -173,7 +176,7 @@ impl Relocation {
         }
         durable::replace(&self.import.layout.path(MARKER), b"")?;
         self.import.finish()?;
-        let mut moved = ReplicaStore::open_acknowledged(&to, vm, store.shared.policy())?;
+        let mut moved = ReplicaStore::open_acknowledged(&to, vm, store.core.shared.policy())?;
         if let Some(fault) = moved.fault() {
             return Err(fault.clone());
         }
@@ -183,10 +186,10 @@ impl Relocation {
             // The old folder could reappear after a power cut, so the copy must not receive anything.
             return durable::rename(&aside, &from).and(Err(refusal));
         }
-        moved.session_disks = std::mem::take(&mut store.session_disks);
-        moved.renamed_disks = std::mem::take(&mut store.renamed_disks);
-        moved.is_session_stale = store.is_session_stale;
-        moved.disks_at_once = store.disks_at_once;
+        moved.intake.session_disks = std::mem::take(&mut store.intake.session_disks);
+        moved.intake.renamed_disks = std::mem::take(&mut store.intake.renamed_disks);
+        moved.intake.is_session_stale = store.intake.is_session_stale;
+        moved.intake.disks_at_once = store.intake.disks_at_once;
         *store = moved;
         Ok(())
     }

@@ -6,21 +6,17 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use landfall_proto::id::DiskTarget;
-use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 
+use super::Verifier;
 use super::proofs::Damage;
 use crate::codes;
-use crate::evidence::{Uses, refuse_used};
-use crate::folder::branches::run::{IMAGES_FOLDER, run_name};
 use crate::folder::chains::chain;
+use crate::folder::core::Core;
 use crate::folder::manifest::PointEntry;
-use crate::folder::store::ReplicaStore;
-use crate::image::durable::{self, fault};
-use crate::image::links;
+use crate::image::durable;
 
-const MARKER_FILE: &str = "written-by-vm";
+pub(in crate::folder) const MARKER_FILE: &str = "written-by-vm";
 
 /// Returns the files in the replica `folder` that are marked as written by a VM.
 pub fn marked_in(folder: &Path) -> BTreeSet<String> {
@@ -34,73 +30,15 @@ pub(in crate::folder) fn read_marked(folder: &Path) -> Result<BTreeSet<String>, 
     Ok(text.unwrap_or_default().lines().map(str::to_owned).collect())
 }
 
-impl ReplicaStore {
-    /// Records that a VM is using the replica file `name` as its disk image.
-    pub fn mark_overwritten(&mut self, name: &str) -> Result<(), Refusal> {
-        self.merge_queue.abandon();
-        if self.overwritten.insert(name.to_owned()) || !marked_in(self.folder()).contains(name) {
-            let names: Vec<&str> = self.overwritten.iter().map(String::as_str).collect();
-            durable::replace(&self.layout().path(MARKER_FILE), names.join("\n").as_bytes())?;
-        }
-        Ok(())
-    }
-
-    /// Hard-links the overwritten file `name` into the images of failover `id`, so that a later branch includes it.
-    pub fn link_into_run(&self, id: PromotionId, target: &DiskTarget, name: &str) -> Result<(), Refusal> {
-        let file = self.layout().path(name);
-        let images = self.layout().path(&run_name(id, false)).join(IMAGES_FOLDER);
-        let image = images.join(format!("{target}.qcow2"));
-        // Backing file names are relative, so only a base image can replace the disk's image in another folder.
-        let link = if links::bases(&file)?.is_empty() { image } else { images.join(name) };
-        if !images.exists() || links::identity(&link) == links::identity(&file) {
-            return Ok(());
-        }
-        if link.exists() {
-            durable::rename(&link, &link.with_extension("committed"))?;
-        }
-        std::fs::hard_link(&file, &link).map_err(|error| fault("link", &link, &error))?;
-        durable::sync_folder(&images)
-    }
-
-    /// Takes the overwritten files back into the replica. Fails if `uses` shows that a VM still uses any. Each file is
-    /// replaced by a copy, because a branch may have a hard link to it.
-    pub fn reclaim(&mut self, uses: &Uses) -> Result<(), Refusal> {
-        let files: Vec<_> = self.overwritten.iter().map(|name| self.layout().path(name)).collect();
-        files.iter().try_for_each(|file| refuse_used(file, uses, |_| true))?;
-        for file in files.iter().filter(|file| file.exists()) {
-            let copy = durable::temporary(file);
-            let copied = std::fs::copy(file, &copy).and_then(|_| std::fs::File::open(&copy)?.sync_all());
-            copied.map_err(|error| fault("copy", file, &error)).inspect_err(|_| _ = durable::remove(&copy))?;
-            durable::set_read_only(&copy, true)?;
-            durable::rename(&copy, file)?;
-        }
-        for point in self.manifest.points.clone() {
-            let damage = self.damage_of(&point);
-            let proof = self.proofs.of_mut(&point);
-            proof.suspect |= !damage.is_empty();
-            proof.damage = damage;
-        }
-        self.proofs.save(&self.shared.layout)?;
-        durable::sync_folder(self.folder())?;
-        durable::remove(&self.layout().path(MARKER_FILE))?;
-        self.overwritten.clear();
-        self.detect_external_changes()
-    }
-
+impl Verifier {
     /// Returns whole-disk damage for each disk of `point` whose chain includes an overwritten file.
-    pub(in crate::folder) fn overwritten_disks(&self, point: &PointEntry) -> Vec<Damage> {
+    pub(in crate::folder) fn overwritten_disks(&self, core: &Core, point: &PointEntry) -> Vec<Damage> {
         let is_overwritten = |file: &str| {
-            chain::chain(self.layout(), file)
+            chain::chain(core.layout(), file)
                 .is_ok_and(|names| names.iter().any(|name| self.overwritten.contains(name)))
         };
         let lost = point.disks.iter().filter(|disk| !self.overwritten.is_empty() && is_overwritten(&disk.file));
         lost.map(|disk| Damage { disk: disk.target.clone(), start: 0, end: disk.bytes }).collect()
-    }
-
-    /// Returns the sequence numbers of the points that are lost because a VM overwrote their files.
-    pub fn overwritten_points(&self) -> Vec<u64> {
-        let lost = self.manifest.points.iter().filter(|point| !self.overwritten_disks(point).is_empty());
-        lost.map(|point| point.sequence).collect()
     }
 
     /// Fails if a VM is using a replica file as its image. Call before changing the files of any point.
@@ -117,11 +55,12 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use landfall_proto::id::VmId;
-    use landfall_proto::model::PointName;
+    use landfall_proto::model::{PointName, PromotionId};
 
     use super::*;
     use crate::evidence::{FileUse, User};
     use crate::folder::run::below_runs;
+    use crate::folder::store::ReplicaStore;
     use crate::folder::test_primary::{Primary, VM};
 
     #[test]

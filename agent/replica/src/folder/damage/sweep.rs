@@ -11,13 +11,13 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-use super::verify::leaf_byte_range;
+use super::Verifier;
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
+use crate::folder::core::Core;
 use crate::folder::layout::{LOCK, Layout, SWEEP};
 use crate::folder::manifest::{DiskEntry, PointEntry};
-use crate::folder::reading::read_back::open_leaves;
-use crate::folder::store::ReplicaStore;
-use crate::folder::trail::LogCursor;
+use crate::folder::reading::read_back::{leaf_byte_range, open_leaves};
+use crate::folder::trail::{LogCursor, Trail};
 use crate::image::durable;
 use crate::image::source::Readable;
 use crate::image::tree::{self, LEAF_BYTES};
@@ -29,7 +29,7 @@ const SLICE_LEAVES_MAX: u64 = 16_384;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::folder) struct Sweep {
     /// Every byte was read or written at this time or later.
-    since: UnixMillis,
+    pub(in crate::folder) since: UnixMillis,
     /// The position of the scrub in progress, if any.
     cursor: Option<Cursor>,
 }
@@ -65,67 +65,6 @@ impl Sweep {
                 created.and_then(|created| created.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
             Self { since: UnixMillis(millis.unwrap_or_default()), cursor: None }
         })
-    }
-}
-
-impl ReplicaStore {
-    /// Returns the time since which every byte has been verified or written, or `None` if there are no points.
-    pub fn read_back_at(&self) -> Option<UnixMillis> {
-        self.manifest.newest().map(|_| self.sweep.since)
-    }
-
-    /// Scrubs the next slice, reading up to about `budget` bytes per point. `now` is the wall-clock time. Performs
-    /// blocking I/O.
-    pub fn read_back_slice(&mut self, now: UnixMillis, budget: u64) -> Result<Slice, Refusal> {
-        self.ensure_not_rewriting()?;
-        let targets = || self.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
-        let Some(first) = targets().min() else { return Ok(Slice::default()) };
-        let Cursor { began, disk, leaf, logs } =
-            self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0, logs: None });
-        // The clock may have been set back.
-        let began = began.min(now);
-        if let Some(from) = logs {
-            let mut budget_left = budget;
-            let logs = self.trail().verify_logs(from, began, &mut budget_left)?;
-            self.save_scrub_progress(began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
-            return Ok(Slice { bytes: budget - budget_left, mismatch: None });
-        }
-        let entries: Vec<_> =
-            self.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
-        let leaf_count = entries.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
-        let (mut slice, mut range) = (Slice::default(), leaf..leaf_count.min(leaf.saturating_add(SLICE_LEAVES_MAX)));
-        for (at, (point, entry)) in
-            entries.iter().enumerate().filter(|(_, (point, _))| !self.can_skip_scrub(point, began))
-        {
-            let below = entries[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
-            // A read error counts as a mismatch. Reading the point in full then finds the cause.
-            if !leaves_match(self.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
-                (slice.mismatch, range.end) = (Some(point.sequence), leaf);
-                break;
-            }
-        }
-        let next = match range.end < leaf_count {
-            true => Some((disk.clone(), range.end)),
-            false => targets().filter(|target| **target > disk).min().map(|target| (target.clone(), 0)),
-        };
-        let cursor = match next {
-            Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
-            None => self.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
-        };
-        self.save_scrub_progress(began, cursor).map(|()| slice)
-    }
-
-    /// Saves the progress of the scrub that started at `began`. No `cursor` means that the scrub is complete.
-    fn save_scrub_progress(&mut self, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
-        self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
-        // No sync: after a power failure, some data is merely read again.
-        let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
-        durable::replace_lightly(&self.layout().path(SWEEP), &bytes)
-    }
-
-    /// Returns true if `point` is already known to be damaged, or was fully verified since `began`.
-    fn can_skip_scrub(&self, point: &PointEntry, began: UnixMillis) -> bool {
-        self.is_damaged(point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
     }
 }
 
@@ -197,6 +136,64 @@ fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, needs_read: &mut [boo
         at = end;
     }
     Ok(())
+}
+
+impl Verifier {
+    pub(in crate::folder) fn read_back_slice(
+        &mut self,
+        core: &Core,
+        now: UnixMillis,
+        budget: u64,
+    ) -> Result<Slice, Refusal> {
+        let targets = || core.manifest.points.iter().flat_map(|point| &point.disks).map(|disk| &disk.target);
+        let Some(first) = targets().min() else { return Ok(Slice::default()) };
+        let Cursor { began, disk, leaf, logs } =
+            self.sweep.cursor.clone().unwrap_or(Cursor { began: now, disk: first.clone(), leaf: 0, logs: None });
+        // The clock may have been set back.
+        let began = began.min(now);
+        if let Some(from) = logs {
+            let mut budget_left = budget;
+            let logs = Trail::of(core.folder()).verify_logs(from, began, &mut budget_left)?;
+            self.save_scrub_progress(core, began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
+            return Ok(Slice { bytes: budget - budget_left, mismatch: None });
+        }
+        let entries: Vec<_> =
+            core.manifest.points.iter().filter_map(|point| Some((point, point.disk(&disk)?))).collect();
+        let leaf_count = entries.iter().map(|(_, entry)| tree::node_count(entry.bytes, LEAF_BYTES)).max().unwrap_or(0);
+        let (mut slice, mut range) = (Slice::default(), leaf..leaf_count.min(leaf.saturating_add(SLICE_LEAVES_MAX)));
+        for (at, (point, entry)) in
+            entries.iter().enumerate().filter(|(_, (point, _))| !self.can_skip_scrub(core, point, began))
+        {
+            let below = entries[..at].last().map(|(_, below)| *below).filter(|below| below.bytes == entry.bytes);
+            // A read error counts as a mismatch. Reading the point in full then finds the cause.
+            if !leaves_match(core.layout(), (entry, below), &mut range, budget, &mut slice.bytes).unwrap_or(false) {
+                (slice.mismatch, range.end) = (Some(point.sequence), leaf);
+                break;
+            }
+        }
+        let next = match range.end < leaf_count {
+            true => Some((disk.clone(), range.end)),
+            false => targets().filter(|target| **target > disk).min().map(|target| (target.clone(), 0)),
+        };
+        let cursor = match next {
+            Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
+            None => core.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
+        };
+        self.save_scrub_progress(core, began, cursor).map(|()| slice)
+    }
+
+    /// Saves the progress of the scrub that started at `began`. No `cursor` means that the scrub is complete.
+    fn save_scrub_progress(&mut self, core: &Core, began: UnixMillis, cursor: Option<Cursor>) -> Result<(), Refusal> {
+        self.sweep = Sweep { since: if cursor.is_some() { self.sweep.since } else { began }, cursor };
+        // No sync: after a power failure, some data is merely read again.
+        let bytes = serde_json::to_vec(&self.sweep).unwrap_or_default();
+        durable::replace_lightly(&core.layout().path(SWEEP), &bytes)
+    }
+
+    /// Returns true if `point` is already known to be damaged, or was fully verified since `began`.
+    fn can_skip_scrub(&self, core: &Core, point: &PointEntry, began: UnixMillis) -> bool {
+        self.is_damaged(core, point) || self.proofs.of(point).is_some_and(|proof| proof.verified_at >= Some(began))
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use landfall_kit::content::random_bytes;
 
 use super::*;
+use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, listed};
 
 const DISK: u64 = 16 * LEAF_BYTES;

@@ -7,17 +7,17 @@
 use std::ops::Range;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::UnixMillis;
 
+use super::Verifier;
 use super::proofs::{Damage, RANGES_MAX};
 use crate::folder::chains::chain::{self, PointDisk};
+use crate::folder::core::Core;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back::{self, BadLeaf, open_leaves, open_valid_leaves};
-use crate::folder::store::ReplicaStore;
 use crate::image::pieces::Piece;
-use crate::image::tree::{self, LEAF_BYTES};
+use crate::image::tree::LEAF_BYTES;
 
 type ReadProgress<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
 
@@ -70,11 +70,6 @@ pub(in crate::folder) fn find_disk_damage(
     Ok(())
 }
 
-pub(in crate::folder) fn leaf_byte_range(entry: &DiskEntry, leaf: u64) -> Range<u64> {
-    let start = leaf * LEAF_BYTES;
-    start..start + tree::node_length(entry.bytes, LEAF_BYTES, leaf)
-}
-
 /// Appends a range, joining it with an adjacent last range. When the list is full, extends the disk's last range.
 ///
 /// No range is dropped, because a repair fixes only the listed ranges.
@@ -114,113 +109,28 @@ pub(in crate::folder) fn confirm_damage(
     Ok(confirmed)
 }
 
-impl ReplicaStore {
-    /// Durably records the result of verifying `point` at wall-clock time `at`, and returns the damaged points.
-    ///
-    /// Every other listed point that shares the damage is marked too. If the newest point is damaged, the next change
-    /// set must be a resync. Performs blocking I/O.
-    ///
-    /// `prior_damage` is the result of [`ReplicaStore::damage_of`] from when verification started. Damage recorded
-    /// since is checked again, because the range may still have been intact when it was read.
-    pub fn take_examined(
-        &mut self,
-        point: &PointEntry,
-        at: UnixMillis,
-        damage: &[Damage],
-        prior_damage: &[Damage],
-    ) -> Result<Vec<u64>, Refusal> {
-        let layout = self.layout().clone();
-        let mut damaged = Vec::new();
-        let newest_damage = |store: &Self| store.manifest.newest().map(|newest| store.damage_of(newest));
-        let previous_damage = newest_damage(self);
-        for listed in self.manifest.points.clone() {
-            let is_examined = (listed.sequence, listed.root) == (point.sequence, point.root);
-            let point_damage = if is_examined {
-                let mut new_damage = self.damage_of(&listed);
-                new_damage.retain(|range| !prior_damage.contains(range) && !damage.contains(range));
-                [damage, &confirm_damage(&layout, &listed, &new_damage)?].concat()
-            } else {
-                confirm_damage(&layout, &listed, damage)?
-            };
-            if !is_examined && point_damage.is_empty() {
-                continue;
-            }
-            let proof = self.proofs.of_mut(&listed);
-            proof.suspect &= !is_examined;
-            if point_damage.is_empty() {
-                proof.verified_at = Some(at);
-            } else {
-                damaged.push(listed.sequence);
-                proof.verified_at = None;
-            }
-            proof.damage = point_damage;
-        }
-        self.proofs.trim(&self.manifest);
-        self.proofs.save(&layout)?;
-        let newest = self.manifest.newest().map(|newest| newest.sequence);
-        if newest.is_some_and(|newest| damaged.contains(&newest)) {
-            // If the damage was already known, keep the batches (parts) of the resync that is repairing it.
-            if !self.manifest.doubted || newest_damage(self) != previous_damage {
-                self.drop_damaged_parts()?;
-            }
-            self.mark_newest_doubted(damage)?;
-        }
-        Ok(damaged)
-    }
-
-    /// Marks the newest point as doubted, which forces a resync before more data is applied.
-    fn mark_newest_doubted(&mut self, damage: &[Damage]) -> Result<(), Refusal> {
-        for range in damage {
-            self.trusted_indexes.remove(&range.disk);
-        }
-        if !self.manifest.doubted {
-            self.manifest.doubted = true;
-            self.save_manifest()?;
-        }
-        Ok(())
-    }
-
+impl Verifier {
     /// If `refusal` reports a damaged file, marks every point as suspect so that it is verified soon.
-    pub(in crate::folder) fn suspect_points_on_damage(&mut self, refusal: &Refusal) {
+    pub(in crate::folder) fn suspect_points_on_damage(&mut self, core: &Core, refusal: &Refusal) {
         if !chain::is_damage(refusal) {
             return;
         }
-        for point in self.manifest.points.clone() {
+        for point in core.manifest.points.clone() {
             self.proofs.of_mut(&point).suspect = true;
         }
-        if let Err(refusal) = self.proofs.save_lightly(self.layout()) {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record that the recovery points need to be verified");
+        if let Err(refusal) = self.proofs.save_lightly(core.layout()) {
+            tracing::warn!(vm = %core.manifest.vm, %refusal, "failed to record that the recovery points need to be verified");
         }
     }
 
-    /// Returns the known damaged ranges of `point`.
-    pub fn damage_of(&self, point: &PointEntry) -> Vec<Damage> {
-        let overwritten = Some(self.overwritten_disks(point)).filter(|damage| !damage.is_empty());
+    pub(in crate::folder) fn damage_of(&self, core: &Core, point: &PointEntry) -> Vec<Damage> {
+        let overwritten = Some(self.overwritten_disks(core, point)).filter(|damage| !damage.is_empty());
         overwritten.or_else(|| Some(self.proofs.of(point)?.damage.clone())).unwrap_or_default()
     }
 
     /// Returns true if `point` is known to be damaged.
-    pub(in crate::folder) fn is_damaged(&self, point: &PointEntry) -> bool {
-        !self.damage_of(point).is_empty()
-    }
-
-    /// Returns the points whose files may have been changed or damaged since they were last verified.
-    pub fn suspects(&self) -> Vec<u64> {
-        let suspect = |point: &&PointEntry| self.proofs.of(point).is_some_and(|proof| proof.suspect);
-        self.manifest.points.iter().filter(suspect).map(|point| point.sequence).collect()
-    }
-
-    /// Returns a one-line description of all known damage, or `None` if there is none.
-    pub fn damage(&self) -> Option<String> {
-        let points = self.manifest.points.iter().filter_map(|point| {
-            let damage = Some(self.damage_of(point)).filter(|damage| !damage.is_empty())?;
-            let ranges: Vec<String> = damage.iter().take(3).map(Damage::to_string).collect();
-            let more = damage.len().saturating_sub(ranges.len());
-            let more = if more > 0 { format!(" and {more} more ranges") } else { String::new() };
-            Some(format!("point {} is damaged: {}{more}", point.sequence, ranges.join("; ")))
-        });
-        let lines: Vec<String> = points.collect();
-        (!lines.is_empty()).then(|| lines.join("; "))
+    pub(in crate::folder) fn is_damaged(&self, core: &Core, point: &PointEntry) -> bool {
+        !self.damage_of(core, point).is_empty()
     }
 }
 
@@ -229,6 +139,7 @@ mod tests {
     use landfall_proto::id::Root;
 
     use super::*;
+    use crate::folder::reading::read_back::leaf_byte_range;
 
     #[test]
     fn a_full_list_still_covers_the_damage_of_further_disks() {

@@ -9,17 +9,13 @@
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::folder::branches::run::{RunFolder, run_name};
+use crate::folder::branches::run::RunFolder;
 use crate::folder::chains::chain;
+use crate::folder::chains::fold::write_folded;
+use crate::folder::merging::planner::BACKING_FILES_MAX;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::ReplicaStore;
 use crate::image::room;
-
-/// Maximum number of backing files of a run's overlay.
-///
-/// With json-c's default nesting limit, libvirt (for example 11.3) can parse QEMU's description of 25 files. The
-/// run's overlay, a backup job and an operator's snapshot may each add one file to the chain.
-pub(in crate::folder) const BACKING_FILES_MAX: usize = 22;
 
 impl RunFolder {
     /// Returns true if [`ReplicaStore::shorten_below`] may have work to do. Does not need the store's lock.
@@ -44,30 +40,24 @@ impl ReplicaStore {
     /// libvirt versions can start the VM anyway.
     pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
         let long_chains = run.long_chains()?;
-        if long_chains.is_empty() || !self.shared.may_skip_points() {
+        if long_chains.is_empty() || !self.core.shared.may_skip_points() {
             return Ok(());
         }
-        self.ensure_not_overwritten()?;
+        self.verifier.ensure_not_overwritten()?;
         self.detect_external_changes()?;
         self.merge_queue.abandon();
-        self.shared.merge_later();
+        self.core.shared.merge_later();
         let min_free = room::available(self.folder())? / 2;
         let shortened = long_chains.iter().try_for_each(|names| {
             let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free_space(min_free));
             let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
-            let draft = self.fold_to_temporary(folded, &below[0], &mut progress)?;
-            self.shared.abort_running_copies();
-            self.replace_layer(&folded[0], &draft)
+            let draft = write_folded(self.layout(), folded, &below[0], None, &mut progress)?.complete()?;
+            self.core.shared.abort_running_copies();
+            self.verifier.replace_layer(&self.core, &folded[0], &draft)
         });
-        self.record_stamps().and(shortened)?;
+        self.verifier.record_stamps(&self.core).and(shortened)?;
         // A change set that is being applied has files that no point lists yet.
-        if self.applying.is_some() { Ok(()) } else { self.remove_unused_files() }
-    }
-
-    /// Returns true if a run is based on a point and its VM has not opened the files yet.
-    pub(in crate::folder) fn has_starting_run(&self) -> bool {
-        let mut pinned_runs = self.runs.iter().filter(|(_, run)| run.pin.is_some());
-        pinned_runs.any(|(id, run)| !self.layout().path(&run_name(*id, run.is_test)).join("started").exists())
+        if self.intake.applying.is_some() { Ok(()) } else { self.remove_unused_files() }
     }
 
     fn require_free_space(&self, min_free: u64) -> Result<(), Refusal> {

@@ -14,7 +14,8 @@ use crate::evidence::{self, Data, IN_USE, USE_UNKNOWN, Uses};
 use crate::folder::branches::branch::set_expiry;
 use crate::folder::branches::branch_disks::origin_file;
 use crate::folder::branches::run::{IMAGES_FOLDER, is_metadata_file, list_files, run_name};
-use crate::folder::store::{ReplicaStore, list_folder};
+use crate::folder::open_check::list_folder;
+use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::{FileStamp, links};
 
@@ -74,7 +75,7 @@ impl End {
 impl ReplicaStore {
     /// Ends a run. If the run is kept as a branch, returns the reason.
     pub fn close_run(&mut self, id: PromotionId, end: &End, host: &Host) -> Result<Option<Refusal>, Refusal> {
-        let Some(run) = self.runs.get(&id) else { return Ok(None) };
+        let Some(run) = self.branches.runs.get(&id) else { return Ok(None) };
         let folder = self.layout().path(&run_name(id, run.is_test));
         let with_data = |file: PathBuf| {
             let name = file.strip_prefix(folder.join(IMAGES_FOLDER)).ok().and_then(Path::to_str).unwrap_or_default();
@@ -88,7 +89,8 @@ impl ReplicaStore {
         };
         let why = match evidence::decide(list_files(&folder)?.into_iter().map(with_data).collect(), &host.uses) {
             Ok(evidence) => {
-                return self.delete_run(id, &evidence).and_then(|()| self.remove_origin_file(id, end)).map(|()| None);
+                self.branches.delete_run(&self.core, &mut self.verifier, id, &evidence)?;
+                return self.remove_origin_file(id, end).map(|()| None);
             }
             Err(why) => why,
         };
@@ -100,7 +102,8 @@ impl ReplicaStore {
             tracing::warn!(%id, %refusal, "failed to set an expiry date on a branch (saved VM disks); it is kept until you run `landfall \
                  failover discard`");
         }
-        self.keep_run_as_branch(id, [IN_USE, USE_UNKNOWN].contains(&why.code.as_str()))?;
+        let in_place = [IN_USE, USE_UNKNOWN].contains(&why.code.as_str());
+        self.branches.keep_run_as_branch(&self.core, &mut self.verifier, id, in_place)?;
         self.remove_origin_file(id, end).map(|()| Some(why))
     }
 
@@ -111,7 +114,8 @@ impl ReplicaStore {
 
     /// Ends every run that is not a test. Returns the runs that are kept as branches, with the reasons.
     pub fn close_failovers(&mut self, end: &End, host: &Host) -> Result<Vec<(PromotionId, Refusal)>, Refusal> {
-        let failovers: Vec<PromotionId> = self.runs.iter().filter(|(_, run)| !run.is_test).map(|(id, _)| *id).collect();
+        let failovers: Vec<PromotionId> =
+            self.branches.runs.iter().filter(|(_, run)| !run.is_test).map(|(id, _)| *id).collect();
         let mut kept = Vec::new();
         for id in failovers {
             kept.extend(self.close_run(id, end, host)?.map(|why| (id, why)));

@@ -31,7 +31,7 @@ impl ReplicaStore {
 
     /// Returns true if this copy has already made the fork with sequence `number`.
     pub fn has_fork(&self, number: u64) -> bool {
-        self.manifest.newest().is_some_and(|newest| newest.sequence >= number)
+        self.core.manifest.newest().is_some_and(|newest| newest.sequence >= number)
     }
 
     /// Lists the content of `from` as the newest point, with sequence `number`. Idempotent.
@@ -58,16 +58,16 @@ impl ReplicaStore {
         self.settle_staged()?;
         self.detect_external_changes()?;
         self.ensure_writable()?;
-        let with_same_root = || self.manifest.points.iter().filter(|point| point.root == from.root);
+        let with_same_root = || self.core.manifest.points.iter().filter(|point| point.root == from.root);
         let source = with_same_root()
             .find(|point| point.sequence == from.sequence)
             .or_else(|| with_same_root().next_back())
             .cloned();
         let source = source.ok_or_else(|| Refusal::not_found("point", &from.sequence.to_string()))?;
-        let before = self.manifest.clone();
+        let before = self.core.manifest.clone();
         let Some(newest) = before.newest() else { return Ok(()) };
         // The indexes are updated to the new point on demand.
-        self.trusted_indexes.clear();
+        self.intake.trusted_indexes.clear();
         let entry = PointEntry {
             sequence: number,
             bytes: 0,
@@ -75,22 +75,22 @@ impl ReplicaStore {
             taken_at: at.unwrap_or(source.taken_at),
             ..source.clone()
         };
-        if let Some(proof) = self.proofs.of(&source).cloned() {
-            *self.proofs.of_mut(&entry) = proof;
-            self.proofs.save(self.layout())?;
+        if let Some(proof) = self.verifier.proofs.of(&source).cloned() {
+            *self.verifier.proofs.of_mut(&entry) = proof;
+            self.verifier.proofs.save(self.layout())?;
         }
-        self.manifest.doubted = self.is_damaged(&source) || (before.doubted && newest.disks == source.disks);
-        self.manifest.points.retain(|point| !to_remove.contains(&point.sequence));
-        self.manifest.points.push(entry);
-        self.manifest.filling.clear();
-        self.save_manifest().inspect_err(|_| self.manifest = before)?;
-        self.renamed_disks.clear();
-        self.filling.clear();
+        self.core.manifest.doubted = self.is_damaged(&source) || (before.doubted && newest.disks == source.disks);
+        self.core.manifest.points.retain(|point| !to_remove.contains(&point.sequence));
+        self.core.manifest.points.push(entry);
+        self.core.manifest.filling.clear();
+        self.core.save_manifest().inspect_err(|_| self.core.manifest = before)?;
+        self.intake.renamed_disks.clear();
+        self.intake.filling.clear();
         if !to_remove.is_empty() {
             // Free the files first, because folding needs disk space.
             self.remove_unused_files()?;
         }
-        self.record_stamps()?;
+        self.verifier.record_stamps(&self.core)?;
         self.apply_retention()
     }
 
@@ -103,7 +103,7 @@ impl ReplicaStore {
         sender: &IndexFolder,
         check_room: &dyn Fn(&DiskTarget, u64) -> Result<(), Refusal>,
     ) -> Result<Option<PointEntry>, Refusal> {
-        let Some(newest) = self.top_entry().filter(|top| !top.tip().is_part()).cloned() else { return Ok(None) };
+        let Some(newest) = self.core.top_entry().filter(|top| !top.tip().is_part()).cloned() else { return Ok(None) };
         for disk in &newest.disks {
             if sender.find(&disk.target, &disk.root)?.is_some() {
                 continue;
@@ -118,6 +118,6 @@ impl ReplicaStore {
             }
             sender.keep(&disk.target, &disk.root)?;
         }
-        Ok(Some(newest).filter(|_| !self.manifest.doubted))
+        Ok(Some(newest).filter(|_| !self.core.manifest.doubted))
     }
 }

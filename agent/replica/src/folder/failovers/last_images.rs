@@ -15,7 +15,7 @@ impl ReplicaStore {
     /// Does nothing if the branch still has files, or if a VM uses the run's files. Performs blocking I/O.
     pub(crate) fn return_images(&mut self, run: PromotionId, branch: PromotionId, uses: &Uses) -> Result<(), Refusal> {
         let folder = self.layout().path(&run_name(run, false));
-        if !self.runs.contains_key(&run)
+        if !self.branches.runs.contains_key(&run)
             || !folder.join(IMAGES_FOLDER).exists()
             || list_files(&folder)?.iter().any(|file| refuse_used(file, uses, |_| true).is_err())
         {
@@ -28,9 +28,9 @@ impl ReplicaStore {
             self.drop_branch(branch, &emptied.discarded(uses)?)?;
         }
         durable::rename(&folder, &branch_folder(self.folder(), branch))?;
-        self.branches.insert(branch, retain_base(&self.shared, branch)?);
-        self.accept_relabeling();
-        self.runs.remove(&run);
+        self.branches.saved.insert(branch, retain_base(&self.core.shared, branch)?);
+        self.branches.accept_relabeling(&self.core, &mut self.verifier);
+        self.branches.runs.remove(&run);
         durable::remove(&origin_file(self.layout(), run))?;
         durable::sync_folder(self.folder())
     }

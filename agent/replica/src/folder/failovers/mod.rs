@@ -1,4 +1,4 @@
-//! The files that failovers add to a replica's folder: writable images, branches and the record of a VM's old images.
+//! What failovers do to a replica: begin and close runs, fork and prune its points, and record a VM's old images.
 
 pub(super) mod chain_depth;
 pub mod closing;
@@ -8,6 +8,7 @@ pub(super) mod move_in;
 pub mod old_copy;
 pub mod old_images;
 pub(super) mod prune;
+mod runs;
 
 #[cfg(test)]
 mod outage_tests;

@@ -103,7 +103,7 @@ impl ReplicaStore {
     /// ended yet, with the reason for ending it.
     pub fn moved_out_for(&self, id: PromotionId) -> Result<Option<(PromotionId, End)>, Refusal> {
         let earlier =
-            self.runs.iter().find(|(other, run)| **other != id && !run.is_test).filter(|_| self.has_taken(id));
+            self.branches.runs.iter().find(|(other, run)| **other != id && !run.is_test).filter(|_| self.has_taken(id));
         earlier.map(|(earlier, _)| Ok((*earlier, self.end_by(id)?))).transpose()
     }
 }

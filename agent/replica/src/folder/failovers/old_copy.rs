@@ -19,8 +19,10 @@ use crate::evidence::{self, Data, Evidence};
 use crate::folder::branches::branch::{EXPIRY_FILE, branch_folder, described_in, set_expiry};
 use crate::folder::branches::run::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::folder::chains::chain;
+use crate::folder::manifest::PointEntry;
+use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back;
-use crate::folder::{PinnedPoint, PointEntry, ReplicaStore};
+use crate::folder::store::ReplicaStore;
 use crate::image::durable::{self, fault};
 use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
@@ -90,9 +92,9 @@ impl ReplicaStore {
         let has_old_copy = |point: &&PointEntry| {
             point.root == start.root && !self.is_damaged(point) && disks.iter().all(|disk| point.specs().contains(disk))
         };
-        let Some(point) = self.manifest.points.iter().find(has_old_copy).cloned() else { return Err(why) };
+        let Some(point) = self.core.manifest.points.iter().find(has_old_copy).cloned() else { return Err(why) };
         let base = self.pin(Some(point.sequence))?;
-        tracing::info!(vm = %self.manifest.vm, %why, "the old copy gets no branch; a recovery point has its content");
+        tracing::info!(vm = %self.core.manifest.vm, %why, "the old copy gets no branch; a recovery point has its content");
         if let Err(refusal) = self.remove_incomplete_branch(id) {
             tracing::warn!(%id, %refusal, "failed to remove the incomplete branch of an old copy");
         }
@@ -119,14 +121,14 @@ impl ReplicaStore {
         expires_at: UnixMillis,
     ) -> Result<Upload, Refusal> {
         let has_disks = |point: &&PointEntry| disks.iter().all(|disk| point.specs().contains(disk));
-        let matching_start = self.manifest.point(start.sequence).filter(has_disks);
-        let identical = matching_start.or_else(|| self.manifest.points.iter().find(has_disks));
-        let base = identical.or_else(|| self.manifest.point(near?)).or(self.manifest.newest());
+        let matching_start = self.core.manifest.point(start.sequence).filter(has_disks);
+        let identical = matching_start.or_else(|| self.core.manifest.points.iter().find(has_disks));
+        let base = identical.or_else(|| self.core.manifest.point(near?)).or(self.core.manifest.newest());
         let base = base.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let base = PointName { sequence: base.sequence, root: base.root };
         let was_sent = matching_start.is_some();
-        if !self.branches.contains_key(&id) {
-            if self.branches.len() >= BRANCHES_MAX {
+        if !self.branches.saved.contains_key(&id) {
+            if self.branches.saved.len() >= BRANCHES_MAX {
                 let message =
                     format!("the VM has reached the limit of {BRANCHES_MAX} branches (saved versions of its disks)");
                 return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(
@@ -135,7 +137,7 @@ impl ReplicaStore {
                 ));
             }
             self.begin_run(id, base, false)?;
-            self.keep_run_as_branch(id, false)?;
+            self.branches.keep_run_as_branch(&self.core, &mut self.verifier, id, false)?;
         }
         let folder = branch_folder(self.folder(), id);
         let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES_FOLDER).exists() };
@@ -151,11 +153,11 @@ impl ReplicaStore {
     /// Fails unless the branch `id` is complete, or an intact point stands in for it. If the branch has an expiry time,
     /// postpones it to `until`.
     pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
-        if self.manifest.points.iter().any(|point| stand_in_id(point) == id && !self.is_damaged(point)) {
+        if self.core.manifest.points.iter().any(|point| stand_in_id(point) == id && !self.is_damaged(point)) {
             return Ok(());
         }
         let folder = branch_folder(self.folder(), id);
-        if !self.branches.contains_key(&id) || !folder.join(IMAGES_FOLDER).exists() {
+        if !self.branches.saved.contains_key(&id) || !folder.join(IMAGES_FOLDER).exists() {
             return Err(Refusal::not_found("branch", &id.to_string()));
         }
         match set_expiry(&folder, folder.join(EXPIRY_FILE).exists().then_some(until)) {

@@ -143,7 +143,8 @@ impl ReplicaStore {
         sequence: u64,
         images: &[Image],
     ) -> Result<(), Refusal> {
-        let point = self.manifest.point(sequence).ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
+        let point =
+            self.core.manifest.point(sequence).ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
         let old = |image: &Image| {
             let holds = Some((sequence, point.disk(&image.target)?.root));
             Some(OldImage { image: image.clone(), holds, stamps: None, new_because: None })
@@ -186,7 +187,7 @@ impl ReplicaStore {
             // After a planned move, version 0.2.0 recorded the point only per image.
             old.was_sent |= old.unverified.is_none();
             let sequence = old.unverified.map(|point| point.sequence).or(old.points().next());
-            let Some(point) = sequence.and_then(|sequence| self.manifest.point(sequence)) else { return Ok(()) };
+            let Some(point) = sequence.and_then(|sequence| self.core.manifest.point(sequence)) else { return Ok(()) };
             let point = PointName { sequence: point.sequence, root: point.root };
             self.hold_point(old.left_by, point)?;
             (old.unverified, old.is_held) = (Some(point), true);

@@ -17,10 +17,10 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::chain_depth::BACKING_FILES_MAX;
 use super::closing::{End, Host};
 use crate::folder::chains::chain::chain;
 use crate::folder::chains::chain_tests::check_with_qemu;
+use crate::folder::merging::planner::BACKING_FILES_MAX;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
 use crate::folder::{Import, OwnPoints, ReplicaStore, RunFolder};

@@ -7,3 +7,35 @@ pub(super) mod scheduler;
 
 #[cfg(test)]
 mod scheduler_tests;
+
+use std::collections::BTreeSet;
+
+use super::chains::fold_counter::FoldCounter;
+use super::chains::job::Job;
+use crate::image::durable;
+
+/// The merges and folds in progress.
+#[derive(Debug, Default)]
+pub(super) struct MergeQueue {
+    pub(super) jobs: Vec<Job>,
+    /// The files of points that were removed to free space. These files are folded regardless of cost.
+    pub(super) removed_files: BTreeSet<String>,
+    pub(super) host_folds: FoldCounter,
+}
+
+impl MergeQueue {
+    /// Abandons all jobs, so that the caller can write to their files. The jobs restart later.
+    pub(super) fn abandon(&mut self) {
+        self.jobs.clear();
+    }
+
+    /// Returns true if a fold is in progress, and so is temporarily using disk space.
+    pub(super) fn is_folding(&self) -> bool {
+        self.jobs.iter().any(|job| !job.is_merge())
+    }
+
+    /// Returns the names of the temporary files that the jobs may be writing.
+    pub(super) fn temporary_names(&self) -> impl Iterator<Item = String> {
+        self.jobs.iter().map(|job| format!("{}{}", job.layers[0], durable::TEMPORARY))
+    }
+}

@@ -8,15 +8,20 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use landfall_proto::planted::{self, Bug};
 
+use super::MergeQueue;
 use super::fold_policy::{Layer, OverlayStack};
 use crate::folder::chains::chain;
 use crate::folder::chains::job::Job;
-use crate::folder::failovers::chain_depth::BACKING_FILES_MAX;
+use crate::folder::core::Core;
 use crate::folder::manifest::PointEntry;
-use crate::folder::store::ReplicaStore;
 use crate::image::durable::fault;
 use crate::image::room;
 
+/// Maximum number of backing files of a run's overlay.
+///
+/// With json-c's default nesting limit, libvirt (for example 11.3) can parse QEMU's description of 25 files. The
+/// run's overlay, a backup job and an operator's snapshot may each add one file to the chain.
+pub(in crate::folder) const BACKING_FILES_MAX: usize = 22;
 /// Target maximum chain length of a listed point. Leaves a margin of two overlays that may arrive during a fold, so
 /// that a failover still has nothing to copy.
 const POINT_FILES_MAX: usize = BACKING_FILES_MAX - 2;
@@ -36,7 +41,7 @@ struct Chain {
 
 /// A snapshot of all backing chains of a replica.
 #[derive(Default)]
-pub(super) struct ChainSurvey {
+pub(in crate::folder) struct ChainSurvey {
     /// Ordered from the newest point to the oldest.
     chains: Vec<Chain>,
     layers: BTreeMap<String, Layer>,
@@ -44,7 +49,7 @@ pub(super) struct ChainSurvey {
 
 /// The reason for planning folds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum FoldPurpose {
+pub(in crate::folder) enum FoldPurpose {
     Routine,
     /// An imminent failover needs disk space, so every listed point is folded unless its files are open.
     Room,
@@ -87,66 +92,71 @@ impl ChainSurvey {
     }
 }
 
-impl ReplicaStore {
-    pub(super) fn survey_chains(&self, purpose: FoldPurpose) -> Result<ChainSurvey, Refusal> {
-        let mut survey = ChainSurvey::default();
-        let tops: Vec<&PointEntry> = self.entries().collect();
-        for (index, point) in tops.iter().enumerate().rev() {
-            let is_listed = self.manifest.point(point.sequence).is_some();
-            let is_in_use = match purpose {
-                FoldPurpose::Routine => is_listed && self.shared.is_in_use(point.sequence),
-                FoldPurpose::Room => !is_listed || self.shared.is_open(point.sequence),
-            };
-            let allowance = match purpose {
-                FoldPurpose::Room => u64::MAX,
-                // The next change set may remove the newest point from the manifest.
-                FoldPurpose::Routine if index + 1 >= self.manifest.points.len() => 0,
-                FoldPurpose::Routine => {
-                    point.bytes.saturating_mul(2).clamp(FOLD_ALLOWANCE_BYTES.start, FOLD_ALLOWANCE_BYTES.end)
-                }
-            };
-            for disk in &point.disks {
-                let names = chain::chain(self.layout(), &disk.file)?;
-                for name in &names {
-                    let layer = survey.layer_mut(name);
-                    layer.is_fixed |= is_in_use;
-                    layer.is_needed |= is_in_use;
-                }
-                let top = survey.layer_mut(&disk.file);
-                top.is_needed = true;
-                top.allowance = top.allowance.max(allowance);
-                let files_max = if is_listed { POINT_FILES_MAX } else { UNLISTED_FILES_MAX };
-                survey.chains.push(Chain { names, disk_bytes: disk.bytes, files_max, is_oldest: index == 0 });
+pub(in crate::folder) fn survey_chains(core: &Core, purpose: FoldPurpose) -> Result<ChainSurvey, Refusal> {
+    let mut survey = ChainSurvey::default();
+    let tops: Vec<&PointEntry> = core.entries().collect();
+    for (index, point) in tops.iter().enumerate().rev() {
+        let is_listed = core.manifest.point(point.sequence).is_some();
+        let is_in_use = match purpose {
+            FoldPurpose::Routine => is_listed && core.shared.is_in_use(point.sequence),
+            FoldPurpose::Room => !is_listed || core.shared.is_open(point.sequence),
+        };
+        let allowance = match purpose {
+            FoldPurpose::Room => u64::MAX,
+            // The next change set may remove the newest point from the manifest.
+            FoldPurpose::Routine if index + 1 >= core.manifest.points.len() => 0,
+            FoldPurpose::Routine => {
+                point.bytes.saturating_mul(2).clamp(FOLD_ALLOWANCE_BYTES.start, FOLD_ALLOWANCE_BYTES.end)
             }
+        };
+        for disk in &point.disks {
+            let names = chain::chain(core.layout(), &disk.file)?;
+            for name in &names {
+                let layer = survey.layer_mut(name);
+                layer.is_fixed |= is_in_use;
+                layer.is_needed |= is_in_use;
+            }
+            let top = survey.layer_mut(&disk.file);
+            top.is_needed = true;
+            top.allowance = top.allowance.max(allowance);
+            let files_max = if is_listed { POINT_FILES_MAX } else { UNLISTED_FILES_MAX };
+            survey.chains.push(Chain { names, disk_bytes: disk.bytes, files_max, is_oldest: index == 0 });
         }
-        survey.mark_forks();
-        for (name, layer) in &mut survey.layers {
-            let path = self.layout().path(name);
-            layer.bytes = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?.len();
-        }
-        Ok(survey)
     }
+    survey.mark_forks();
+    for (name, layer) in &mut survey.layers {
+        let path = core.layout().path(name);
+        layer.bytes = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?.len();
+    }
+    Ok(survey)
+}
 
+impl MergeQueue {
     /// Creates the next merge job that reduces a chain of the oldest point towards a single base image.
-    pub(super) fn next_merge(&self, survey: &ChainSurvey) -> Result<Option<Job>, Refusal> {
-        let is_taken = |name| self.merge_queue.jobs.iter().any(|job| job.layers.contains(name));
+    pub(super) fn next_merge(&self, core: &Core, survey: &ChainSurvey) -> Result<Option<Job>, Refusal> {
+        let is_taken = |name| self.jobs.iter().any(|job| job.layers.contains(name));
         for chain in survey.chains.iter().filter(|chain| chain.is_oldest) {
             if let [.., overlay, base] = chain.names.as_slice()
                 && !is_taken(overlay)
                 && !survey.is_fork(base, overlay)
             {
-                return Job::merge(self.layout(), base, overlay).map(Some);
+                return Job::merge(core.layout(), base, overlay).map(Some);
             }
         }
         Ok(None)
     }
 
     /// Creates the next fold job that is due and writes at most `bytes_max` bytes.
-    pub(super) fn next_fold(&self, survey: &ChainSurvey, bytes_max: u64) -> Result<Option<Job>, Refusal> {
-        let balance = room::balance(self.folder())?;
+    pub(in crate::folder) fn next_fold(
+        &self,
+        core: &Core,
+        survey: &ChainSurvey,
+        bytes_max: u64,
+    ) -> Result<Option<Job>, Refusal> {
+        let balance = room::balance(core.folder())?;
         let free_space = balance.available().min(bytes_max);
-        let spare = balance.leaving(self.shared.failover_reserve(balance.total)) / 2;
-        let permanent_space = if self.shared.may_skip_points() { spare.min(bytes_max) } else { 0 };
+        let spare = balance.leaving(core.shared.failover_reserve(balance.total)) / 2;
+        let permanent_space = if core.shared.may_skip_points() { spare.min(bytes_max) } else { 0 };
         let stack = |chain: &Chain| OverlayStack {
             layers: self.overlays(survey, chain),
             disk_bytes: chain.disk_bytes,
@@ -155,12 +165,11 @@ impl ReplicaStore {
             permanent_space,
         };
         let start_fold = |chain: &Chain, stack: &OverlayStack, window: Range<usize>| {
-            Job::fold(self.layout(), &chain.names[window.clone()], &chain.names[window.end], stack.cost(&window))
+            Job::fold(core.layout(), &chain.names[window.clone()], &chain.names[window.end], stack.cost(&window))
         };
         // Skip the oldest point's chain while it is being merged: a fold would only write its data once more.
         let is_merging = |chain: &&Chain| {
-            chain.is_oldest
-                && self.merge_queue.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.backing))
+            chain.is_oldest && self.jobs.iter().any(|job| job.is_merge() && chain.names.contains(&job.backing))
         };
         let merging_files: BTreeSet<&String> =
             survey.chains.iter().filter(is_merging).flat_map(|chain| &chain.names).collect();
@@ -172,7 +181,7 @@ impl ReplicaStore {
             }
         }
         for chain in &survey.chains {
-            let folds = self.merge_queue.jobs.iter().filter(|job| chain.names.contains(&job.layers[0]));
+            let folds = self.jobs.iter().filter(|job| chain.names.contains(&job.layers[0]));
             let pending_removals: usize = folds.map(|job| job.layers.len() - 1).sum();
             let files = chain.names.len();
             let stack = stack(chain);
@@ -190,9 +199,9 @@ impl ReplicaStore {
         let mut layers: Vec<Layer> = Vec::new();
         for name in &chain.names[..chain.names.len() - 1] {
             let mut layer = survey.layers.get(name).copied().unwrap_or_default();
-            layer.is_busy = self.merge_queue.jobs.iter().any(|job| job.layers.contains(name) || job.backing == *name);
+            layer.is_busy = self.jobs.iter().any(|job| job.layers.contains(name) || job.backing == *name);
             if !layer.is_needed
-                && self.merge_queue.removed_files.contains(name)
+                && self.removed_files.contains(name)
                 && let Some(above) = layers.iter_mut().rfind(|above| above.is_needed)
             {
                 above.allowance = u64::MAX;

@@ -10,10 +10,11 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
+use super::planner::BACKING_FILES_MAX;
 use crate::folder::chains::chain_tests::{check_with_qemu, qemu};
-use crate::folder::chains::fold_counter::{BUSY_FOLDS, FoldCounter, count_folds};
-use crate::folder::failovers::chain_depth::BACKING_FILES_MAX;
+use crate::folder::chains::fold_counter::{BUSY_FOLDS, FoldCounter};
 use crate::folder::pins::Wants;
+use crate::folder::reclaim::count_folds;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 use crate::folder::*;
 use crate::image::Readable;
@@ -66,7 +67,7 @@ impl Holder {
     }
 
     fn reopen(&mut self) {
-        let wants = Arc::new(Sliced(self.store.shared.slice_bytes()));
+        let wants = Arc::new(Sliced(self.store.core.shared.slice_bytes()));
         self.store = ReplicaStore::open(&self.root.path().join("none"), VM).unwrap();
         self.store = ReplicaStore::open_wanted(&self.root.path().join("r"), VM, wants).unwrap();
     }

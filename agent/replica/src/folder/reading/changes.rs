@@ -10,8 +10,8 @@ use landfall_proto::message::rewind::FetchPlace;
 use landfall_proto::model::SameDisk;
 
 use super::export::PinnedPoint;
+use super::read_back::leaf_byte_range;
 use crate::folder::chains::chain::PointDisk;
-use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES};
 use crate::image::{HashIndex, Readable, extent};

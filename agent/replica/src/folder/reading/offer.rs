@@ -9,8 +9,8 @@ use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
 
 use super::changes::blocks_to_extents;
 use super::export::PinnedPoint;
+use super::read_back::leaf_byte_range;
 use crate::folder::chains::chain::PointDisk;
-use crate::folder::damage::verify::leaf_byte_range;
 use crate::folder::manifest::DiskEntry;
 use crate::image::entry::Entry;
 use crate::image::leaves::{PAGE_LEAVES, SECTION_LEAVES, SummaryHashes};

@@ -156,3 +156,8 @@ impl Readable for LeafReader<'_> {
         Ok(())
     }
 }
+
+pub(in crate::folder) fn leaf_byte_range(entry: &DiskEntry, leaf: u64) -> Range<u64> {
+    let start = leaf * LEAF_BYTES;
+    start..start + tree::node_length(entry.bytes, LEAF_BYTES, leaf)
+}

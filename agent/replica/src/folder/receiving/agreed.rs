@@ -4,13 +4,13 @@
 use std::path::PathBuf;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::Epoch;
+use landfall_proto::id::{DiskTarget, Epoch};
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 
-use super::stage::Staging;
 use crate::codes;
+use crate::folder::intake::Staging;
 use crate::folder::layout::{Pulse, STAGED};
 use crate::folder::manifest::PointEntry;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -29,25 +29,25 @@ pub struct StagedLog {
 impl ReplicaStore {
     /// Returns the change set that is durably staged but not yet being applied. It may have been acknowledged.
     pub fn staged_log(&self) -> Option<StagedLog> {
-        let staging = self.staging.as_ref().filter(|staging| staging.is_complete())?;
+        let staging = self.intake.staging.as_ref().filter(|staging| staging.is_complete())?;
         let path = self.layout().path(STAGED);
         Some(StagedLog { set: staging.set.clone(), extents: staging.staged().extents, path })
     }
 
     /// See [`crate::internal::staged_change`].
     pub(crate) fn staged_change(&self) -> Option<(Tip, u64)> {
-        let set = &self.staging.as_ref().filter(|staging| staging.is_complete())?.set;
-        let newest = self.manifest.newest()?;
-        let sizes = set.disks.iter().zip(&self.digest.as_ref()?.disk_data_bytes);
+        let set = &self.intake.staging.as_ref().filter(|staging| staging.is_complete())?.set;
+        let newest = self.core.manifest.newest()?;
+        let sizes = set.disks.iter().zip(&self.intake.digest.as_ref()?.disk_data_bytes);
         let of_known_disks = sizes.filter(|((disk, _), _)| {
-            newest.disk(&disk.target).is_some() || self.renamed_disks.contains_key(&disk.target)
+            newest.disk(&disk.target).is_some() || self.intake.renamed_disks.contains_key(&disk.target)
         });
         Some((set.tip, of_known_disks.map(|(_, bytes)| *bytes).sum()))
     }
 
     /// Returns the original header of the change set that produces `tip`, if its staging has started.
     pub fn begun(&self, tip: Tip) -> Option<&ChangeSet> {
-        self.staging.as_ref().map(|staging| &staging.set).filter(|set| set.tip == tip)
+        self.intake.staging.as_ref().map(|staging| &staging.set).filter(|set| set.tip == tip)
     }
 
     /// Combines the newest known sender with the given `assignment` epoch. Returns `None` if no sender is known.
@@ -63,27 +63,21 @@ impl ReplicaStore {
 
     /// Returns true if a reader has frozen the replica against new points.
     pub fn is_frozen(&self) -> bool {
-        self.shared.is_frozen()
+        self.core.shared.is_frozen()
     }
 
     /// Cancels all freezes. Copies in progress may then lack the newest point.
     pub fn thaw(&self) {
-        self.shared.thaw();
+        self.core.shared.thaw();
     }
 
     /// Durably records the current assignment and sender epochs. Older epochs are rejected from now on.
     pub fn take_up(&mut self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_epochs(epochs)?;
-        let before = self.manifest.clone();
-        self.manifest.epoch = epochs.assignment;
-        self.manifest.see(epochs.cluster, epochs.sender);
-        if self.manifest != before
-            && let Err(refusal) = self.save_manifest()
-        {
-            self.manifest = before;
-            return Err(refusal);
-        }
-        Ok(())
+        let before = self.core.manifest.clone();
+        self.core.manifest.epoch = epochs.assignment;
+        self.core.manifest.see(epochs.cluster, epochs.sender);
+        self.core.save_changes(before)
     }
 
     /// Reconciles this copy with the replica host's `epochs`, its `newest` point and its fully `staged` change set.
@@ -99,36 +93,42 @@ impl ReplicaStore {
         staged: Option<Tip>,
     ) -> Result<(Option<Tip>, Option<Tip>), Refusal> {
         self.take_up(epochs)?;
-        let local_staged = self.staging.as_ref().filter(|staging| staging.is_complete()).map(|staging| staging.set.tip);
+        let local_staged =
+            self.intake.staging.as_ref().filter(|staging| staging.is_complete()).map(|staging| staging.set.tip);
         // A part is not a recovery point, so it can be committed without the replica host's confirmation.
-        if self.applying.is_some()
+        if self.intake.applying.is_some()
             || local_staged.is_some_and(|local_staged| {
                 local_staged == newest || (local_staged.is_part() && Some(local_staged) != staged)
             })
         {
             self.commit()?;
-        } else if self.staging.is_some()
+        } else if self.intake.staging.is_some()
             && (local_staged.is_none() || local_staged != staged || planted::is(Bug::AgreedSetDropped))
         {
             self.drop_staged()?;
         }
-        let local_staged = self.staging.as_ref().map(Staging::staged).map(|staged| staged.tip);
+        let local_staged = self.intake.staging.as_ref().map(Staging::staged).map(|staged| staged.tip);
         // Report the point even if it failed verification: a change set based on it is rejected, and a resync follows.
         Ok((self.manifest().newest().map(PointEntry::tip), local_staged))
     }
 
     /// Commits the fully staged change set, which must produce `tip`. Succeeds if it is already committed.
     pub fn apply(&mut self, tip: Tip) -> Result<(), Refusal> {
-        if self.applying.is_none() && self.top_entry().is_some_and(|point| point.tip() == tip) {
+        if self.intake.applying.is_none() && self.core.top_entry().is_some_and(|point| point.tip() == tip) {
             return Ok(());
         }
         let staged = self.staged_log().map(|log| log.set.tip);
-        if staged != Some(tip) && self.applying.as_ref().map(|set| set.tip) != Some(tip) {
+        if staged != Some(tip) && self.intake.applying.as_ref().map(|set| set.tip) != Some(tip) {
             let message = format!("this host has not received the changes for recovery point {}", tip.sequence);
             return Err(
                 Refusal::new(Class::Refused, codes::NOTHING_STAGED, message).remedy("send the change set again")
             );
         }
         self.commit().map(drop)
+    }
+
+    /// Returns true if the disk had a different name at the newest point.
+    pub fn is_renamed(&self, target: &DiskTarget) -> bool {
+        self.intake.renamed_disks.contains_key(target)
     }
 }

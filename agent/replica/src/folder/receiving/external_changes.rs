@@ -8,117 +8,64 @@
 //! A crash can lose the stamps of the store's own last writes. Reading terabytes then would delay a failover by hours.
 //! The store therefore announces each change to an existing file, and takes a file without a stamp for one of its own.
 
-use landfall_proto::{Code, Refusal};
+use landfall_proto::Refusal;
 
 use crate::folder::chains::chain;
-use crate::folder::damage::proofs::Proof;
 use crate::folder::store::ReplicaStore;
 
 impl ReplicaStore {
-    /// Updates the file stamps after this store has changed files. If saving fails, the files are verified again later.
-    pub(in crate::folder) fn record_stamps(&mut self) -> Result<(), Refusal> {
-        let layout = self.layout().clone();
-        self.proofs.trim(&self.manifest);
-        if !self.proofs.stamp(&layout, &self.manifest)?.is_empty() {
-            self.proofs.save_lightly(&layout)?;
-        }
-        Ok(())
-    }
-
     /// Checks whether another program changed the files of a point, and if so blocks while it verifies the newest
     /// point. [`ReplicaStore::doubt`] reports any mismatch.
     pub(in crate::folder) fn detect_external_changes(&mut self) -> Result<(), Refusal> {
-        self.identity.ensure_unchanged()?;
-        if self.rewriting {
+        self.core.identity.ensure_unchanged()?;
+        if self.intake.rewriting {
             return Ok(());
         }
-        let before = self.proofs.clone();
+        let before = self.verifier.proofs.clone();
         // On error, restore the old stamps, so that the files still count as changed next time.
-        self.verify_changed_files().inspect_err(|_| self.proofs = before)
-    }
-
-    /// Records that this store is about to write or replace the file `name` of a point.
-    pub(in crate::folder) fn announce_write(&mut self, name: &str) -> Result<(), Refusal> {
-        if !self.proofs.announce_write(name) {
-            return Ok(());
-        }
-        match self.proofs.save_lightly(self.layout()) {
-            // This must not stop the merge that frees space. Without the record, a crash only costs a verification.
-            Err(refusal) if Code::of(&refusal) == Some(Code::DiskFull) => Ok(()),
-            saved => saved,
-        }
+        self.verify_changed_files().inspect_err(|_| self.verifier.proofs = before)
     }
 
     /// Accepts the changes of a commit, fold or merge that a crash has interrupted. Call when the store is opened.
     pub(in crate::folder) fn accept_interrupted_work(&mut self) -> Result<(), Refusal> {
         let layout = self.layout().clone();
-        if !self.rewriting && self.proofs.accept_own_writes(&layout, &self.manifest)? {
-            self.proofs.save_lightly(&layout)?;
+        if !self.intake.rewriting && self.verifier.proofs.accept_own_writes(&layout, &self.core.manifest)? {
+            self.verifier.proofs.save_lightly(&layout)?;
         }
         Ok(())
     }
 
-    /// Accepts metadata-only changes while a test, failover or branch uses the files. libvirt changes the SELinux label
-    /// or owner of a VM's whole backing chain on start and stop, which is no reason to verify it.
-    pub(in crate::folder) fn accept_relabeling(&mut self) {
-        let layout = self.layout().clone();
-        if !(self.runs.is_empty() && self.branches.is_empty())
-            && self.proofs.accept_relabeling(&layout)
-            && let Err(refusal) = self.proofs.save_lightly(&layout)
-        {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to save the verification state; the replica's files will be verified again after a restart");
-        }
-    }
-
     fn verify_changed_files(&mut self) -> Result<(), Refusal> {
-        self.accept_relabeling();
+        self.branches.accept_relabeling(&self.core, &mut self.verifier);
         let layout = self.layout().clone();
-        let changed = self.proofs.stamp(&layout, &self.manifest)?;
+        let changed = self.verifier.proofs.stamp(&layout, &self.core.manifest)?;
         if changed.is_empty() {
             return Ok(());
         }
-        let newest = self.manifest.newest().cloned();
-        for point in self.manifest.points.clone() {
+        let newest = self.core.manifest.newest().cloned();
+        for point in self.core.manifest.points.clone() {
             for disk in &point.disks {
                 // A point with a broken chain is verified, then fixed like other damage by `ReplicaStore::repair`.
                 let Ok(files) = chain::chain(&layout, &disk.file) else {
-                    self.proofs.of_mut(&point).suspect = true;
+                    self.verifier.proofs.of_mut(&point).suspect = true;
                     continue;
                 };
                 let Some(name) = files.iter().find(|name| changed.contains(name)) else { continue };
                 if newest.as_ref() != Some(&point) {
-                    self.proofs.of_mut(&point).suspect = true;
-                } else if !self.manifest.doubted && self.rebuild_index(disk)? != disk.root {
+                    self.verifier.proofs.of_mut(&point).suspect = true;
+                } else if !self.core.manifest.doubted && self.rebuild_index(disk)? != disk.root {
                     let message = format!(
                         "another program modified the replica file {name}, so disk {} no longer matches recovery \
                          point {}",
                         disk.target, point.sequence
                     );
-                    tracing::error!(vm = %self.manifest.vm, "{message}");
-                    self.doubt = Some(message);
-                    self.proofs.of_mut(&point).suspect = true;
+                    tracing::error!(vm = %self.core.manifest.vm, "{message}");
+                    self.verifier.doubt = Some(message);
+                    self.verifier.proofs.of_mut(&point).suspect = true;
                 }
             }
         }
-        self.proofs.save_lightly(&layout)
-    }
-
-    /// Returns true if another program changed a file of any point, or point `sequence` is suspect. Reads no disk data.
-    pub fn is_touched(&mut self, sequence: u64) -> bool {
-        self.accept_relabeling();
-        let changed = self.proofs.clone().stamp(self.layout(), &self.manifest);
-        self.suspects().contains(&sequence) || !changed.is_ok_and(|changed| changed.is_empty())
-    }
-
-    /// Returns true if the point is listed but has not been verified yet.
-    pub fn is_unread(&self, sequence: u64) -> bool {
-        let was_examined = |proof: &Proof| proof.verified_at.is_some() || !proof.damage.is_empty();
-        self.manifest.point(sequence).is_some_and(|point| !self.proofs.of(point).is_some_and(was_examined))
-    }
-
-    /// Returns a description of the external modification that made the newest point unreliable, if any.
-    pub fn doubt(&self) -> Option<&str> {
-        self.doubt.as_deref().filter(|_| self.manifest.doubted)
+        self.verifier.proofs.save_lightly(&layout)
     }
 }
 
@@ -190,7 +137,7 @@ mod tests {
         let (_folder, mut primary, mut store) = setup(&[200_000], 1);
         store.set_recovery_points(0).unwrap();
         let first = store.manifest().points[0].clone();
-        store.proofs.of_mut(&first).suspect = true;
+        store.verifier.proofs.of_mut(&first).suspect = true;
         primary.disks[0].1[0] ^= 1;
         primary.replicate(&mut store).unwrap();
         assert_eq!(store.suspects(), [2]);

@@ -17,19 +17,19 @@ use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
+use crate::folder::intake::{DiskContent, Filling};
 use crate::folder::layout::{Layout, Pulse, hash_log_name};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back;
-use crate::folder::store::{Epochs, Filling, ReplicaStore};
+use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::digest::ExtentDigest;
 use crate::image::durable::{self, fault};
-use crate::image::extent;
 use crate::image::hash_log::HashFile;
 use crate::image::index::{HashIndex, IndexWriter};
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
 use crate::image::tree::{BLOCK_BYTES, Hash};
-use crate::image::zeroes;
+use crate::image::{extent, zeroes};
 
 /// A stopped clock, for index builds whose duration does not matter.
 #[derive(Debug)]
@@ -45,38 +45,16 @@ impl Clock for StoppedClock {
     }
 }
 
-/// The newest content that the replica has of a disk.
-pub(in crate::folder) enum DiskContent {
-    /// The disk in the newest point, or as modified by parts (batches).
-    Point(DiskEntry),
-    /// The image of an initial replication in progress.
-    Filling(DiskSpec),
-}
-
 impl ReplicaStore {
     /// Sets the disks of a replica without points. Discards the data of any disk that was resized or removed.
     pub(in crate::folder) fn set_filling_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
-        for old in self.manifest.filling.clone() {
+        for old in self.core.manifest.filling.clone() {
             if !disks.contains(&old) {
-                self.drop_filling(&old.target)?;
+                self.intake.drop_filling(&self.core, &old.target)?;
             }
         }
-        self.manifest.filling = disks.to_vec();
+        self.core.manifest.filling = disks.to_vec();
         Ok(())
-    }
-
-    pub(super) fn drop_filling(&mut self, target: &DiskTarget) -> Result<(), Refusal> {
-        self.filling.remove(target);
-        self.trusted_indexes.remove(target);
-        durable::remove(&self.layout().index(target))?;
-        durable::remove(&self.layout().filling(target))
-    }
-
-    /// Returns the newest content of a disk, or `None` if the replica does not know the disk.
-    pub(in crate::folder) fn newest_content(&self, target: &DiskTarget) -> Option<DiskContent> {
-        let listed = self.top_disk(target);
-        let filling_disk = || self.manifest.filling.iter().find(|disk| disk.target == *target).cloned();
-        listed.map(DiskContent::Point).or_else(|| filling_disk().map(DiskContent::Filling))
     }
 
     /// Returns hashes of a disk's newest content, for a resync. The result is empty for a newly added disk.
@@ -89,7 +67,7 @@ impl ReplicaStore {
         first: u64,
         count: u32,
     ) -> Result<Vec<Hash>, Refusal> {
-        if self.newest_content(target).is_none() && self.top_entry().is_some() {
+        if self.intake.newest_content(&self.core, target).is_none() && self.core.top_entry().is_some() {
             return Ok(Vec::new());
         }
         let (index, node_bytes) = (self.content_index(target)?, u64::from(node_bytes));
@@ -100,9 +78,10 @@ impl ReplicaStore {
         let mut hashes = index.node_hashes(node_bytes, first, count)?;
         // Growing a disk zeroes its short last block, so report that block as zeroes. Copies on older versions do not
         // zero it; the real hash then makes the sender resend the block.
-        let grown = self.session_disks.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
+        let grown =
+            self.intake.session_disks.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
         let last_block = index.disk_bytes() / BLOCK_BYTES;
-        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.shared.supports_parts())
+        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.core.shared.supports_parts())
             && let Some(hash) = last_block.checked_sub(first).and_then(|at| hashes.get_mut(at as usize))
         {
             *hash = zeroes::node(grown.bytes, BLOCK_BYTES, last_block);
@@ -112,7 +91,7 @@ impl ReplicaStore {
 
     /// Returns the index of a disk's newest content, rebuilding it if it is missing or out of date.
     pub(in crate::folder) fn content_index(&mut self, target: &DiskTarget) -> Result<HashIndex, Refusal> {
-        match self.newest_content(target) {
+        match self.intake.newest_content(&self.core, target) {
             None => Err(Refusal::not_found("disk", target.as_str()).remedy("send the VM's disks with the session")),
             Some(DiskContent::Filling(disk)) => {
                 self.open_filling(&disk)?;
@@ -120,21 +99,23 @@ impl ReplicaStore {
             }
             Some(DiskContent::Point(entry)) => {
                 let expected_root =
-                    (!self.is_top_doubted() || self.trusted_indexes.contains(target)).then_some(entry.root);
+                    (!self.core.is_top_doubted() || self.intake.trusted_indexes.contains(target)).then_some(entry.root);
                 let mut stored_index = HashIndex::open(&self.layout().index(target))?;
-                if !self.trusted_indexes.contains(target) {
+                if !self.intake.trusted_indexes.contains(target) {
                     let log = self.layout().path(&hash_log_name(&entry.leaves));
                     let follow = |index: HashIndex| index.follow_log(&log, HashFile::Index, entry.root);
                     stored_index = stored_index.map(follow).transpose()?;
                 }
                 let is_usable = |index: &HashIndex| {
                     index.disk_bytes() == entry.bytes
-                        && (self.trusted_indexes.contains(target)
+                        && (self.intake.trusted_indexes.contains(target)
                             || (expected_root.is_some() && index.root() == expected_root))
                 };
                 match stored_index.filter(is_usable) {
                     Some(index) => Ok(index),
-                    None if !self.is_top_doubted() && self.realign_index(&entry).unwrap_or(false) => {
+                    None if !self.core.is_top_doubted()
+                        && self.intake.realign_index(&self.core, &entry).unwrap_or(false) =>
+                    {
                         self.open_index(target)
                     }
                     None => {
@@ -159,23 +140,24 @@ impl ReplicaStore {
     pub(in crate::folder) fn rebuild_index(&mut self, entry: &DiskEntry) -> Result<Root, Refusal> {
         let layout = self.layout().clone();
         let content = {
-            let _open_guard = self.shared.lock_for_open();
+            let _open_guard = self.core.shared.lock_for_open();
             PointDisk::open(&layout, &entry.file, entry.bytes)?
         };
-        let root = if self.last_part().is_none() || self.top_disk(&entry.target).as_ref() == Some(entry) {
-            let root = build_index(&layout, &entry.target, &content)?;
-            self.trusted_indexes.insert(entry.target.clone());
-            root
-        } else {
-            // The index describes the parts (batches) on top of this point, so leave it alone.
-            let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
-            Root(root_hash.unwrap_or_default())
-        };
+        let root =
+            if self.last_part().is_none() || self.intake.top_disk(&self.core, &entry.target).as_ref() == Some(entry) {
+                let root = build_index(&layout, &entry.target, &content)?;
+                self.intake.trusted_indexes.insert(entry.target.clone());
+                root
+            } else {
+                // The index describes the parts (batches) on top of this point, so leave it alone.
+                let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
+                Root(root_hash.unwrap_or_default())
+            };
         if root != entry.root {
             self.drop_damaged_parts()?;
-            if !self.manifest.doubted && !self.manifest.points.is_empty() {
-                self.manifest.doubted = true;
-                self.save_manifest()?;
+            if !self.core.manifest.doubted && !self.core.manifest.points.is_empty() {
+                self.core.manifest.doubted = true;
+                self.core.save_manifest()?;
             }
         }
         Ok(root)
@@ -183,7 +165,7 @@ impl ReplicaStore {
 
     /// Reads every disk of the newest point and fails if one does not match its root hash. Performs blocking I/O.
     pub fn verify_newest(&mut self) -> Result<(), Refusal> {
-        let Some(point) = self.manifest.newest().cloned() else { return Ok(()) };
+        let Some(point) = self.core.manifest.newest().cloned() else { return Ok(()) };
         for disk in &point.disks {
             if self.rebuild_index(disk)? != disk.root {
                 let message = format!("disk {} of recovery point {} is damaged", disk.target, point.sequence);
@@ -198,7 +180,7 @@ impl ReplicaStore {
 
     /// Opens or creates a disk's initial replication image, with an up-to-date index.
     pub(super) fn open_filling(&mut self, disk: &DiskSpec) -> Result<&mut Filling, Refusal> {
-        if !self.filling.contains_key(&disk.target) {
+        if !self.intake.filling.contains_key(&disk.target) {
             let (path, index_path) = (self.layout().filling(&disk.target), self.layout().index(&disk.target));
             match path.exists() {
                 // A crash just before the image became a point may have left it read-only.
@@ -209,10 +191,10 @@ impl ReplicaStore {
             build_index(self.layout(), &disk.target, &base)?;
             let index = HashIndex::open_writable(&index_path)?
                 .ok_or_else(|| fault("read", &index_path, &io::Error::other("the hash index is damaged")))?;
-            self.trusted_indexes.insert(disk.target.clone());
-            self.filling.insert(disk.target.clone(), Filling { base, index });
+            self.intake.trusted_indexes.insert(disk.target.clone());
+            self.intake.filling.insert(disk.target.clone(), Filling { base, index });
         }
-        match self.filling.get_mut(&disk.target) {
+        match self.intake.filling.get_mut(&disk.target) {
             Some(filling) => Ok(filling),
             None => Err(Refusal::not_found("disk", disk.target.as_str())),
         }
@@ -222,14 +204,14 @@ impl ReplicaStore {
     pub fn resume_filling(&mut self, epochs: &Epochs) -> Result<(), Refusal> {
         self.check_session(epochs)?;
         self.ensure_writable()?;
-        let is_abandoned = self.manifest.points.is_empty() && self.partly_staged_bytes().is_some();
+        let is_abandoned = self.core.manifest.points.is_empty() && self.partly_staged_bytes().is_some();
         if is_abandoned { self.drop_staged() } else { Ok(()) }
     }
 
     /// Writes initial replication data. It becomes durable, and a point, only when a later change set is committed.
     pub fn fill(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.resume_filling(epochs)?;
-        if self.top_entry().is_some() || self.staging.is_some() || self.applying.is_some() {
+        if self.core.top_entry().is_some() || self.intake.staging.is_some() || self.intake.applying.is_some() {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::NOT_FILLING,
@@ -238,15 +220,15 @@ impl ReplicaStore {
             )
             .remedy("send a change set"));
         }
-        let sizes: Vec<u64> = self.manifest.filling.iter().map(|disk| disk.bytes).collect();
+        let sizes: Vec<u64> = self.core.manifest.filling.iter().map(|disk| disk.bytes).collect();
         extent::check(extent, &sizes)?;
-        let disk = self.manifest.filling[usize::from(extent.disk)].clone();
+        let disk = self.core.manifest.filling[usize::from(extent.disk)].clone();
         let filling = self.open_filling(&disk)?;
         let result = fill_extent(filling, extent);
         if result.is_err() {
             // The image and its index may now disagree, so rebuild the index on next use.
-            self.filling.remove(&disk.target);
-            self.trusted_indexes.remove(&disk.target);
+            self.intake.filling.remove(&disk.target);
+            self.intake.trusted_indexes.remove(&disk.target);
         }
         result
     }

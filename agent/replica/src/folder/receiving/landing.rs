@@ -24,15 +24,17 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
 
-use super::fill::{DiskContent, patch_index};
+use super::fill::patch_index;
 use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay};
+use crate::folder::intake::{DiskContent, Filling};
 use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::read_back::open_leaves;
-use crate::folder::store::{Filling, ReplicaStore};
+use crate::folder::store::ReplicaStore;
+use crate::folder::trail::recording::is_log_sufficient;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::digest::Digest;
 use crate::image::index::HashIndex;
@@ -49,17 +51,19 @@ impl ReplicaStore {
     /// A commit that has started is completed by this call, a later call or [`ReplicaStore::open`]. A failure leaves
     /// the listed points intact, except that an in-place rewrite must complete before its point can be read.
     pub fn commit(&mut self) -> Result<Point, Refusal> {
-        self.identity.ensure_unchanged()?;
-        if self.applying.is_none() {
+        self.core.identity.ensure_unchanged()?;
+        if self.intake.applying.is_none() {
             self.detect_external_changes()?;
-            if self.is_top_doubted() && self.staging.as_ref().is_some_and(|staging| staging.set.base.is_some()) {
+            if self.core.is_top_doubted()
+                && self.intake.staging.as_ref().is_some_and(|staging| staging.set.base.is_some())
+            {
                 self.drop_staged()?;
                 let message = "another program modified the replica's files, so the changes cannot be applied";
                 return Err(Refusal::new(Class::Refused, Code::BaseMismatch.word(), message).remedy(
                     "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
                 ));
             }
-            let Some(staging) = self.staging.take_if(|staging| staging.is_complete()) else {
+            let Some(staging) = self.intake.staging.take_if(|staging| staging.is_complete()) else {
                 return Err(Refusal::new(
                     Class::Refused,
                     codes::NOTHING_STAGED,
@@ -69,57 +73,58 @@ impl ReplicaStore {
             };
             let layout = self.layout().clone();
             if let Err(refusal) = durable::rename(&layout.path(STAGED), &layout.path(APPLYING)) {
-                self.staging = Some(staging);
+                self.intake.staging = Some(staging);
                 return Err(refusal);
             }
-            self.applying = Some(staging.set);
+            self.intake.applying = Some(staging.set);
         }
         let result = self.complete_commit();
-        self.set_fault(result.as_ref().err().filter(|_| self.applying.is_some()).cloned());
-        let point = result.inspect_err(|refusal| self.suspect_points_on_damage(refusal))?;
-        if let Err(refusal) = self.record_stamps().and_then(|()| self.apply_retention()) {
+        self.intake.fault = result.as_ref().err().filter(|_| self.intake.applying.is_some()).cloned();
+        let point = result.inspect_err(|refusal| self.verifier.suspect_points_on_damage(&self.core, refusal))?;
+        if let Err(refusal) = self.verifier.record_stamps(&self.core).and_then(|()| self.apply_retention()) {
             // The point is already listed, so a delayed merge is reported but does not fail the commit.
-            self.set_fault(Some(refusal));
+            self.intake.fault = Some(refusal);
         }
         Ok(point)
     }
 
     /// Completes the commit in progress.
     pub(in crate::folder) fn complete_commit(&mut self) -> Result<Point, Refusal> {
-        let Some(set) = self.applying.clone() else {
+        let Some(set) = self.intake.applying.clone() else {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::NOTHING_STAGED,
                 "no change set is being applied to the replica",
             ));
         };
-        let digest = match self.digest.take() {
+        let digest = match self.intake.digest.take() {
             Some(digest) => digest,
             None => self.compute_digest(&set, APPLYING, ChangeSetReader::open_sealed)?,
         };
-        let before = self.entries().filter(|entry| entry.tip() != set.tip).last().cloned();
+        let before = self.core.entries().filter(|entry| entry.tip() != set.tip).last().cloned();
         let mut predecessor = set.base;
-        if !self.is_applied(&set) {
+        if !self.core.is_applied(&set) {
             if self.lacks_parts_of(&set) {
-                return self.abandon_commit().and(Err(parts_lost_error()));
+                return self.intake.abandon_commit(&self.core).and(Err(parts_lost_error()));
             }
-            predecessor = before.as_ref().map(PointEntry::tip).filter(|_| self.is_log_sufficient(&set));
-            self.track_disk_renames(&set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
+            predecessor = before.as_ref().map(PointEntry::tip).filter(|_| is_log_sufficient(&self.core, &set));
+            self.intake
+                .track_disk_renames(&self.core, &set.disks.iter().map(|(disk, _)| disk.clone()).collect::<Vec<_>>())?;
             self.begin_rewrite(&set, &digest)?;
             self.write_and_list_point(&set, &digest)?;
         }
-        self.end_rewrite()?;
+        self.intake.end_rewrite(&self.core)?;
         for disk in 0..set.disks.len() {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
         if !set.tip.is_part() {
-            self.record_rewind_point(&set, predecessor, digest.data_bytes);
+            self.journal.record_rewind_point(&self.core, &set, predecessor, digest.data_bytes);
         }
-        self.remove_finished_parts()?;
+        self.core.remove_finished_parts()?;
         // No sync: if a power failure brings the log back, it is recognized as applied.
         durable::remove(&self.layout().path(APPLYING))?;
-        self.applying = None;
-        match self.top_entry() {
+        self.intake.applying = None;
+        match self.core.top_entry() {
             Some(point) => Ok(point.point()),
             None => Err(Refusal::not_found("point", &set.tip.sequence.to_string())),
         }
@@ -130,7 +135,7 @@ impl ReplicaStore {
         if disks.iter().any(|disk| disk.file == point_name(&disk.target, set.tip.sequence)) {
             durable::sync_folder(self.layout().folder())?;
         }
-        let changed_bytes = match self.manifest.points.is_empty() && !set.tip.is_part() {
+        let changed_bytes = match self.core.manifest.points.is_empty() && !set.tip.is_part() {
             // Initial replication data arrives before its change set, which may be empty.
             true => self.base_bytes(&disks)?,
             false => digest.data_bytes + self.last_part().map_or(0, |part| part.bytes),
@@ -144,20 +149,20 @@ impl ReplicaStore {
             stays: set.stays,
             disks,
         };
-        if set.tip.is_part() && !(planted::is(Bug::PartListed) && self.manifest.newest().is_some()) {
-            return self.record_part(entry);
+        if set.tip.is_part() && !(planted::is(Bug::PartListed) && self.core.manifest.newest().is_some()) {
+            return self.core.record_part(entry);
         }
-        let before = self.manifest.clone();
-        self.manifest.points.push(PointEntry { sequence: set.tip.point_number(), ..entry });
+        let before = self.core.manifest.clone();
+        self.core.manifest.points.push(PointEntry { sequence: set.tip.point_number(), ..entry });
         self.unlist_transient_points();
-        if self.rewriting {
-            self.manifest.points.retain(|point| point.sequence == set.tip.sequence);
+        if self.intake.rewriting {
+            self.core.manifest.points.retain(|point| point.sequence == set.tip.sequence);
         }
-        self.manifest.filling.clear();
-        self.manifest.doubted = false;
-        self.manifest.elsewhere.retain(|point| point.sequence != set.tip.sequence);
-        self.trim_remote_points();
-        self.save_manifest().inspect_err(|_| self.manifest = before)
+        self.core.manifest.filling.clear();
+        self.core.manifest.doubted = false;
+        self.core.manifest.elsewhere.retain(|point| point.sequence != set.tip.sequence);
+        self.core.trim_remote_points();
+        self.core.save_manifest().inspect_err(|_| self.core.manifest = before)
     }
 
     fn base_bytes(&self, disks: &[DiskEntry]) -> Result<u64, Refusal> {
@@ -174,23 +179,23 @@ impl ReplicaStore {
     fn write_disks(&mut self, set: &ChangeSet, digest: &Digest) -> Result<Vec<DiskEntry>, Refusal> {
         let prepared =
             (0..set.disks.len()).map(|disk| self.prepare_disk(set, disk, digest)).collect::<Result<Vec<_>, _>>()?;
-        let (layout, filling) = (self.layout(), &self.filling);
+        let (layout, filling) = (self.layout(), &self.intake.filling);
         if prepared.iter().any(|plan| matches!(plan.destination, WriteTarget::OldBase { .. } | WriteTarget::Base)) {
             // Once a base is overwritten, a restart must find the log under the name that forbids dropping it.
             durable::sync_folder(layout.folder())?;
         }
-        run_parallel(self.disks_at_once, &prepared, |plan| plan.write(layout, digest, filling))?;
+        run_parallel(self.intake.disks_at_once, &prepared, |plan| plan.write(layout, digest, filling))?;
         Ok(prepared.into_iter().map(|plan| plan.entry).collect())
     }
 
     /// Plans a disk's new file and writes its leaf hashes. [`DiskWrite::write`] writes the file itself.
     fn prepare_disk(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<DiskWrite, Refusal> {
         let (spec, root) = &set.disks[disk];
-        let content = self.newest_content(&spec.target);
+        let content = self.intake.newest_content(&self.core, &spec.target);
         if let Some(DiskContent::Point(entry)) = &content
             && entry.bytes == spec.bytes
             && entry.root == *root
-            && !self.is_top_doubted()
+            && !self.core.is_top_doubted()
         {
             return Ok(DiskWrite { disk, entry: entry.clone(), destination: WriteTarget::Nothing });
         }
@@ -200,7 +205,7 @@ impl ReplicaStore {
         let destination = match content {
             _ if self.layout().path(&file).exists() => WriteTarget::Nothing,
             Some(DiskContent::Point(entry))
-                if self.rewriting || (entry.bytes == spec.bytes && self.is_base_of_parts(&entry)?) =>
+                if self.intake.rewriting || (entry.bytes == spec.bytes && self.is_base_of_parts(&entry)?) =>
             {
                 WriteTarget::OldBase { name: entry.file }
             }
@@ -217,7 +222,11 @@ impl ReplicaStore {
     fn ensure_leaf_hashes(&mut self, set: &ChangeSet, disk: usize, digest: &Digest) -> Result<String, Refusal> {
         let (spec, root) = &set.disks[disk];
         // Staging has either written a new file, or logged the changes to the previous one.
-        let previous = self.top_disk(&spec.target).filter(|entry| entry.bytes == spec.bytes).map(|entry| entry.leaves);
+        let previous = self
+            .intake
+            .top_disk(&self.core, &spec.target)
+            .filter(|entry| entry.bytes == spec.bytes)
+            .map(|entry| entry.leaves);
         for leaves in [leaves_name(&spec.target, set.tip.sequence)].into_iter().chain(previous) {
             let entry =
                 DiskEntry { target: spec.target.clone(), bytes: spec.bytes, root: *root, file: String::new(), leaves };
@@ -247,17 +256,21 @@ impl ReplicaStore {
     ) -> Result<(), Refusal> {
         let (spec, root) = &set.disks[disk];
         let path = self.layout().index(&spec.target);
-        let was_filling = self.filling.remove(&spec.target).is_some();
+        let was_filling = self.intake.filling.remove(&spec.target).is_some();
         let Some(mut index) = HashIndex::open_writable(&path)? else { return Ok(()) };
         if index.root() == Some(*root) && index.disk_bytes() == spec.bytes {
             return Ok(());
         }
         let before = before.and_then(|before| {
-            before.disk(&spec.target).or_else(|| before.disk(self.renamed_disks.get(&spec.target)?))
+            before.disk(&spec.target).or_else(|| before.disk(self.intake.renamed_disks.get(&spec.target)?))
         });
-        let is_trusted = self.trusted_indexes.remove(&spec.target);
+        let is_trusted = self.intake.trusted_indexes.remove(&spec.target);
         let own_leaves = leaves_name(&spec.target, set.tip.sequence);
-        if self.top_disk(&spec.target).is_none_or(|entry| entry.leaves != own_leaves || entry.root != *root) {
+        if self
+            .intake
+            .top_disk(&self.core, &spec.target)
+            .is_none_or(|entry| entry.leaves != own_leaves || entry.root != *root)
+        {
             // The hash log has the changes, or there are none. An index from before a fork is updated on demand.
             return Ok(());
         }
@@ -277,7 +290,7 @@ impl ReplicaStore {
         index.sync()?;
         index.set_root(Some(*root))?;
         index.sync()?;
-        self.trusted_indexes.extend(is_trusted.then(|| spec.target.clone()));
+        self.intake.trusted_indexes.extend(is_trusted.then(|| spec.target.clone()));
         Ok(())
     }
 }

@@ -56,10 +56,10 @@ struct DiskScan<'a> {
 impl ReplicaStore {
     /// Fails if a seed would replace a point, or a staged change set that may become a point.
     pub fn check_unseeded(&self) -> Result<(), Refusal> {
-        if self.manifest.points.is_empty() && self.state().staged.is_none_or(|staged| staged.tip.is_part()) {
+        if self.core.manifest.points.is_empty() && self.state().staged.is_none_or(|staged| staged.tip.is_part()) {
             return Ok(());
         }
-        let newest = self.manifest.newest().map_or(0, |point| point.sequence);
+        let newest = self.core.manifest.newest().map_or(0, |point| point.sequence);
         let message =
             format!("no seed is needed, because the replica already has recovery points (the newest is {newest})");
         Err(Refusal::new(Class::Refused, codes::HAS_POINTS, message)
@@ -80,12 +80,12 @@ impl ReplicaStore {
         self.check_unseeded()?;
         self.ensure_writable()?;
         // End any admitted session, whose view of the replica is about to become stale.
-        self.is_session_stale = true;
+        self.intake.is_session_stale = true;
         let specs: Vec<DiskSpec> = disks.iter().map(|((spec, _), _)| spec.clone()).collect();
         tree::check_disks(&specs)?;
         self.drop_parts()?;
         self.set_filling_disks(&specs)?;
-        self.save_manifest()?;
+        self.core.save_manifest()?;
         let mut done_bytes = 0;
         for (number, ((spec, content), root)) in (0u16..).zip(disks) {
             let disk_scan = DiskScan { number, spec, content: *content, clock };
@@ -94,7 +94,7 @@ impl ReplicaStore {
                 .and_then(|actual| if actual == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
             if let Err(refusal) = verified {
                 for spec in &specs {
-                    self.drop_filling(&spec.target)?;
+                    self.intake.drop_filling(&self.core, &spec.target)?;
                 }
                 return Err(refusal);
             }
@@ -106,7 +106,7 @@ impl ReplicaStore {
     /// Recreates a disk's initial replication image from local content, and returns its root hash.
     fn fill_from(&mut self, disk_scan: &DiskScan<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
         let DiskScan { number, spec, content, clock } = *disk_scan;
-        self.drop_filling(&spec.target)?;
+        self.intake.drop_filling(&self.core, &spec.target)?;
         let writer = self.scratch_index(spec)?;
         let mut allowance = Allowance::new(self.folder(), "a replica")?;
         let filling = self.open_filling(spec)?;
@@ -148,7 +148,7 @@ impl ReplicaStore {
         }
         self.drop_staged()?;
         self.ensure_writable()?;
-        let is_first = self.manifest.points.is_empty();
+        let is_first = self.core.manifest.points.is_empty();
         let mut roots = Vec::new();
         for (number, (spec, content)) in (0u16..).zip(disks) {
             let disk_scan = DiskScan { number, spec, content: *content, clock };
@@ -159,10 +159,12 @@ impl ReplicaStore {
             roots.push((spec.clone(), root));
         }
         let root = content_root_of(&roots);
-        if let Some(newest) = self.manifest.newest().filter(|newest| newest.root == root && !self.manifest.doubted) {
+        if let Some(newest) =
+            self.core.manifest.newest().filter(|newest| newest.root == root && !self.core.manifest.doubted)
+        {
             return Ok(newest.point());
         }
-        let newest = self.manifest.newest().map_or(0, |newest| newest.sequence);
+        let newest = self.core.manifest.newest().map_or(0, |newest| newest.sequence);
         let tip = Tip { sequence: sequence.max(newest.saturating_add(1)), root };
         let base = self.state().newest;
         // This is the final state of a VM that ran here, so the other site's next change set must not absorb it.
@@ -190,7 +192,7 @@ impl ReplicaStore {
 
     /// Returns the index of a disk's newest content, or `None` if the replica does not have the disk.
     fn baseline_index(&mut self, target: &DiskTarget) -> Result<Option<HashIndex>, Refusal> {
-        match self.newest_content(target) {
+        match self.intake.newest_content(&self.core, target) {
             Some(_) => self.content_index(target).map(Some),
             None => Ok(None),
         }

@@ -8,6 +8,7 @@ pub mod local;
 pub(super) mod parts;
 pub(super) mod rehash;
 pub(super) mod rewrite;
+mod session;
 pub mod stage;
 
 #[cfg(test)]

@@ -7,25 +7,16 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 
-use landfall_proto::id::DiskTarget;
-use landfall_proto::message::data::{ChangeSet, Tip};
+use landfall_proto::message::data::ChangeSet;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
 use crate::folder::chains::chain;
-use crate::folder::layout::{APPLYING, PARTS};
-use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
+use crate::folder::layout::PARTS;
+use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::store::ReplicaStore;
 use crate::image::durable;
-
-/// The result of the parts applied so far.
-#[derive(Clone, Debug)]
-pub(in crate::folder) struct Parts {
-    /// The point that the parts build on. They are obsolete once a different point is the newest.
-    base_point: Option<Tip>,
-    last: PointEntry,
-}
 
 /// Returns true if `set` is based on a part.
 pub(super) fn follows_part(set: &ChangeSet) -> bool {
@@ -43,72 +34,15 @@ pub(super) fn parts_lost_error() -> Refusal {
 }
 
 impl ReplicaStore {
-    /// Loads the `parts` file, which has the manifest format. If the file is damaged, the parts are sent again.
-    pub(in crate::folder) fn load_parts(&mut self) {
-        let record = Manifest::load(&self.layout().path(PARTS)).ok().flatten();
-        self.parts = record.and_then(|mut record| {
-            let last = record.points.pop().filter(|last| last.tip().is_part())?;
-            Some(Parts { base_point: record.newest().map(PointEntry::tip), last })
-        });
-    }
-
-    /// Durably records `last` as the latest part. Its files must be complete.
-    pub(super) fn record_part(&mut self, last: PointEntry) -> Result<(), Refusal> {
-        let newest = self.manifest.newest();
-        let points = newest.into_iter().chain([&last]).cloned().collect();
-        Manifest { points, ..Manifest::empty(self.manifest.vm) }.save(&self.layout().path(PARTS))?;
-        self.parts = Some(Parts { base_point: newest.map(PointEntry::tip), last });
-        if std::mem::take(&mut self.manifest.filling).is_empty() { Ok(()) } else { self.save_manifest() }
-    }
-
-    /// Removes the `parts` file once a point has completed the transfer. If the file returns, it is obsolete.
-    pub(super) fn remove_finished_parts(&mut self) -> Result<(), Refusal> {
-        if self.parts.is_some() && self.last_part().is_none() {
-            durable::remove(&self.layout().path(PARTS))?;
-            self.parts = None;
-        }
-        Ok(())
-    }
-
-    /// Returns the content after the latest part of an unfinished transfer. Its `bytes` is the total of all parts.
-    pub fn last_part(&self) -> Option<&PointEntry> {
-        let newest = self.manifest.newest().map(PointEntry::tip);
-        self.parts.as_ref().filter(|parts| parts.base_point == newest).map(|parts| &parts.last)
-    }
-
-    /// Returns the base for the next change set: the latest part, or else the newest point.
-    pub(in crate::folder) fn top_entry(&self) -> Option<&PointEntry> {
-        self.last_part().or(self.manifest.newest())
-    }
-
-    /// Returns the listed points, followed by the latest part.
-    pub(in crate::folder) fn entries(&self) -> impl Iterator<Item = &PointEntry> {
-        self.manifest.points.iter().chain(self.last_part())
-    }
-
-    /// Returns true if the newest content needs a resync. Parts on top of a point that failed verification do not,
-    /// because they were verified against its actual content.
-    pub(in crate::folder) fn is_top_doubted(&self) -> bool {
-        self.manifest.doubted && self.last_part().is_none()
-    }
-
     /// Returns true if `set` is based on parts that this replica does not have.
     pub fn lacks_parts_of(&self, set: &ChangeSet) -> bool {
-        follows_part(set) && !self.is_applied(set) && set.base != self.last_part().map(PointEntry::tip)
-    }
-
-    /// Returns true if `set` or a later change set has already been applied.
-    pub(super) fn is_applied(&self, set: &ChangeSet) -> bool {
-        self.manifest.newest().is_some_and(|point| point.sequence >= set.tip.point_number())
-            || self.last_part().is_some_and(|part| match set.tip.is_part() {
-                true => part.sequence >= set.tip.sequence,
-                false => part.tip().point_number() > set.tip.sequence,
-            })
+        follows_part(set) && !self.core.is_applied(set) && set.base != self.last_part().map(PointEntry::tip)
     }
 
     /// Returns true if the file of `disk` is a base image that no point uses, so it may be overwritten.
     pub(super) fn is_base_of_parts(&self, disk: &DiskEntry) -> Result<bool, Refusal> {
-        let is_listed = self.manifest.points.iter().flat_map(|point| &point.disks).any(|entry| entry.file == disk.file);
+        let is_listed =
+            self.core.manifest.points.iter().flat_map(|point| &point.disks).any(|entry| entry.file == disk.file);
         let is_protected = is_listed && !(planted::is(Bug::PartOverwritesPoint) && self.is_applying_part());
         Ok(!is_protected && chain::chain(self.layout(), &disk.file)?.len() == 1)
     }
@@ -118,18 +52,18 @@ impl ReplicaStore {
     /// Returns 0 during initial replication, when the parts are the replica's only data, and during a fold, which will
     /// free space when it ends.
     pub fn room_of_parts(&self) -> u64 {
-        let may_drop = !self.manifest.points.is_empty() && !self.merge_queue.is_folding();
+        let may_drop = !self.core.manifest.points.is_empty() && !self.merge_queue.is_folding();
         let Some(last) = self.last_part().filter(|_| may_drop) else { return 0 };
         let files = |entry: &PointEntry| -> Vec<String> {
             entry.disks.iter().flat_map(|disk| chain::chain(self.layout(), &disk.file).unwrap_or_default()).collect()
         };
-        let listed: BTreeSet<String> = self.manifest.points.iter().flat_map(files).collect();
+        let listed: BTreeSet<String> = self.core.manifest.points.iter().flat_map(files).collect();
         let size = |name: &String| self.layout().path(name).metadata().map_or(0, |file| 512 * file.blocks());
         files(last).iter().filter(|name| !listed.contains(*name)).map(size).sum()
     }
 
     fn is_applying_part(&self) -> bool {
-        self.applying.as_ref().is_some_and(|set| set.tip.is_part())
+        self.intake.applying.as_ref().is_some_and(|set| set.tip.is_part())
     }
 
     /// Drops the parts if they cannot lead to a point with `disks`, because a file is missing or a disk has shrunk.
@@ -138,7 +72,7 @@ impl ReplicaStore {
             disks.iter().any(|disk| disk.target == entry.target && disk.bytes < entry.bytes)
                 || chain::chain(self.layout(), &entry.file).is_err()
         };
-        match self.last_part().filter(|_| self.applying.is_none()) {
+        match self.last_part().filter(|_| self.intake.applying.is_none()) {
             Some(part) if part.disks.iter().any(is_useless) => self.drop_parts(),
             _ => Ok(()),
         }
@@ -146,7 +80,7 @@ impl ReplicaStore {
 
     /// Drops the parts, and any change set staged on them, after the content below them was found damaged.
     pub(in crate::folder) fn drop_damaged_parts(&mut self) -> Result<(), Refusal> {
-        if self.staging.as_ref().is_some_and(|staging| follows_part(&staging.set)) {
+        if self.intake.staging.as_ref().is_some_and(|staging| follows_part(&staging.set)) {
             self.drop_staged()?;
         }
         self.drop_parts()
@@ -156,8 +90,8 @@ impl ReplicaStore {
     ///
     /// Keeps the parts if their final change set is fully staged, because that may have been acknowledged.
     pub fn drop_parts(&mut self) -> Result<(), Refusal> {
-        let staged = self.staging.as_ref().map(|staging| &staging.set);
-        let pending = self.applying.as_ref().or(staged);
+        let staged = self.intake.staging.as_ref().map(|staging| &staging.set);
+        let pending = self.intake.applying.as_ref().or(staged);
         let is_part = pending.is_some_and(|set| set.tip.is_part());
         if !is_part && (self.last_part().is_none() || self.state().staged_whole) {
             return Ok(());
@@ -170,24 +104,11 @@ impl ReplicaStore {
         self.drop_staged()?;
         // Remove the `parts` file first, so that a partly overwritten base never counts as complete.
         durable::remove(&self.layout().path(PARTS))?;
-        self.parts = None;
-        self.trusted_indexes.clear();
+        self.core.parts = None;
+        self.intake.trusted_indexes.clear();
         self.merge_queue.abandon();
         durable::sync_folder(self.layout().folder())?;
-        self.abandon_commit()?;
-        if self.overwritten.is_empty() { self.remove_unused_files() } else { Ok(()) }
-    }
-
-    /// Abandons the change set that is being applied, if any. It must not have modified a file of a listed point.
-    pub(super) fn abandon_commit(&mut self) -> Result<(), Refusal> {
-        let Some(set) = &self.applying else { return Ok(()) };
-        let targets: Vec<DiskTarget> = set.disks.iter().map(|(disk, _)| disk.target.clone()).collect();
-        // The disks' indexes may be partly updated while still carrying the old root.
-        targets.iter().try_for_each(|target| self.invalidate_index(target))?;
-        durable::remove(&self.layout().path(APPLYING))?;
-        self.applying = None;
-        self.filling.clear();
-        self.set_fault(None);
-        durable::sync_folder(self.layout().folder())
+        self.intake.abandon_commit(&self.core)?;
+        if self.verifier.overwritten.is_empty() { self.remove_unused_files() } else { Ok(()) }
     }
 }

@@ -65,7 +65,7 @@ impl ReplicaStore {
         index.write_back()?;
         let leaves = old.map(|old| self.open_old_leaves(&old)).transpose()?.flatten();
         // A node that has just started may not know the site's feature level yet, so keep a thin (sparse) file thin.
-        let thin = self.shared.supports_thin_replicas() || leaves.as_ref().is_some_and(HashIndex::is_thin);
+        let thin = self.core.shared.supports_thin_replicas() || leaves.as_ref().is_some_and(HashIndex::is_thin);
         let name = leaves_name(&spec.target, set.tip.sequence);
         let spare = self.layout().path(&spare_leaves_name(&spec.target));
         let mut writer = LeafWriter::create(&self.layout().path(&name), spec.bytes, thin, &spare)?;
@@ -76,7 +76,7 @@ impl ReplicaStore {
 
     /// Returns a disk's entry in the newest content, if its leaf hashes can be trusted for unchanged blocks.
     fn trusted_top_disk(&self, target: &DiskTarget) -> Option<DiskEntry> {
-        self.top_disk(target).filter(|_| !self.is_top_doubted())
+        self.intake.top_disk(&self.core, target).filter(|_| !self.core.is_top_doubted())
     }
 
     /// Appends the hashes that `set` changes in the disk `old` to its hash log. Returns false if the disk needs a new
@@ -91,7 +91,7 @@ impl ReplicaStore {
     ) -> Result<bool, Refusal> {
         let (spec, expected) = &set.disks[disk];
         // A point that stays gets its own file, so that damage to one file does not affect all points.
-        if set.stays || old.bytes != spec.bytes || !index.is_thin() || !self.shared.supports_hash_logs() {
+        if set.stays || old.bytes != spec.bytes || !index.is_thin() || !self.core.shared.supports_hash_logs() {
             return Ok(false);
         }
         let mut blocks = Patches::default();

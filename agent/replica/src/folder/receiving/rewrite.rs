@@ -10,9 +10,7 @@ use std::path::Path;
 use landfall_proto::Refusal;
 use landfall_proto::message::data::ChangeSet;
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::refusal::Class;
 
-use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain;
 use crate::folder::layout::{APPLYING, REWRITING, point_name};
@@ -39,49 +37,20 @@ impl ReplicaStore {
     /// caller must sync the folder before it writes to a base.
     pub(super) fn begin_rewrite(&mut self, set: &ChangeSet, digest: &Digest) -> Result<(), Refusal> {
         let marker = self.layout().path(REWRITING);
-        if !self.rewriting {
+        if !self.intake.rewriting {
             let Some(bases) = self.bases_to_rewrite(set, digest)? else { return Ok(()) };
-            bases.iter().try_for_each(|(_, entry)| self.announce_write(&entry.file))?;
+            bases.iter().try_for_each(|(_, entry)| self.verifier.announce_write(&self.core, &entry.file))?;
             if let Err(refusal) = bases.iter().try_for_each(|(disk, entry)| self.reserve_in_base(*disk, entry, digest))
             {
-                tracing::debug!(vm = %self.manifest.vm, %refusal, "the change set is stored as an overlay");
-                return self.record_stamps();
+                tracing::debug!(vm = %self.core.manifest.vm, %refusal, "the change set is stored as an overlay");
+                return self.verifier.record_stamps(&self.core);
             }
             if !planted::is(Bug::RewriteNotMarked) {
                 durable::create(&marker)?;
             }
-            self.rewriting = true;
+            self.intake.rewriting = true;
         }
         Ok(())
-    }
-
-    /// Ends a rewrite once its point is listed. Staging the next change set makes that durable.
-    pub(super) fn end_rewrite(&mut self) -> Result<(), Refusal> {
-        self.rewriting = false;
-        durable::remove(&self.layout().path(REWRITING))
-    }
-
-    /// Detects a rewrite that a crash interrupted. Removes a stale marker that has no log.
-    pub(in crate::folder) fn recover_rewrite(&mut self) -> Result<(), Refusal> {
-        self.rewriting = self.layout().path(REWRITING).exists();
-        if self.layout().path(APPLYING).exists() { Ok(()) } else { self.end_rewrite() }
-    }
-
-    /// Fails while the base images of the listed point are partly overwritten.
-    pub(in crate::folder) fn ensure_not_rewriting(&self) -> Result<(), Refusal> {
-        if !self.rewriting {
-            return Ok(());
-        }
-        let why = self.fault().map_or("the replica's storage failed", |fault| &fault.message);
-        Err(Refusal::new(
-            Class::Failed,
-            codes::POINT_INCOMPLETE,
-            format!("the newest recovery point is only partly written: {why}"),
-        )
-        .remedy(
-            "fix that error, and Landfall completes the recovery point automatically. Run `landfall point list` \
-             to find other copies",
-        ))
     }
 
     /// Returns the changed disks with their indexes in `set`, if all can be rewritten in place and space allows.
@@ -104,11 +73,12 @@ impl ReplicaStore {
     }
 
     fn rewritable_bases(&self, set: &ChangeSet) -> Result<Option<Vec<(usize, DiskEntry)>>, Refusal> {
-        let [point] = self.manifest.points.as_slice() else { return Ok(None) };
+        let [point] = self.core.manifest.points.as_slice() else { return Ok(None) };
         let has_parts = set.tip.is_part() || self.last_part().is_some();
-        let is_needed = has_parts || self.manifest.recovery_points > 0 || self.shared.is_pinned(point.sequence);
-        let is_intact = !self.manifest.doubted && !self.is_damaged(point) && self.overwritten.is_empty();
-        if is_needed || !is_intact || !self.shared.supports_thin_replicas() {
+        let is_needed =
+            has_parts || self.core.manifest.recovery_points > 0 || self.core.shared.is_pinned(point.sequence);
+        let is_intact = !self.core.manifest.doubted && !self.is_damaged(point) && self.verifier.overwritten.is_empty();
+        if is_needed || !is_intact || !self.core.shared.supports_thin_replicas() {
             return Ok(None);
         }
         let mut bases = Vec::new();

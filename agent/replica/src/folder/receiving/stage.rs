@@ -12,18 +12,16 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
-use super::fill::DiskContent;
 use super::parts::follows_part;
 use crate::codes;
-use crate::folder::chain;
-use crate::folder::layout::{APPLYING, Layout, STAGED, point_name};
-use crate::folder::manifest::{Manifest, PointEntry};
+use crate::folder::chains::chain;
+use crate::folder::intake::{DiskContent, Staging};
+use crate::folder::layout::{STAGED, point_name};
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
 use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
-use crate::image::durable;
 use crate::image::extent::{self, Order};
-use crate::image::tree;
+use crate::image::{durable, tree};
 
 /// The remedy for a disk that has shrunk, which is rejected because the shrinking may have been a mistake.
 pub const SHRUNK_REMEDY: &str = "restore the disk's old size. To keep the new size, run `landfall vm disable`, move the replica's directory \
@@ -38,65 +36,6 @@ pub enum Begun {
     Whole,
     /// The change set has already been applied. An earlier response was lost.
     Listed,
-}
-
-/// A change set that is being staged or is fully staged.
-#[derive(Debug)]
-pub(in crate::folder) struct Staging {
-    pub(in crate::folder) set: ChangeSet,
-    writer: ChangeSetWriter,
-    /// `None` unless this process has seen every extent.
-    digest: Option<DigestWriter>,
-    order: Order,
-    is_complete: bool,
-    /// See [`ReplicaStore::staged_padding`].
-    padding: u64,
-}
-
-impl Staging {
-    pub(in crate::folder) fn staged(&self) -> Staged {
-        Staged { tip: self.set.tip, extents: self.writer.counts().extents }
-    }
-
-    pub(in crate::folder) fn is_complete(&self) -> bool {
-        self.is_complete
-    }
-
-    /// Repeats the rename that starts a commit, if a power failure undid it although the point was listed. The rest of
-    /// the commit then records the rewind point.
-    pub(in crate::folder) fn resume_commit(layout: &Layout, manifest: &Manifest) -> Result<(), Refusal> {
-        let path = layout.path(STAGED);
-        let tip = logged_set(&path).map(|set| set.tip);
-        let is_listed = tip.is_some() && tip == manifest.newest().map(PointEntry::tip);
-        if is_listed { durable::rename(&path, &layout.path(APPLYING)) } else { Ok(()) }
-    }
-
-    /// Recovers the change set that an earlier process left staged. Removes an unreadable or outdated log.
-    pub(in crate::folder) fn recover(layout: &Layout, manifest: &Manifest) -> Result<Option<Self>, Refusal> {
-        let path = layout.path(STAGED);
-        if !path.exists() {
-            return Ok(None);
-        }
-        let newest = manifest.newest().map_or(0, |point| point.sequence);
-        let Some(set) = logged_set(&path).filter(|set| set.tip.point_number() > newest) else {
-            durable::remove(&path)?;
-            return Ok(None);
-        };
-        let (writer, inspection) = ChangeSetWriter::resume_with_heartbeat(&path, u64::MAX, &|| layout.pulse.beat())?;
-        Ok(Some(Self {
-            set,
-            writer,
-            digest: None,
-            order: inspection.order,
-            is_complete: inspection.complete,
-            padding: 0,
-        }))
-    }
-}
-
-/// Returns the change set in the header of the log at `path`, or `None` if the log is missing or unreadable.
-fn logged_set(path: &Path) -> Option<ChangeSet> {
-    ChangeSetReader::open(path).ok()?.change_set().cloned()
 }
 
 /// Returns true if two change sets are equal apart from their resume position.
@@ -118,15 +57,15 @@ impl ReplicaStore {
     /// A different, partly staged change set is dropped. A fully staged one must be committed or dropped first.
     pub fn begin(&mut self, epochs: &Epochs, set: &ChangeSet) -> Result<Begun, Refusal> {
         self.check_session(epochs)?;
-        if self.rewriting && self.applying.is_some() {
+        if self.intake.rewriting && self.intake.applying.is_some() {
             self.commit()?;
         }
         self.ensure_writable()?;
         self.detect_external_changes()?;
-        if self.applying.is_some() {
+        if self.intake.applying.is_some() {
             self.complete_commit()?;
         }
-        if self.top_entry().into_iter().chain(self.manifest.newest()).any(|entry| entry.tip() == set.tip) {
+        if self.core.top_entry().into_iter().chain(self.core.manifest.newest()).any(|entry| entry.tip() == set.tip) {
             return Ok(Begun::Listed);
         }
         if self.last_part().is_some() && !follows_part(set) {
@@ -135,15 +74,15 @@ impl ReplicaStore {
         self.drop_unusable_parts(&[])?;
         self.validate_set(set)?;
         let path = self.layout().path(STAGED);
-        match self.staging.take() {
+        match self.intake.staging.take() {
             Some(staging) if is_same_set(&staging.set, set) && staging.is_complete => {
-                self.staging = Some(staging);
+                self.intake.staging = Some(staging);
                 return Ok(Begun::Whole);
             }
             Some(staging) if staging.is_complete => {
                 let message =
                     format!("recovery point {} was received but has not been applied yet", staging.set.tip.sequence);
-                self.staging = Some(staging);
+                self.intake.staging = Some(staging);
                 return Err(refused_error(
                     Code::StagedPending.word(),
                     message,
@@ -152,7 +91,7 @@ impl ReplicaStore {
             }
             // The usual case after a reconnect: the log is still open and need not be read again.
             Some(staging) if is_same_set(&staging.set, set) && set.resume_at == staging.writer.counts().extents => {
-                self.staging = Some(staging);
+                self.intake.staging = Some(staging);
                 return Ok(Begun::Staging(set.resume_at));
             }
             Some(staging) if is_same_set(&staging.set, set) && set.resume_at < staging.writer.counts().extents => {
@@ -161,7 +100,7 @@ impl ReplicaStore {
                 drop(writer);
                 let (writer, inspection) =
                     ChangeSetWriter::resume_with_heartbeat(&path, set.resume_at, &|| self.layout().pulse.beat())?;
-                self.staging = Some(Staging {
+                self.intake.staging = Some(Staging {
                     set: set.clone(),
                     writer,
                     digest: None,
@@ -179,12 +118,12 @@ impl ReplicaStore {
         }
         // An abandoned change set may have had this sequence number, and its files would be taken as complete.
         let files = set.disks.iter().map(|(disk, _)| point_name(&disk.target, set.tip.sequence));
-        for file in files.filter(|file| !self.overwritten.contains(file)) {
+        for file in files.filter(|file| !self.verifier.overwritten.contains(file)) {
             durable::remove(&self.layout().path(&file))?;
         }
         let writer = ChangeSetWriter::create(&path, Some(set))?;
         let digest = Some(DigestWriter::create(&path)?);
-        self.staging =
+        self.intake.staging =
             Some(Staging { set: set.clone(), writer, digest, order: Order::default(), is_complete: false, padding: 0 });
         Ok(Begun::Staging(0))
     }
@@ -193,7 +132,7 @@ impl ReplicaStore {
     fn validate_set(&mut self, set: &ChangeSet) -> Result<(), Refusal> {
         let disks: Vec<DiskSpec> = set.disks.iter().map(|(disk, _)| disk.clone()).collect();
         tree::check_disks(&disks)?;
-        self.track_disk_renames(&disks)?;
+        self.intake.track_disk_renames(&self.core, &disks)?;
         if set.tip.root != tree::content_root_of(&set.disks) {
             let message = format!("{} does not match the root hash of its disks", describe_tip(set.tip));
             return Err(refused_error(Code::BadRoot.word(), message, "scan the disks again"));
@@ -215,8 +154,8 @@ impl ReplicaStore {
                 "run `landfall vm resync VM` at the primary site if a resync does not start automatically",
             ));
         }
-        let newest_listed = self.manifest.newest().map_or(0, |point| point.sequence);
-        if set.tip.point_number() <= newest_listed || self.is_applied(set) {
+        let newest_listed = self.core.manifest.newest().map_or(0, |point| point.sequence);
+        if set.tip.point_number() <= newest_listed || self.core.is_applied(set) {
             let message = format!(
                 "received {}, but the replica is already at point {newest_listed} or later",
                 describe_tip(set.tip)
@@ -224,7 +163,7 @@ impl ReplicaStore {
             return Err(refused_error(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
         for disk in &disks {
-            let old_bytes = match self.newest_content(&disk.target) {
+            let old_bytes = match self.intake.newest_content(&self.core, &disk.target) {
                 Some(DiskContent::Point(entry)) => entry.bytes,
                 Some(DiskContent::Filling(spec)) => spec.bytes,
                 None => continue,
@@ -239,10 +178,10 @@ impl ReplicaStore {
 
     /// Starts initial replication for the disks that the replica does not have yet.
     fn begin_new_disks(&mut self, disks: &[DiskSpec]) -> Result<(), Refusal> {
-        let before = self.manifest.filling.clone();
+        let before = self.core.manifest.filling.clone();
         for disk in disks {
-            match self.newest_content(&disk.target) {
-                None => self.manifest.filling.push(disk.clone()),
+            match self.intake.newest_content(&self.core, &disk.target) {
+                None => self.core.manifest.filling.push(disk.clone()),
                 Some(DiskContent::Filling(existing)) if existing.bytes != disk.bytes => {
                     let message = format!(
                         "disk {} changed size during initial replication (it was {} bytes)",
@@ -257,14 +196,14 @@ impl ReplicaStore {
                 Some(_) => {}
             }
         }
-        if self.manifest.filling != before {
-            self.save_manifest()?;
+        if self.core.manifest.filling != before {
+            self.core.save_manifest()?;
         }
         Ok(())
     }
 
     fn staging_mut(&mut self) -> Result<&mut Staging, Refusal> {
-        self.staging.as_mut().ok_or_else(|| {
+        self.intake.staging.as_mut().ok_or_else(|| {
             refused_error(
                 codes::NOTHING_STAGED,
                 "the replica host received data, but no change set was started".to_owned(),
@@ -276,10 +215,10 @@ impl ReplicaStore {
     /// Returns the disk space that applying the next `extent` takes beyond its data. In the overlay of a large disk, a
     /// single block takes a whole cluster, and another for its table.
     pub fn padding_of(&self, extent: &Extent) -> u64 {
-        let Some(staging) = &self.staging else { return 0 };
+        let Some(staging) = &self.intake.staging else { return 0 };
         let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else { return 0 };
         let cluster = chain::overlay_cluster_bytes(disk.bytes);
-        if cluster == tree::BLOCK_BYTES || self.manifest.points.is_empty() {
+        if cluster == tree::BLOCK_BYTES || self.core.manifest.points.is_empty() {
             return 0;
         }
         let data = extent::data_length(extent);
@@ -294,13 +233,13 @@ impl ReplicaStore {
 
     /// Returns the sum of `padding_of` over the extents that this process has staged for the current change set.
     pub fn staged_padding(&self) -> u64 {
-        self.staging.as_ref().map_or(0, |staging| staging.padding)
+        self.intake.staging.as_ref().map_or(0, |staging| staging.padding)
     }
 
     /// Appends the next extent to the log. It is durable only once [`ReplicaStore::finish`] has returned.
     pub fn append(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.check_session(epochs)?;
-        self.ensure_not_frozen()?;
+        self.core.ensure_not_frozen()?;
         let padding = self.padding_of(extent);
         let staging = self.staging_mut()?;
         let Some((disk, _)) = staging.set.disks.get(usize::from(extent.disk)) else {
@@ -318,8 +257,8 @@ impl ReplicaStore {
             appended.and_then(|()| staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, &change)));
         if appended.is_err() {
             // The log may end in a partial record. Recover the complete records, or keep nothing.
-            self.staging = None;
-            self.staging = Staging::recover(self.layout(), &self.manifest).ok().flatten();
+            self.intake.staging = None;
+            self.intake.staging = Staging::recover(self.layout(), &self.core.manifest).ok().flatten();
         }
         appended
     }
@@ -329,7 +268,7 @@ impl ReplicaStore {
     /// Idempotent. A change set that fails verification is dropped.
     pub fn finish(&mut self, epochs: &Epochs, extents: u64) -> Result<Staged, Refusal> {
         self.check_session(epochs)?;
-        self.ensure_not_frozen()?;
+        self.core.ensure_not_frozen()?;
         let staging = self.staging_mut()?;
         let staged = staging.staged();
         if staged.extents != extents {
@@ -357,7 +296,7 @@ impl ReplicaStore {
             return Err(refusal);
         }
         staging.is_complete = true;
-        self.digest = Some(digest);
+        self.intake.digest = Some(digest);
         Ok(staged)
     }
 
@@ -374,13 +313,13 @@ impl ReplicaStore {
 
     /// Syncs a disk's initial replication image. Discards the image and the change set if the sync fails.
     fn sync_filling(&mut self, spec: &DiskSpec) -> Result<(), Refusal> {
-        if !matches!(self.newest_content(&spec.target), Some(DiskContent::Filling(_))) {
+        if !matches!(self.intake.newest_content(&self.core, &spec.target), Some(DiskContent::Filling(_))) {
             return Ok(());
         }
         let synced = self.open_filling(spec)?.base.sync();
         if synced.is_err() {
             self.drop_staged()?;
-            self.drop_filling(&spec.target)?;
+            self.intake.drop_filling(&self.core, &spec.target)?;
         }
         synced
     }
@@ -391,8 +330,8 @@ impl ReplicaStore {
             return Ok(());
         }
         // The index itself may be wrong. Rebuild it once from the disk's content and retry.
-        if let Some(DiskContent::Point(entry)) = self.newest_content(&spec.target)
-            && !self.trusted_indexes.contains(&spec.target)
+        if let Some(DiskContent::Point(entry)) = self.intake.newest_content(&self.core, &spec.target)
+            && !self.intake.trusted_indexes.contains(&spec.target)
         {
             let root = self.rebuild_index(&entry)?;
             if root == entry.root && self.write_new_leaves(set, disk, digest)?.0 == *expected {
@@ -414,13 +353,13 @@ impl ReplicaStore {
 
     /// Returns the log size of a partly staged change set, if there is one.
     pub fn partly_staged_bytes(&self) -> Option<u64> {
-        self.staging.as_ref().filter(|staging| !staging.is_complete)?;
+        self.intake.staging.as_ref().filter(|staging| !staging.is_complete)?;
         Some(std::fs::metadata(self.layout().path(STAGED)).map_or(0, |log| log.len()))
     }
 
     /// Drops the staged change set, if any.
     pub fn drop_staged(&mut self) -> Result<(), Refusal> {
-        (self.staging, self.digest) = (None, None);
+        (self.intake.staging, self.intake.digest) = (None, None);
         durable::remove(&self.layout().path(STAGED))
     }
 }

@@ -19,8 +19,8 @@ use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::tree::BLOCK_BYTES;
 
-pub(super) const TICKS_EXTENSION: &str = "ticks";
-pub(super) const LOGS_EXTENSION: &str = "logs";
+pub(in crate::folder) const TICKS_EXTENSION: &str = "ticks";
+pub(in crate::folder) const LOGS_EXTENSION: &str = "logs";
 const DAMAGED_EXTENSION: &str = "damaged";
 
 /// Maximum number of damaged logs recorded per segment. Further damage is detected when a log is used.
@@ -93,7 +93,7 @@ impl Leg {
         durable::replace(&leg.path(TICKS_EXTENSION), &first.encode()).map(|()| leg)
     }
 
-    pub(super) fn create_logs_folder(&self) -> Result<(), Refusal> {
+    pub(in crate::folder) fn create_logs_folder(&self) -> Result<(), Refusal> {
         fs::create_dir_all(self.path(LOGS_EXTENSION))
             .map_err(|error| fault("create", &self.path(LOGS_EXTENSION), &error))
     }
@@ -103,12 +103,12 @@ impl Leg {
         self.last.cumulative_bytes
     }
 
-    pub(super) fn path(&self, kind: &str) -> PathBuf {
+    pub(in crate::folder) fn path(&self, kind: &str) -> PathBuf {
         self.folder.join(file_name(self.base, kind))
     }
 
     /// Returns the path of the log of `tick`, relative to the replica's folder.
-    pub(super) fn log_name(&self, tick: &Tick) -> String {
+    pub(in crate::folder) fn log_name(&self, tick: &Tick) -> String {
         format!("{}/{}", file_name(self.base, LOGS_EXTENSION), tick.tip.sequence)
     }
 
@@ -136,7 +136,7 @@ impl Leg {
     }
 
     /// Returns the segment's records in order, with `None` for each unreadable record.
-    pub(super) fn ticks(&self) -> impl Iterator<Item = Option<Tick>> + use<> {
+    pub(in crate::folder) fn ticks(&self) -> impl Iterator<Item = Option<Tick>> + use<> {
         let mut file = File::open(self.path(TICKS_EXTENSION)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
         (0..self.records).map(move |_| {
             let mut record = [0; RECORD_BYTES];
@@ -155,7 +155,12 @@ impl Leg {
     }
 
     /// Verifies the log of `tick` from extent `first` until `budget` is spent. Returns the extent to resume at, if any.
-    pub(super) fn verify_log(&self, tick: &Tick, first: u64, budget: &mut u64) -> Result<Option<u64>, Refusal> {
+    pub(in crate::folder) fn verify_log(
+        &self,
+        tick: &Tick,
+        first: u64,
+        budget: &mut u64,
+    ) -> Result<Option<u64>, Refusal> {
         let mut log = self.open_log(tick)?;
         log.skip_to(first)?;
         let mut next = first;
@@ -172,7 +177,7 @@ impl Leg {
         serde_json::from_slice(&fs::read(self.path(DAMAGED_EXTENSION)).unwrap_or_default()).unwrap_or_default()
     }
 
-    pub(super) fn record_damage(&self, sequence: u64) -> Result<(), Refusal> {
+    pub(in crate::folder) fn record_damage(&self, sequence: u64) -> Result<(), Refusal> {
         let mut damaged = self.damaged();
         if !self.path(TICKS_EXTENSION).exists() || !damaged.insert(sequence) || damaged.len() > DAMAGED_LOGS_MAX {
             return Ok(());

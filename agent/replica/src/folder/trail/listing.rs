@@ -25,7 +25,7 @@ struct TickStatus {
 
 impl Leg {
     /// Pairs each tick with the newest `intact` point from which it can be replayed, or `None` if damage prevents that.
-    pub(super) fn ticks_with_starts<'a>(
+    pub(in crate::folder) fn ticks_with_starts<'a>(
         &self,
         intact: &'a [Tip],
     ) -> impl Iterator<Item = (Tick, Option<Tip>)> + use<'a> {

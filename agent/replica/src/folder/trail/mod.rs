@@ -13,10 +13,10 @@
 //! All state is in these files, so the journal can be read and pruned without an open store. A leg is only deleted as a
 //! whole, because each log depends on the earlier ones. All functions perform blocking I/O.
 
-mod leg;
+pub(super) mod leg;
 mod listing;
-mod recording;
-mod replay;
+pub(super) mod recording;
+pub(super) mod replay;
 mod tick;
 pub(super) mod transfer;
 

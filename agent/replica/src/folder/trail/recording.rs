@@ -11,9 +11,10 @@ use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::HoldReason;
 
 use super::{Leg, Tick, Trail, leg, record_truncation};
+use crate::folder::core::Core;
 use crate::folder::layout::APPLYING;
 use crate::folder::manifest::PointEntry;
-use crate::folder::store::{ReplicaStore, list_folder};
+use crate::folder::open_check::list_folder;
 
 /// Maximum number of segments into which the `rewind` window is divided. Each adds one file to the chains.
 const LEGS_PER_WINDOW: u64 = 8;
@@ -46,93 +47,89 @@ fn is_long_pause(pause_ms: u64, rewind_ms: u64) -> bool {
     pause_ms > LONG_PAUSE_MS.max(rewind_ms / PAUSE_DIVISOR)
 }
 
-impl ReplicaStore {
-    /// Records that the change set for `tip` started to arrive at time `at`.
-    pub fn date(&mut self, tip: Tip, at: UnixMillis) {
-        self.arrival = Some((tip, at));
-    }
+/// Records a store's change sets in its rewind journal.
+#[derive(Debug, Default)]
+pub(in crate::folder) struct Journal {
+    /// When the current change set started to arrive.
+    pub(in crate::folder) arrival: Option<(Tip, UnixMillis)>,
+}
 
-    /// Returns when the change set for `tip` started to arrive, if this process still knows.
-    pub fn date_of(&self, tip: Tip) -> Option<UnixMillis> {
+impl Journal {
+    pub(in crate::folder) fn date_of(&self, tip: Tip) -> Option<UnixMillis> {
         self.arrival.filter(|(dated, _)| *dated == tip).map(|(_, at)| at)
-    }
-
-    /// Loads the replica's rewind journal.
-    pub fn trail(&self) -> Trail {
-        Trail::of(self.folder())
-    }
-
-    /// Returns true if the log of `set` alone turns the newest point into the new point. This is false if, for example,
-    /// the data of an added disk was sent separately.
-    pub(in crate::folder) fn is_log_sufficient(&self, set: &ChangeSet) -> bool {
-        let has_disks = |newest: &PointEntry| set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some());
-        !self.manifest.doubted && self.last_part().is_none() && self.manifest.newest().is_some_and(has_disks)
     }
 
     /// Adds a rewind point for the newly listed `set`, which changed `bytes` of the point `before`. Idempotent. A
     /// failure only leaves a gap in the journal, and the change set is still applied.
-    pub(in crate::folder) fn record_rewind_point(&mut self, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
-        if self.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !self.shared.has_trail() {
+    pub(in crate::folder) fn record_rewind_point(&self, core: &Core, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
+        if core.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !core.shared.has_trail() {
             return;
         }
         // After a crash, fall back to the log's modification time.
         let log_mtime = || {
-            let time = std::fs::metadata(self.layout().path(APPLYING)).ok()?.modified().ok()?;
+            let time = std::fs::metadata(core.layout().path(APPLYING)).ok()?.modified().ok()?;
             time.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok().map(UnixMillis)
         };
         let Some(at) = self.date_of(set.tip).or_else(log_mtime) else { return };
         let ChangeSet { tip, taken_at, consistency, stays, .. } = *set;
         let tick = Tick { tip, at, taken_at, consistency, bytes, log_bytes: 0, cumulative_bytes: 0 };
-        if let Err(refusal) = self.append_to_journal(tick, before, stays) {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
-            record_truncation(self.folder(), at);
+        if let Err(refusal) = append_to_journal(core, tick, before, stays) {
+            tracing::warn!(vm = %core.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
+            record_truncation(core.folder(), at);
         }
-        if let Err(refusal) = self.reconcile_journal() {
-            tracing::warn!(vm = %self.manifest.vm, %refusal, "failed to list the segments of the rewind journal");
+        if let Err(refusal) = reconcile_journal(core) {
+            tracing::warn!(vm = %core.manifest.vm, %refusal, "failed to list the segments of the rewind journal");
         }
     }
+}
 
-    fn append_to_journal(&self, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
-        let rewind_ms = self.shared.rewind().map_or(u64::MAX, |rewind| rewind.as_millis() as u64);
-        if rewind_ms == 0 {
-            return self.trail().remove();
-        }
-        let mut legs = self.trail().legs;
-        // Segments from before a failover may be the only clean history, so newer ticks do not age them.
-        legs.retain(|leg| !self.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
-        let can_extend = |leg: &&mut Leg| {
-            let has_gone_back = leg.last.at.0 > tick.at.0.saturating_add(CLOCK_SLACK_MS);
-            let has_jumped = is_long_pause(tick.at.0.saturating_sub(leg.last.at.0), rewind_ms);
-            (Some(leg.last.tip) == before && !has_gone_back && !has_jumped) || leg.last.tip == tick.tip
-        };
-        let mut starts_leg = true;
-        if let Some(leg) = legs.last_mut().filter(can_extend) {
-            tick.at = tick.at.max(leg.last.at);
-            if leg.last.tip != tick.tip {
-                leg.append(tick, &self.layout().path(APPLYING))?;
-            }
-            // Prefer to start a segment at a point that retention keeps anyway, and wait up to twice as long for one.
-            starts_leg = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS_PER_WINDOW * if stays { 1 } else { 2 };
-        }
-        if starts_leg && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
-            legs.push(Leg::create(self.folder(), tick)?);
-        }
-        legs.drain(..count_expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
-        // Prune the shortest segment, so that a primary with repeated gaps loses only the segments between those gaps.
-        let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
-        let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));
-        shortest.map_or(Ok(()), |leg| leg.give_way(tick.at))
-    }
+/// Returns true if the log of `set` alone turns the newest point into the new point. This is false if, for example,
+/// the data of an added disk was sent separately.
+pub(in crate::folder) fn is_log_sufficient(core: &Core, set: &ChangeSet) -> bool {
+    let has_disks = |newest: &PointEntry| set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some());
+    !core.manifest.doubted && core.last_part().is_none() && core.manifest.newest().is_some_and(has_disks)
+}
 
-    /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
-    ///
-    /// A read error releases no base point: once that has expired, its whole segment is lost.
-    pub(in crate::folder) fn reconcile_journal(&self) -> Result<(), Refusal> {
-        let Trail { legs, leftovers, unreadable, .. } = Trail::from_names(self.folder(), list_folder(self.layout())?);
-        let (bases, lost): (Vec<u64>, _) =
-            legs.iter().map(|leg| leg.base).chain(unreadable).partition(|base| self.manifest.point(*base).is_some());
-        self.shared.set_trail_bases(bases);
-        lost.iter().chain(&leftovers).for_each(|base| leg::remove_leftovers(self.folder(), *base));
-        Ok(())
+fn append_to_journal(core: &Core, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
+    let rewind_ms = core.shared.rewind().map_or(u64::MAX, |rewind| rewind.as_millis() as u64);
+    if rewind_ms == 0 {
+        return Trail::of(core.folder()).remove();
     }
+    let mut legs = Trail::of(core.folder()).legs;
+    // Segments from before a failover may be the only clean history, so newer ticks do not age them.
+    legs.retain(|leg| !core.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
+    let can_extend = |leg: &&mut Leg| {
+        let has_gone_back = leg.last.at.0 > tick.at.0.saturating_add(CLOCK_SLACK_MS);
+        let has_jumped = is_long_pause(tick.at.0.saturating_sub(leg.last.at.0), rewind_ms);
+        (Some(leg.last.tip) == before && !has_gone_back && !has_jumped) || leg.last.tip == tick.tip
+    };
+    let mut starts_leg = true;
+    if let Some(leg) = legs.last_mut().filter(can_extend) {
+        tick.at = tick.at.max(leg.last.at);
+        if leg.last.tip != tick.tip {
+            leg.append(tick, &core.layout().path(APPLYING))?;
+        }
+        // Prefer to start a segment at a point that retention keeps anyway, and wait up to twice as long for one.
+        starts_leg = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS_PER_WINDOW * if stays { 1 } else { 2 };
+    }
+    if starts_leg && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
+        legs.push(Leg::create(core.folder(), tick)?);
+    }
+    legs.drain(..count_expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
+    // Prune the shortest segment, so that a primary with repeated gaps loses only the segments between those gaps.
+    let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
+    let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));
+    shortest.map_or(Ok(()), |leg| leg.give_way(tick.at))
+}
+
+/// Retains the base point of each segment, and deletes segments whose base is no longer listed.
+///
+/// A read error releases no base point: once that has expired, its whole segment is lost.
+pub(in crate::folder) fn reconcile_journal(core: &Core) -> Result<(), Refusal> {
+    let Trail { legs, leftovers, unreadable, .. } = Trail::from_names(core.folder(), list_folder(core.layout())?);
+    let (bases, lost): (Vec<u64>, _) =
+        legs.iter().map(|leg| leg.base).chain(unreadable).partition(|base| core.manifest.point(*base).is_some());
+    core.shared.set_trail_bases(bases);
+    lost.iter().chain(&leftovers).for_each(|base| leg::remove_leftovers(core.folder(), *base));
+    Ok(())
 }

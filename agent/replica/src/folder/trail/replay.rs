@@ -8,21 +8,18 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use landfall_proto::id::{DiskTarget, Root};
-use landfall_proto::message::data::Tip;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{Leg, Tick};
-use crate::codes;
 use crate::folder::chains::chain::{Overlay, PointDisk};
-use crate::folder::damage::verify::leaf_byte_range;
-use crate::folder::manifest::{DiskEntry, POINTS_MAX, PointEntry};
+use crate::folder::core::Core;
+use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::pins::ReplayGuard;
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::open_valid_leaves;
-use crate::folder::store::ReplicaStore;
+use crate::folder::reading::read_back::{leaf_byte_range, open_valid_leaves};
 use crate::image::index::UNKNOWN;
 use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES};
 use crate::image::room::Allowance;
@@ -31,9 +28,6 @@ use crate::image::{Ranges, Readable, durable, extent};
 
 /// Distinguishes the file names of a replayed point, because a later point may still use files with the same number.
 pub(in crate::folder) const REPLAY_INFIX: &str = ".tick.";
-
-/// Maximum number of replayed points listed at a time, unless more are in use.
-const REPLAYED_POINTS_MAX: usize = 4;
 
 fn file_name(target: &DiskTarget, sequence: u64, kind: &str) -> String {
     format!("{target}-{sequence:020}{REPLAY_INFIX}{kind}")
@@ -49,20 +43,20 @@ impl PointEntry {
 /// A prepared replay of one rewind point.
 #[derive(Debug)]
 pub struct Replay {
-    leg: Leg,
-    tick: Tick,
-    start: PinnedPoint,
-    _replaying: ReplayGuard,
+    pub(in crate::folder) leg: Leg,
+    pub(in crate::folder) tick: Tick,
+    pub(in crate::folder) start: PinnedPoint,
+    pub(in crate::folder) _replaying: ReplayGuard,
 }
 
 /// The verified files of a replayed point, which is not listed yet.
 #[derive(Debug)]
 pub struct Replayed {
-    replay: Replay,
-    disks: Vec<DiskEntry>,
+    pub(in crate::folder) replay: Replay,
+    pub(in crate::folder) disks: Vec<DiskEntry>,
 }
 
-fn replay_error(tick: &Tick, why: &str) -> Refusal {
+pub(in crate::folder) fn replay_error(tick: &Tick, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         Code::Damaged.word(),
@@ -73,80 +67,6 @@ fn replay_error(tick: &Tick, why: &str) -> Refusal {
         "run `landfall point list VM` and choose a time outside the gap. If another host has a second copy of \
          the replica, run `landfall vm move VM --to HOST` and try again",
     )
-}
-
-impl ReplicaStore {
-    /// Returns the listed points that have no known damage.
-    pub fn sound_points(&self) -> Vec<Tip> {
-        self.manifest.points.iter().filter(|point| !self.is_damaged(point)).map(PointEntry::tip).collect()
-    }
-
-    /// Prepares to replay the rewind point `sequence`, or returns `None` if it is already listed. Only one replay can
-    /// run at a time.
-    pub fn begin_replay(&mut self, sequence: u64) -> Result<Option<Replay>, Refusal> {
-        if self.manifest.point(sequence).is_some() {
-            return Ok(None);
-        }
-        self.free_replay_slot()?;
-        let (intact, newest) = (self.sound_points(), self.manifest.newest().map_or(0, |point| point.sequence));
-        let legs = self.trail().legs.into_iter().rev();
-        let found =
-            legs.filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence)).find_map(|leg| {
-                Some((leg.ticks_with_starts(&intact).find(|(tick, _)| tick.tip.sequence == sequence)?, leg))
-            });
-        let ((tick, start), leg) = found.ok_or_else(|| {
-            Refusal::not_found("point", &sequence.to_string())
-                .remedy("run `landfall point list VM` to see the available recovery points")
-        })?;
-        let start = start
-            .ok_or_else(|| replay_error(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
-        Ok(Some(Replay {
-            leg,
-            tick,
-            start: self.pin(Some(start.sequence))?,
-            _replaying: ReplayGuard::new(&self.shared)?,
-        }))
-    }
-
-    fn free_replay_slot(&mut self) -> Result<(), Refusal> {
-        let replayed: Vec<u64> = self.replayed_points().collect();
-        let is_unused = |point: &&u64| !self.shared.is_in_use(**point) && !self.shared.is_branch_base(**point);
-        if let Some(unused) = replayed.iter().find(is_unused).filter(|_| replayed.len() >= REPLAYED_POINTS_MAX) {
-            self.change_points(|points| points.retain(|point| point.sequence != *unused))?;
-            self.apply_retention()?;
-        }
-        // Leave a slot for the next change set's point.
-        if self.manifest.points.len() + 2 >= POINTS_MAX {
-            return Err(Refusal::new(
-                Class::Failed,
-                codes::TOO_MANY_POINTS,
-                "too many recovery points are in use to prepare a rewind point",
-            )
-            .remedy("stop the exports, copies and test failovers that are using old recovery points"));
-        }
-        Ok(())
-    }
-
-    /// Returns the sequence numbers of the replayed points that are outside the main chain.
-    pub(in crate::folder) fn replayed_points(&self) -> impl Iterator<Item = u64> {
-        let older = self.manifest.points.split_last().map_or(&[][..], |(_, older)| older);
-        older.iter().filter(|point| point.is_replayed()).map(|point| point.sequence)
-    }
-
-    /// Lists a replayed point. The next change set unlists it unless it is pinned or held.
-    pub fn list_replayed(&mut self, Replayed { replay, disks }: Replayed) -> Result<(), Refusal> {
-        self.detect_external_changes()?;
-        let point = replay.tick.point();
-        let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
-        // The changed bytes are already counted in the next point.
-        let entry = PointEntry { sequence, root, taken_at, consistency, bytes: 0, stays: false, disks };
-        let at = self.manifest.points.partition_point(|point| point.sequence < sequence);
-        if self.manifest.points.get(at).is_none_or(|next| next.sequence == sequence) {
-            return Err(Refusal::not_found("point", &sequence.to_string()));
-        }
-        self.change_points(|points| points.insert(at, entry))?;
-        self.record_stamps()
-    }
 }
 
 impl Replay {
@@ -303,4 +223,10 @@ fn hash_leaf(content: &PointDisk, leaf: Range<u64>, buffer: &mut [u8]) -> Result
     }
     let data = &mut buffer[..length as usize];
     content.read_at(leaf.start, data).map(|()| tree::data_hash(content.bytes(), leaf.start, data))
+}
+
+/// Returns the sequence numbers of the replayed points that are outside the main chain.
+pub(in crate::folder) fn replayed_points(core: &Core) -> impl Iterator<Item = u64> {
+    let older = core.manifest.points.split_last().map_or(&[][..], |(_, older)| older);
+    older.iter().filter(|point| point.is_replayed()).map(|point| point.sequence)
 }

@@ -302,7 +302,7 @@ fn a_leg_gives_way_while_its_store_clears_away_the_same_files() {
         std::thread::scope(|scope| {
             let giving_way = scope.spawn(|| leg.give_way(now).map(|()| logs.exists()));
             while !giving_way.is_finished() {
-                holder.store.reconcile_journal().unwrap();
+                recording::reconcile_journal(&holder.store.core).unwrap();
                 holder.store.remove_unused_files().unwrap();
             }
             assert_eq!(giving_way.join().unwrap(), Ok(false), "the room is free when the call returns");

@@ -24,7 +24,7 @@ pub struct Tick {
     /// The bytes of data that the change set wrote, excluding zeroes.
     pub bytes: u64,
     /// The size of the tick's log, or 0 if it has none.
-    pub(super) log_bytes: u64,
+    pub(in crate::folder) log_bytes: u64,
     /// The disk space used by the segment's logs up to and including this tick.
     pub(super) cumulative_bytes: u64,
 }

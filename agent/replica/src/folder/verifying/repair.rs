@@ -102,7 +102,7 @@ impl ReplicaStore {
     /// blocking I/O.
     pub fn wanted(&self, damage: &[Damage], limit: usize) -> Result<Vec<WantedLeaf>, Refusal> {
         let (mut wanted, mut seen_hashes) = (Vec::new(), BTreeSet::new());
-        for point in &self.manifest.points {
+        for point in &self.core.manifest.points {
             for range in confirm_damage(self.layout(), point, damage)? {
                 self.for_each_leaf(point, &range, &mut |leaf| {
                     if wanted.len() == limit {
@@ -164,10 +164,10 @@ impl ReplicaStore {
     ///
     /// Returns the number of repaired leaves. Fails while the replica is being read or written. Performs blocking I/O.
     pub fn repair(&mut self, damage: &[Damage], source: &mut dyn LeafSource) -> Result<u64, Refusal> {
-        self.ensure_not_overwritten()?;
+        self.verifier.ensure_not_overwritten()?;
         // A change set that failed to apply does not block the repair, since this damage may have caused the failure.
-        let is_writing = self.applying.is_some() && self.fault().is_none();
-        if self.shared.has_pins() || is_writing {
+        let is_writing = self.intake.applying.is_some() && self.fault().is_none();
+        if self.core.shared.has_pins() || is_writing {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::POINT_IN_USE,
@@ -177,17 +177,17 @@ impl ReplicaStore {
         }
         let (mut repaired, mut damage) = (0, damage.to_vec());
         // Oldest first: repairing a shared file also repairs the newer points.
-        for point in self.manifest.points.clone() {
+        for point in self.core.manifest.points.clone() {
             damage.extend(self.recreate_broken_overlays(&point, source)?);
             for range in confirm_damage(self.layout(), &point, &damage)? {
                 for (leaf, data) in self.fetch_valid_leaves(&point, &range, source, false)? {
-                    if self.manifest.doubted {
+                    if self.core.manifest.doubted {
                         // The batches (parts) received so far were verified against the damaged content.
                         self.drop_parts()?;
                     }
                     repaired += u64::from(self.repair_leaf(&point, &leaf, data)?);
                     // The disk's index may describe the damaged content.
-                    self.trusted_indexes.remove(&leaf.disk);
+                    self.intake.trusted_indexes.remove(&leaf.disk);
                 }
             }
         }
@@ -208,27 +208,27 @@ impl ReplicaStore {
         for entry in &point.disks {
             let layout = self.layout().clone();
             let can_open = |entry: &DiskEntry| PointDisk::open(&layout, &entry.file, entry.bytes).is_ok();
-            let below = self.manifest.below(point, entry).filter(|below| can_open(below)).cloned();
+            let below = self.core.manifest.below(point, entry).filter(|below| can_open(below)).cloned();
             let Some(below) = below.filter(|_| !can_open(entry)) else { continue };
             let whole = Damage { disk: entry.target.clone(), start: 0, end: entry.bytes };
             if self.fetch_valid_leaves(point, &whole, source, true)?.is_empty() {
                 continue;
             }
-            for listed in self.manifest.points.clone() {
+            for listed in self.core.manifest.points.clone() {
                 let disk =
                     listed.disk(&entry.target).filter(|disk| listed.sequence >= point.sequence && !can_open(disk));
                 if let Some(disk) = disk {
                     let whole_disk = Damage { disk: entry.target.clone(), start: 0, end: disk.bytes };
-                    let recorded_damage = &mut self.proofs.of_mut(&listed).damage;
+                    let recorded_damage = &mut self.verifier.proofs.of_mut(&listed).damage;
                     recorded_damage.retain(|damage| damage.disk != entry.target);
                     recorded_damage.push(whole_disk);
                 }
             }
-            self.proofs.save(&layout)?;
-            tracing::warn!(vm = %self.manifest.vm, file = entry.file, "recreating a replica overlay file that cannot be opened");
+            self.verifier.proofs.save(&layout)?;
+            tracing::warn!(vm = %self.core.manifest.vm, file = entry.file, "recreating a replica overlay file that cannot be opened");
             self.merge_queue.abandon();
             let file = Overlay::create(&layout, &entry.file, &below.file, entry.bytes)?.complete()?;
-            self.replace_layer(&entry.file, &file)?;
+            self.verifier.replace_layer(&self.core, &entry.file, &file)?;
             lost_disks.push(whole);
         }
         Ok(lost_disks)
@@ -261,7 +261,7 @@ impl ReplicaStore {
         leaf: &WantedLeaf,
         names: &[String],
     ) -> Result<usize, Refusal> {
-        for older in self.manifest.points.iter().rev().filter(|older| older.sequence < point.sequence) {
+        for older in self.core.manifest.points.iter().rev().filter(|older| older.sequence < point.sequence) {
             let Some(entry) = older.disk(&leaf.disk) else { continue };
             let leaves = open_leaves(self.layout(), entry).ok().flatten().filter(|_| entry.bytes == leaf.disk_bytes);
             let hash = leaves.map(|leaves| leaves.read(leaf.offset / LEAF_BYTES, 1)).transpose()?.unwrap_or_default();
@@ -277,7 +277,7 @@ impl ReplicaStore {
 
     /// Returns the known damaged ranges of all points.
     pub fn known_damage(&self) -> Vec<Damage> {
-        let proofs = self.manifest.points.iter().filter_map(|point| self.proofs.of(point));
+        let proofs = self.core.manifest.points.iter().filter_map(|point| self.verifier.proofs.of(point));
         let mut damage: Vec<Damage> = proofs.flat_map(|proof| proof.damage.clone()).collect();
         damage.sort_by(|left, right| (&left.disk, left.start, left.end).cmp(&(&right.disk, right.start, right.end)));
         damage.dedup();
@@ -287,9 +287,9 @@ impl ReplicaStore {
     /// Returns the ranges of `damage`, and of any damage recorded since, that are still wrong in `point`. Returns
     /// `damage` unchanged if the point is no longer listed. Performs blocking I/O.
     pub fn left_of(&self, point: &PointEntry, mut damage: Vec<Damage>) -> Result<Vec<Damage>, Refusal> {
-        match self.manifest.points.iter().find(|listed| listed.tip() == point.tip()) {
+        match self.core.manifest.points.iter().find(|listed| listed.tip() == point.tip()) {
             Some(listed) => {
-                damage.extend(self.proofs.of(listed).into_iter().flat_map(|proof| proof.damage.clone()));
+                damage.extend(self.verifier.proofs.of(listed).into_iter().flat_map(|proof| proof.damage.clone()));
                 confirm_damage(self.layout(), listed, &damage)
             }
             None => Ok(damage),
@@ -302,7 +302,7 @@ impl ReplicaStore {
         let layout = self.layout();
         let path = layout.path(&names[0]);
         let Some(below) = names.get(1) else {
-            self.announce_write(&names[0])?;
+            self.verifier.announce_write(&self.core, &names[0])?;
             durable::set_read_only(&path, false)?;
             let written = Base::open(&path, bytes).and_then(|base| {
                 base.write(patch.offset, &patch.data)?;
@@ -312,7 +312,7 @@ impl ReplicaStore {
             return written;
         };
         let file = write_folded(layout, &names[..1], below, Some(patch), &mut |_| Ok(()))?.complete()?;
-        self.replace_layer(&names[0], &file)
+        self.verifier.replace_layer(&self.core, &names[0], &file)
     }
 
     /// Verifies all recorded damage again and drops the ranges that are now correct.
@@ -323,26 +323,27 @@ impl ReplicaStore {
         let layout = self.layout().clone();
         let is_newest_damaged = |store: &Self| {
             store
+                .core
                 .manifest
                 .newest()
-                .and_then(|newest| store.proofs.of(newest))
+                .and_then(|newest| store.verifier.proofs.of(newest))
                 .is_some_and(|proof| !proof.damage.is_empty())
         };
         let had_damage = is_newest_damaged(self);
-        for point in self.manifest.points.clone() {
-            let Some(damage) = self.proofs.of(&point).map(|proof| proof.damage.clone()) else { continue };
+        for point in self.core.manifest.points.clone() {
+            let Some(damage) = self.verifier.proofs.of(&point).map(|proof| proof.damage.clone()) else { continue };
             let remaining = confirm_damage(&layout, &point, &damage)?;
-            self.proofs.of_mut(&point).damage = remaining;
+            self.verifier.proofs.of_mut(&point).damage = remaining;
         }
-        self.record_stamps()?;
-        self.proofs.save(&layout)?;
+        self.verifier.record_stamps(&self.core)?;
+        self.verifier.proofs.save(&layout)?;
         if did_repair
-            && self.manifest.doubted
+            && self.core.manifest.doubted
             && !is_newest_damaged(self)
             && (had_damage || self.verify_newest().is_ok())
         {
-            (self.manifest.doubted, self.doubt) = (false, None);
-            self.save_manifest()?;
+            (self.core.manifest.doubted, self.verifier.doubt) = (false, None);
+            self.core.save_manifest()?;
         }
         Ok(())
     }
