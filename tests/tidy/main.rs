@@ -8,6 +8,7 @@ mod imports;
 mod limits;
 mod metrics;
 mod pages;
+mod replica_folder;
 mod rules;
 mod tree;
 
