@@ -11,6 +11,7 @@ use landfall_store::State;
 use super::compat::cached_checks::request_legacy_check;
 use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT};
 use crate::decide::failover::admission::{earlier_departures, preflight_pending_error};
+use crate::node::answers::count_fitting;
 use crate::node::{Node, peers, rpc};
 
 /// Returns a warning if the site `peer` is too old to run preflight checks on request.
