@@ -24,7 +24,7 @@ use crate::decide::site::space_check;
 use crate::failover::own_disks::OwnImages;
 use crate::node::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
-use crate::replica_host::replicas::inventory::stored::size_of;
+use crate::replica_host::replicas::stored::size_of;
 use crate::send::spool::disk_space::index_form;
 
 /// The smallest spool with which a sender makes progress, if both sites support transfers in parts (batches).

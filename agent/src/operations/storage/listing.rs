@@ -21,7 +21,7 @@ use crate::decide::replica_host::folder_origin::{has_trace, is_own, standing};
 use crate::decide::replica_host::leftover::FileStatus;
 use crate::node::blocking::blocking;
 use crate::node::{Node, rpc};
-use crate::replica_host::replicas::inventory::stored::{ReplicaFolder, size_of};
+use crate::replica_host::replicas::stored::{ReplicaFolder, size_of};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::query_live_member;
 

@@ -23,7 +23,7 @@ use crate::decide::replica_host::leftover::FileStatus;
 use crate::node::blocking::blocking;
 use crate::node::confirm;
 use crate::node::no_quorum::no_quorum_error;
-use crate::replica_host::replicas::inventory::stored::{self, ReplicaFolder};
+use crate::replica_host::replicas::stored::{self, ReplicaFolder};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::collect_inventory;
 

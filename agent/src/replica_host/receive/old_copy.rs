@@ -34,7 +34,7 @@ use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
-use crate::replica_host::replicas::inventory::stored::size_of;
+use crate::replica_host::replicas::stored::size_of;
 
 /// The timeout for each request forwarded to the second copy.
 const COPY_DEADLINE: Duration = Duration::from_secs(20);

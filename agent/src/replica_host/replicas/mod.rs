@@ -9,6 +9,7 @@ pub mod points;
 mod registration;
 pub mod retention;
 pub(crate) mod space;
+pub mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -81,7 +82,7 @@ pub struct Replicas {
     point_timers: PointTimers,
     change_meters: retention::unusual_change::ChangeMeters,
     records: inventory::records::Records,
-    merge_queue: retention::merge::MergeQueue,
+    merge_queue: space::merge::MergeQueue,
     fold_counter: FoldCounter,
     replays: points::replay::Replays,
     quotas: space::quotas::QuotaState,
@@ -116,7 +117,7 @@ impl Replicas {
             point_timers: PointTimers::default(),
             change_meters: retention::unusual_change::ChangeMeters::default(),
             records: inventory::records::Records::default(),
-            merge_queue: retention::merge::MergeQueue::default(),
+            merge_queue: space::merge::MergeQueue::default(),
             fold_counter: FoldCounter::default(),
             replays: Arc::default(),
             quotas: space::quotas::QuotaState::default(),

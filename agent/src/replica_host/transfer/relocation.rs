@@ -28,7 +28,7 @@ use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::node::{Node, member_view};
 use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::inventory::stored::size_of;
+use crate::replica_host::replicas::stored::size_of;
 
 /// How often the worker runs when the committed state has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -16,7 +16,6 @@ use landfall_vm::service::{Image, VmReport};
 use serde::Serialize;
 
 use super::image_sizes::{allocated_bytes, estimate_data_bytes};
-use super::stored::{ReplicaFolder, scan_locations, size_of};
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::{FileStatus, FileUses, ReplicaFiles};
 use crate::decide::replica_host::placement::is_size_outdated;
@@ -25,6 +24,7 @@ use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::stored::{ReplicaFolder, scan_locations, size_of};
 
 /// The name prefix of a VM definition that was archived when the VM left its folder. The failover id follows.
 const ARCHIVED_PREFIX: &str = "vm.toml.";

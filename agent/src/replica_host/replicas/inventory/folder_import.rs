@@ -19,7 +19,6 @@ use landfall_store::State;
 use landfall_store::internal::is_live;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
-use super::stored::list_folders;
 use crate::codes;
 use crate::decide::replica_host::folder_import::{FolderFacts, Surroundings, plan_import};
 use crate::decide::replica_host::folder_origin::standing;
@@ -27,6 +26,7 @@ use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::{confirm, vm_locations};
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::stored::list_folders;
 
 /// The maximum age of the other hosts' VM lists. The VMs of a site are imported within seconds.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(2);

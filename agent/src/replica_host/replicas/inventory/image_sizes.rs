@@ -8,7 +8,7 @@ use landfall_replica::image::qcow2::{self, Layer};
 use landfall_replica::internal::{uncompressed_file_bytes, uncompressed_layer_bytes};
 use landfall_vm::service::{Image, ImageFormat};
 
-use super::stored::STAT_BLOCK;
+use crate::replica_host::replicas::stored::STAT_BLOCK;
 
 /// Returns the disk space that `image` uses, or `None` if that is unknown, as for a volume. Reads only file headers.
 pub(super) fn allocated_bytes(image: &Image) -> Option<u64> {

@@ -5,5 +5,4 @@ mod folder_import;
 pub(crate) mod image_sizes;
 pub mod leftovers;
 pub mod records;
-pub mod stored;
 pub(crate) mod unreplicated_images;

@@ -20,13 +20,13 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
-use super::stored::list_folders;
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{has_trace, is_foreign, is_own, standing};
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::stored::list_folders;
 
 /// How often a failed write is retried, if no commit comes first.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -21,8 +21,8 @@ use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
 use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::inventory::stored::size_of;
-use crate::replica_host::replicas::retention::merge::merge_turn;
+use crate::replica_host::replicas::space::merge::merge_turn;
+use crate::replica_host::replicas::stored::size_of;
 
 /// The result of exporting a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,10 +15,10 @@ use landfall_store::internal::rewind_of;
 use tokio::time::Instant;
 
 use super::failover_pins::TemporaryPins;
-use super::merge::{MergeQueue, SLICE_BYTES};
 use super::unusual_change::ChangeMeters;
 use crate::decide::replica_host::{holds, reserve};
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::space::merge::{MergeQueue, SLICE_BYTES};
 
 /// How long after startup a node that is behind the Raft log retains every point. Longer than an election.
 /// After this time it prunes anyway, or the points would pile up.

@@ -24,8 +24,8 @@ use super::meter::{STEP_BYTES_MAX, STEP_DIVISOR};
 use crate::decide::replica_host::quota::{Limit, SpaceAllowance};
 use crate::decide::replica_host::{quota, reserve};
 use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::inventory::stored::size_of;
 use crate::replica_host::replicas::points::trails::IfTooSmall;
+use crate::replica_host::replicas::stored::size_of;
 
 /// How long sessions are rejected after a change set did not fit, unless space is freed. A retry costs bandwidth, but
 /// the sender may have a smaller change set by then.
