@@ -26,7 +26,7 @@ pub(super) fn branch_expiry(node: &Node) -> UnixMillis {
 
 impl Replicas {
     pub(super) fn folders(&self, vm: VmId) -> Vec<PathBuf> {
-        self.candidate_folders(vm).into_iter().map(|(_, folder)| folder).collect()
+        self.locations.candidate_folders(vm).into_iter().map(|(_, folder)| folder).collect()
     }
 
     pub(super) async fn find_branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {

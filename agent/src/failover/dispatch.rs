@@ -146,9 +146,9 @@ impl Failover {
                 .local
                 .cached_lock_state(vm.id)
                 .filter(|is_locked| *is_locked || !self.restores.has_leftover_log(state, vm.id)),
-            knows_history: vm.replica.is_some() || replicas.cached_replica(state, vm.id).is_some(),
+            knows_history: vm.replica.is_some() || replicas.locations.cached_replica(state, vm.id).is_some(),
             run: run.as_ref().map(|run| self.failed_over.run_progress(run)).unwrap_or_default(),
-            is_verifying: run.is_some_and(|run| replicas.is_verifying(vm.id, run.point.sequence)),
+            is_verifying: run.is_some_and(|run| replicas.integrity.is_verifying(vm.id, run.point.sequence)),
             is_sending_ahead: senders.precopy_status(vm.id).is_some() && !senders.is_precopy_done(vm.id),
             is_test_up: self.failed_over.is_test_up(vm),
             has_retained_point: self.failed_over.has_retained_point(vm),
@@ -162,7 +162,7 @@ impl Failover {
     async fn run_task(&self, state: &State, vm: VmId, task: Task) -> Option<Result<(), Refusal>> {
         let record = state.vm(vm);
         let run = self.failed_over.desired_failover(state, &record);
-        let history = self.context.replicas.cached_replica(state, vm);
+        let history = self.context.replicas.locations.cached_replica(state, vm);
         let restore = Restore::from_state(state, vm);
         let work: BoxFuture<'_, Result<(), Refusal>> = match task {
             Task::Vacate => self.failed_over.clean_up_ended_run(vm).boxed(),

@@ -81,7 +81,7 @@ impl Agent {
     fn start_storage_workers(&self) {
         if let Some(membership) = self.membership() {
             files::start(&membership.control.replicas);
-            records::start(&membership.control.replicas);
+            records::start(&membership.control.replicas.inventory);
         }
     }
 }

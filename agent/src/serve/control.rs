@@ -101,7 +101,7 @@ impl AgentContext {
                 let answer = broker::place_forwarded(node, &primary, *place).await;
                 ControlAnswer::Broker(Box::new(answer.unwrap_or_else(BrokerAnswer::Refused)))
             }
-            ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.staging_faults() },
+            ControlRequest::Probe => ControlAnswer::Alive { faults: self.replicas.statistics.staging_faults() },
             ControlRequest::ProbeFor(member) => ControlAnswer::Reached(connectivity::probe(node, member).await),
             // This node is excluded from consensus, so the caller must not count on its vote.
             ControlRequest::Hears if !node.gate.is_open() => {
@@ -145,17 +145,19 @@ impl AgentContext {
             ControlRequest::VmsAfter(_, after) => list_vms_after(node, after).await,
             ControlRequest::Confirm => confirm_leadership(node),
             ControlRequest::Prove { vm, point, begin } => {
-                let proof = Box::pin(self.replicas.verify_point(vm, point, begin)).await;
+                let proof = Box::pin(self.replicas.integrity.verify_point(vm, point, begin)).await;
                 proof.map_or_else(ControlAnswer::Refused, ControlAnswer::Proof)
             }
             ControlRequest::Export { vm, point, folder } => self.answer_export(vm, point, folder).await,
             ControlRequest::DropBranch { vm, id, look } => self.answer_drop_branch(vm, id, look).await,
             ControlRequest::Difference { vm, from, to, limit } => {
-                let differences = self.replicas.diff_points(vm, from, to, limit).await;
+                let differences = self.replicas.points.diff_points(vm, from, to, limit).await;
                 differences.map_or_else(ControlAnswer::Refused, ControlAnswer::Difference)
             }
             ControlRequest::Seed { vm, folder, import } => self.answer_seed(vm, folder, import).await,
-            ControlRequest::Files(_, vm) => ControlAnswer::Files(Form, Box::new(self.replicas.list_vm_files(vm).await)),
+            ControlRequest::Files(_, vm) => {
+                ControlAnswer::Files(Form, Box::new(self.replicas.inventory.list_vm_files(vm).await))
+            }
             ControlRequest::Heard(_, peer) => peer_contact::answer_query(node, &peer),
             ControlRequest::Power(_, vm, on) => done_or_refused(node.vms.set_power(vm, on).await),
             ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, notes::collect_local(node, vm).await),
@@ -209,7 +211,7 @@ impl AgentContext {
     }
 
     async fn answer_export(&self, vm: VmId, point: Option<u64>, folder: String) -> ControlAnswer {
-        let exported = self.replicas.export(vm, point, folder.into()).await;
+        let exported = self.replicas.points.export(vm, point, folder.into()).await;
         let node = self.node.name.clone();
         exported.map_or_else(ControlAnswer::Refused, |summary| ControlAnswer::Exported {
             node,
@@ -219,7 +221,7 @@ impl AgentContext {
     }
 
     async fn answer_stored_files(&self, after: Option<VmId>) -> ControlAnswer {
-        let stored = self.replicas.list_stored_page(after).await;
+        let stored = self.replicas.inventory.list_stored_page(after).await;
         stored.map_or_else(ControlAnswer::Refused, |(files, more)| ControlAnswer::Stored(Form, files, more))
     }
 

@@ -38,6 +38,7 @@ fn empty_reply() -> MemberAnswer {
 
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
+    let (points, inventory) = (&context.replicas.points, &context.replicas.inventory);
     Ok(Some(match request {
         MemberRequest::Signs(vms) => observe_vms(context, vms),
         MemberRequest::Screenshot { run, vm, offset } => {
@@ -50,11 +51,11 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::History(vm) => MemberAnswer::History(charts::local_samples(context, vm)),
         MemberRequest::Guest(vm) => MemberAnswer::Guest(vm_probes::probe_test_vm(context, vm).await?),
         MemberRequest::Files(request) => MemberAnswer::Files(read_guest_files(context, request).await?),
-        MemberRequest::Choose(vm) => MemberAnswer::Chosen(context.replicas.pin_newest(vm).await?),
+        MemberRequest::Choose(vm) => MemberAnswer::Chosen(points.pin_newest(vm).await?),
         MemberRequest::OldImages(_, vm, disks) => {
             MemberAnswer::Notes(Form, context.failover.failbacks.describe_failback(vm, disks).await?)
         }
-        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(context.replicas.newest_arrived_by(vm, time)?),
+        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(points.newest_arrived_by(vm, time)?),
         MemberRequest::Former(_, vm) => list_former_points(context, vm).await?,
         MemberRequest::ExportBranch(_, vm, id, folder) => {
             MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
@@ -65,7 +66,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::GiveUpRun(_, vm, to) => {
             Box::pin(context.failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
         }
-        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, context.replicas.list_branches(vm).await?),
+        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, points.list_branches(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
             MemberAnswer::Freed(Form, removal::remove_local(context, vm, points).await?)
         }
@@ -95,7 +96,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::CheckStorage(_, vm) => context.failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
         MemberRequest::LastRun(_, vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
         MemberRequest::ImageUsers(_, vm, files) => context.failover.disks.image_users(vm, files).await?,
-        MemberRequest::EstimateImages(_, vm) => MemberAnswer::Images(Form, context.replicas.estimate_images(vm).await?),
+        MemberRequest::EstimateImages(_, vm) => MemberAnswer::Images(Form, inventory.estimate_images(vm).await?),
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, context.failover.failed_over.has_test_files(vm, id).await?)
         }
@@ -113,21 +114,21 @@ fn observe_vms(context: &AgentContext, vms: Vec<VmId>) -> MemberAnswer {
 }
 
 async fn find_folders(context: &AgentContext, first: VmId, last: VmId) -> Result<MemberAnswer, Refusal> {
-    Ok(MemberAnswer::Folders(Form, context.replicas.find_folders(first..=last).await?))
+    Ok(MemberAnswer::Folders(Form, context.replicas.inventory.find_folders(first..=last).await?))
 }
 
 async fn import_folder(context: &AgentContext, request: ImportRequest) -> Result<MemberAnswer, Refusal> {
-    Ok(MemberAnswer::Imported(Form, context.replicas.import_folder(request).await?))
+    Ok(MemberAnswer::Imported(Form, context.replicas.inventory.import_folder(request).await?))
 }
 
 async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<MemberAnswer, Refusal> {
-    let (storage, points) = context.replicas.former_points(vm).await?;
+    let (storage, points) = context.replicas.points.former_points(vm).await?;
     Ok(MemberAnswer::Former(Form, storage, points))
 }
 
 async fn measure_storage(context: &AgentContext) -> Result<MemberAnswer, Refusal> {
     let replicas = context.replicas.clone();
-    Ok(MemberAnswer::Room(Form, blocking(move || Ok(replicas.storage_space())).await?))
+    Ok(MemberAnswer::Room(Form, blocking(move || Ok(replicas.space.storage_space())).await?))
 }
 
 async fn measure_departure(context: &AgentContext, vm: VmId, to: Fqdn) -> Result<MemberAnswer, Refusal> {

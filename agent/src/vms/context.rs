@@ -42,8 +42,9 @@ impl AgentContext {
         {
             holder.fault = Some(fault.to_string());
         }
+        let scrub = holder.as_ref().and(self.replicas.statistics.scrub_status(vm));
         Figures {
-            read_back_at: Since(holder.as_ref().and(self.replicas.scrub_status(vm)).map(|scrub| scrub.verified_at)),
+            read_back_at: Since(scrub.map(|scrub| scrub.verified_at)),
             holder,
             sender: match self.node.state().makes_own_points(vm) {
                 true => self.senders.sender_status(vm),

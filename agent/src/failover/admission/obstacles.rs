@@ -36,7 +36,7 @@ impl Admissions {
     async fn check_obstacles(&self, passed_at: &mut BTreeMap<VmId, Time>) {
         let state = self.node.state();
         let is_local = |vm: VmId| state.replicas.get(&vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
-        self.replicas.obstacles.retain(is_local);
+        self.replicas.statistics.obstacles.retain(is_local);
         let now = self.node.outside.clock.now();
         passed_at.retain(|vm, at| is_local(*vm) && now.since(*at) < PASSED_CHECK_TTL);
         for replica in state.replicas.values().filter(|replica| is_local(replica.vm.id)) {
@@ -98,7 +98,7 @@ impl Admissions {
 
     fn record_obstacle(&self, replica: &Replica, obstacle: Option<Refusal>, kind: &'static str) {
         let (vm, message) = (replica.vm.id, obstacle.as_ref().map(ToString::to_string));
-        if self.replicas.obstacles.update(vm, obstacle) {
+        if self.replicas.statistics.obstacles.update(vm, obstacle) {
             let message = format!("{} cannot run on this host: {}", replica.vm.name, message.unwrap_or_default());
             self.node.events.record(Happening::critical(kind, message).vm(vm).node(&self.node.name));
         }
@@ -106,7 +106,8 @@ impl Admissions {
 
     /// Returns this host's status in the failover of `vm`. Without a failover, reports any obstacle to running the VM.
     pub fn run_status(&self, vm: VmId) -> Option<RunFigures> {
-        let obstacle = || Some(RunFigures { fault: Some(self.replicas.obstacles.get(vm)?), ..RunFigures::default() });
+        let obstacle =
+            || Some(RunFigures { fault: Some(self.replicas.statistics.obstacles.get(vm)?), ..RunFigures::default() });
         self.node.failover_progress.lock().get(&vm).cloned().or_else(obstacle)
     }
 }

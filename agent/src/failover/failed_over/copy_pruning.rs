@@ -32,7 +32,7 @@ impl FailedOverVms {
         point: PointName,
     ) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        self.replicas.materialize_if_tick(vm, point).await;
+        self.replicas.points.materialize_if_tick(vm, point).await;
         let mut guard = self.replicas.lock_with_fork(replica).await?;
         let first_own_point = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
         let Some(sequence) = find_sequence(guard.manifest(), point) else {

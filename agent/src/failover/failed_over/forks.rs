@@ -100,7 +100,7 @@ impl FailedOverVms {
     async fn fork_replica(&self, replica: &Replica, required: RequiredPoints) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         if let Some(start) = required.start.filter(|_| replica.holder != self.node.me) {
-            self.replicas.materialize_if_tick(vm, start).await;
+            self.replicas.points.materialize_if_tick(vm, start).await;
         }
         // Keep the store locked until the fork is committed, or an incoming change set could take its number.
         let mut store = self.replicas.lock_with_fork(replica).await?;

@@ -21,7 +21,7 @@ use crate::failover::context::{file_uses, host_facts};
 use crate::failover::failed_over::FailedOverVms;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::replica_host::replicas::inventory::records::is_foreign_folder;
+use crate::replica_host::replicas::stored::is_foreign_folder;
 
 impl FailedOverVms {
     /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.

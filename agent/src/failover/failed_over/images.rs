@@ -121,16 +121,16 @@ impl FailedOverVms {
     ) -> Result<(), Refusal> {
         let (vm, sequence) = (run.replica.vm.id, run.point.sequence);
         let remaining = if known_damage.is_empty() {
-            let mut verification = self.replicas.verify_point(vm, Some(sequence), true).await?;
+            let mut verification = self.replicas.integrity.verify_point(vm, Some(sequence), true).await?;
             while verification.verified_at.is_none() && verification.damage.is_none() {
                 sleep(CHECK_INTERVAL).await;
-                verification = self.replicas.verify_point(vm, Some(sequence), false).await?;
+                verification = self.replicas.integrity.verify_point(vm, Some(sequence), false).await?;
             }
             verification.damage
         } else {
             let entry = store.lock().await.manifest().point(sequence).cloned();
             let entry = entry.ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
-            let (_, remaining) = self.replicas.repair_point(&run.replica, &entry, known_damage).await?;
+            let (_, remaining) = self.replicas.integrity.repair_point(&run.replica, &entry, known_damage).await?;
             self.replicas.refresh_stats(vm, run.replica.epoch, &*store.lock().await);
             remaining.first().map(ToString::to_string)
         };

@@ -89,7 +89,7 @@ impl FailedOverVms {
     /// Returns the run that the test failover of `vm` requires, if any.
     pub(in crate::failover) fn desired_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<DesiredRun> {
         let &TestRun { id, point, .. } = vm.test?;
-        let replica = state.replica_of_point(&self.replicas.cached_replica(state, vm.id)?, point);
+        let replica = state.replica_of_point(&self.replicas.locations.cached_replica(state, vm.id)?, point);
         Some(DesiredRun { replica, id, failover: id, point, test: true, completed: false, needs_verification: false })
     }
 
@@ -97,7 +97,7 @@ impl FailedOverVms {
     pub(in crate::failover) fn desired_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<DesiredRun> {
         let vm = record.id;
         let promotion = record.promotion.filter(|promotion| promotion.holder == self.node.me)?;
-        let replica = &self.replicas.cached_replica(state, vm)?;
+        let replica = &self.replicas.locations.cached_replica(state, vm)?;
         let Running { id, point, .. } = state.running(vm)?;
         let point = point.or(promotion.state.is_over().then_some(promotion.point))?;
         Some(DesiredRun {
@@ -106,7 +106,8 @@ impl FailedOverVms {
             failover: promotion.id,
             point,
             test: false,
-            completed: may_remove_earlier_points(state, vm) && !self.replicas.is_verifying(vm, point.sequence),
+            completed: may_remove_earlier_points(state, vm)
+                && !self.replicas.integrity.is_verifying(vm, point.sequence),
             needs_verification: promotion.kind == FailoverKind::Unplanned || id != promotion.id,
         })
     }
@@ -128,7 +129,7 @@ impl FailedOverVms {
     /// Creates the images, registers the VM and starts it. Idempotent.
     pub(in crate::failover) async fn start_run(&self, run: DesiredRun) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        self.replicas.pins.release_failover_pin(vm);
+        self.replicas.retention.pins.release_failover_pin(vm);
         self.tasks.set_step(vm, Step::Preparing, Some(run.vm()));
         if !run.test && self.has_migrated(&run).await? {
             self.settled_runs.lock().insert((run.id, run.completed));
@@ -146,7 +147,7 @@ impl FailedOverVms {
         if !test {
             let mut guard = Arc::clone(&store).lock_owned().await;
             let (replicas, replica) = (self.replicas.clone(), run.replica.clone());
-            blocking(move || replicas.free_space_for_failover(&replica, &mut guard)).await?;
+            blocking(move || replicas.space.free_space_for_failover(&replica, &mut guard)).await?;
         }
         let folder = self.prepare_images(&run, &store).await?;
         let folder = self.shorten_chains(&run, &store, folder).await?;
@@ -175,7 +176,7 @@ impl FailedOverVms {
         }
         // An import must know of the failover before the VM writes (R24). If it has run, an earlier record says so.
         if !test
-            && let Err(why) = self.replicas.save_record(vm).await
+            && let Err(why) = self.replicas.inventory.save_record(vm).await
             && folder.started_in().is_none()
         {
             return Err(why);
@@ -200,11 +201,13 @@ impl FailedOverVms {
         let all_raw =
             own_disks.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
         let is_unverified = run.needs_verification && !all_raw && store.lock().await.is_unread(point.sequence);
-        if is_unverified && let Err(refusal) = self.replicas.verify_point(vm, Some(point.sequence), true).await {
+        if is_unverified
+            && let Err(refusal) = self.replicas.integrity.verify_point(vm, Some(point.sequence), true).await
+        {
             tracing::warn!(%vm, %refusal, "could not start verifying the recovery point; starting the VM anyway");
         }
         let is_compared = !folder.is_of_branch();
-        let completed = run.completed && !self.replicas.is_verifying(vm, point.sequence);
+        let completed = run.completed && !self.replicas.integrity.is_verifying(vm, point.sequence);
         if completed {
             self.mark_overwritten_points(&self.node.vms.service()?.list().await?).await?;
         }

@@ -70,7 +70,8 @@ impl FailedOverVms {
             }
             self.remove_stale_test_vms(&state);
             clean.clear_if_expired(self.node.outside.clock.now());
-            let folders = self.replicas.test_folders(&state, |vm| clean.needs_scan(vm, state.vm(vm).test.is_some()));
+            let folders =
+                self.replicas.locations.test_folders(&state, |vm| clean.needs_scan(vm, state.vm(vm).test.is_some()));
             if folders.is_empty() {
                 continue;
             }
@@ -87,7 +88,7 @@ impl FailedOverVms {
 
     /// Returns true if this host still has files of the test failover `id`.
     pub(crate) async fn has_test_files(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
-        let folders = self.replicas.test_folders(&self.node.state(), |other| other == vm);
+        let folders = self.replicas.locations.test_folders(&self.node.state(), |other| other == vm);
         blocking(move || Ok(folders.iter().any(|(_, folder)| has_test_files(folder, id)))).await
     }
 

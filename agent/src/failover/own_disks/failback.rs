@@ -380,7 +380,7 @@ impl Failbacks {
             let images = images.filter(|image| !excluded.contains(&image.target));
             let written_bytes = images.map(|image| folder.written_bytes(image)).sum::<Result<u64, _>>()?;
             // The data is stored twice: in the change set and in the recovery point.
-            this.replicas.check_reserve(&replica, written_bytes.saturating_mul(2))?;
+            this.replicas.space.check_reserve(&replica, written_bytes.saturating_mul(2))?;
             Ok((folder, report))
         })
         .await

@@ -41,7 +41,7 @@ async fn fetch_stored_files(context: &AgentContext, member: &Member) -> Result<V
     let (mut all, mut after) = (Vec::new(), None);
     loop {
         let (page, more) = if member.id == context.node.me {
-            context.replicas.list_stored_page(after).await.map_err(|refusal| refusal.message)?
+            context.replicas.inventory.list_stored_page(after).await.map_err(|refusal| refusal.message)?
         } else {
             query_live_member(&context.node, member, &rpc::stored(after), SCAN_TIMEOUT).await?
         };
@@ -90,7 +90,7 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
 
 /// Returns this host's folders that are not replicas of the site, and are not deleted automatically.
 pub(crate) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Leftover>, Refusal> {
-    let (node, stored) = (&context.node, context.replicas.list_stored().await?);
+    let (node, stored) = (&context.node, context.replicas.inventory.list_stored().await?);
     let state = node.state();
     let leftover = |(folder, _): (ReplicaFolder, FileStatus)| {
         let (vm, has_writes) = (folder.vm, folder.has_branches || folder.has_failover_writes);

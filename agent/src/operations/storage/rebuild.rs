@@ -46,7 +46,7 @@ pub(crate) async fn rebuild(context: &AgentContext, request: StorageRebuild) -> 
     let state = node.state();
     let replicas = select_replicas(node, &state, &request.vms).await?;
     // An open store still lists the points of storage that was removed a moment ago.
-    drop(timeout(OPEN_TIMEOUT, context.replicas.close_replaced_stores()).await);
+    drop(timeout(OPEN_TIMEOUT, context.replicas.integrity.close_replaced_stores()).await);
     let mut result = StorageRebuilt::default();
     for batch in replicas.chunks(REPLICAS_AT_ONCE) {
         let mut tasks = Vec::new();

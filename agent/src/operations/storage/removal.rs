@@ -60,7 +60,7 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
         return Err(no_quorum_error());
     }
     let state = node.state();
-    let listed = replicas.list_stored().await?;
+    let listed = replicas.inventory.list_stored().await?;
     let vm = resolve_stored_vm(selector, &listed)?;
     let is_retired = state.vm(vm).peer().is_none();
     // The branches of a VM that is still replicated are discarded one by one.
@@ -80,7 +80,7 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
         }
         let entry = listed.iter().find(|(entry, _)| entry.folder == folder.path);
         let (entry, status) = entry.ok_or_else(|| busy_error(selector, folder))?;
-        let status = if discards_writes { replicas.status_if_discarded(&state, entry) } else { *status };
+        let status = if discards_writes { replicas.inventory.status_if_discarded(&state, entry) } else { *status };
         if let FileStatus::Used(why) = status {
             let remedy = in_use_remedy(&state, entry, folder.has_guest_writes() && !discards_writes);
             return Err(in_use_error(selector, folder, why).remedy(remedy));
@@ -108,7 +108,7 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
 
 /// Returns the folders of `vm` in all storage locations of this host.
 async fn find_folders(context: &AgentContext, vm: VmId) -> Result<Vec<VmFolder>, Refusal> {
-    let candidates = context.replicas.candidate_folders(vm);
+    let candidates = context.replicas.locations.candidate_folders(vm);
     blocking(move || {
         let found: Result<Vec<_>, Refusal> = candidates.iter().map(|(_, path)| VmFolder::find(path)).collect();
         Ok(found?.concat())

@@ -82,7 +82,7 @@ impl Receiver {
     }
 
     fn apply_staged(&self, vm: VmId, store: &mut ReplicaStore) -> Result<Point, Refusal> {
-        self.replicas.count_staged(vm, store);
+        self.replicas.retention.changes.count_staged(vm, store);
         let state = self.node.state();
         let settings = || self.node.state().resolved_settings();
         let primary = state.replicas.get(&vm).map(|replica| replica.primary.clone());
@@ -95,7 +95,7 @@ impl Receiver {
         let _permit = primary.map(|primary| self.apply_limiter.acquire(&primary, limit));
         store.set_disks_at_once(settings().apply_disk_limit);
         let point = store.commit()?;
-        self.replicas.record_commit(vm, store);
+        self.replicas.retention.record_commit(vm, store);
         Ok(point)
     }
 

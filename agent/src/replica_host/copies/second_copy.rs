@@ -43,7 +43,7 @@ pub async fn receive_copy(
     mut receive: RecvStream,
 ) -> Result<(), FrameError> {
     let frame_max = Alpn::Data.frame_max();
-    let meter = Arc::new(Mutex::new(SpaceMeter::for_copy(replicas.clone(), hello.vm)));
+    let meter = Arc::new(Mutex::new(SpaceMeter::for_copy(replicas.space.clone(), hello.vm)));
     let session = CopySession { node, replicas, from, hello, meter };
     let (store, copy_state) = match session.handshake().await {
         Ok(opened) => opened,

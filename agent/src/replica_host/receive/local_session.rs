@@ -40,11 +40,11 @@ impl Receiver {
         let mut guard = Arc::clone(&store).lock_owned().await;
         let (this, record) = (self.clone(), replica.clone());
         // When disk space is short, prune the older recovery points on this host in favor of the VM's writes.
-        let points = if self.replicas.lacks_space(vm) { 0 } else { replica.recovery_points };
+        let points = if self.replicas.space.lacks_space(vm) { 0 } else { replica.recovery_points };
         let (guard, prepared) = blocking(move || {
             this.replicas.apply_fork(&record, &mut guard)?;
             let prepared = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &[]));
-            Ok((guard, prepared.and_then(|prepared| this.replicas.check_shortage(vm).map(|()| prepared))))
+            Ok((guard, prepared.and_then(|prepared| this.replicas.space.check_shortage(vm).map(|()| prepared))))
         })
         .await?;
         let fork = state.fork_of(vm).map(|fork| fork.number);

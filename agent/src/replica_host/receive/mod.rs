@@ -273,7 +273,7 @@ impl Receiver {
             }
             let state = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &sender_points));
             // Check disk space last, because lowering the number of recovery points may free some.
-            let state = state.and_then(|state| this.replicas.check_shortage(vm).map(|()| state));
+            let state = state.and_then(|state| this.replicas.space.check_shortage(vm).map(|()| state));
             Ok((guard, state))
         })
         .await;
@@ -291,7 +291,7 @@ impl Receiver {
         state: Result<ReplicaState, Refusal>,
     ) -> Result<Welcome, Refusal> {
         self.replicas.refresh_stats(vm, epoch, &store);
-        let mut points = self.replicas.points(&store);
+        let mut points = self.replicas.statistics.points(&store);
         drop(store);
         points.drain(..points.len().saturating_sub(POINTS_TOLD));
         let ReplicaState { newest, staged, comparable, .. } = state?;
@@ -320,7 +320,7 @@ impl Receiver {
         if state.replicas.get(&vm).filter(is_established).is_none() {
             // No other node has this data and none of it was acknowledged, so commit it locally only.
             store.commit()?;
-            self.replicas.record_commit(vm, store);
+            self.replicas.retention.record_commit(vm, store);
             return Ok(store.state());
         }
         let mut forwarder = Forwarder::new(self.node.clone(), self.pending.clone(), vm, epochs);
@@ -356,7 +356,7 @@ impl Receiver {
                         } else if matches!(request, DataRequest::End { .. }) {
                             buffer = Vec::new(); // An idle session needs no memory.
                         }
-                        self.replicas.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes });
+                        self.replicas.statistics.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes });
                         if requests.send(request).await.is_err() {
                             return Ok(());
                         }
@@ -371,7 +371,7 @@ impl Receiver {
             } {
                 let is_last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
                 let frame = frame::encode(&answer, frame_max)?;
-                self.replicas.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes: frame.len() as u64 });
+                self.replicas.statistics.record_traffic(vm, Traffic { sent_bytes: 0, wire_bytes: frame.len() as u64 });
                 send.write_all(&frame).await.map_err(std::io::Error::from)?;
                 if is_last {
                     break;

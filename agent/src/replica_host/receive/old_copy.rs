@@ -200,7 +200,7 @@ impl Receiver {
             let begun = store.begin_upload(disks, start, base_hint.map(|point| point.sequence), this.branch_expiry());
             // The error of the space check names the option that needs no space.
             let upload = begun.map_err(|why| match why.code == codes::DISK_FULL {
-                true => this.replicas.check_upload(&replica, SPACE_CHECK_BYTES).err().unwrap_or(why),
+                true => this.replicas.space.check_upload(&replica, SPACE_CHECK_BYTES).err().unwrap_or(why),
                 false => why,
             })?;
             this.replicas.refresh_stats(vm, replica.epoch, &store);
@@ -224,6 +224,7 @@ impl Receiver {
                 let branches = described_in(&self.replicas.folder(&replica.storage, replica.vm.id)?);
                 let partial = branches.iter().find(|branch| branch.id == upload.branch.id);
                 self.replicas
+                    .space
                     .check_upload(replica, bytes.saturating_sub(partial.map_or(0, |branch| size_of(&branch.folder))))
             }
             RoundRequest::Upload(packed) => {
@@ -234,7 +235,7 @@ impl Receiver {
                     return Err(out_of_order_error());
                 }
                 if session.upload_credit == 0 {
-                    let check = |bytes| self.replicas.check_upload(replica, bytes).map(|()| bytes);
+                    let check = |bytes| self.replicas.space.check_upload(replica, bytes).map(|()| bytes);
                     session.upload_credit = check(SPACE_CHECK_BYTES).or_else(|_| check(LEAF_BYTES))?;
                 }
                 session.upload_credit -= LEAF_BYTES;

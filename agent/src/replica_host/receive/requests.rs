@@ -27,7 +27,7 @@ impl Receiver {
         let (mut has_received_data, mut unpacker) = (false, Unpacker::default());
         let (node, pending) = (self.node.clone(), self.pending.clone());
         let mut forwarder = Forwarder::new(node, pending, admitted.vm, admitted.epochs);
-        let mut meter = SpaceMeter::new(self.replicas.clone(), admitted.vm);
+        let mut meter = SpaceMeter::new(self.replicas.space.clone(), admitted.vm);
         while let Some(request) = wait(requests.recv()) {
             let request = unpacker.whole(request);
             let has_data = matches!(request, Ok(DataRequest::Fill(_) | DataRequest::Extent(_)));
@@ -40,13 +40,13 @@ impl Receiver {
                         self.report_receiving(admitted);
                     }
                     if matches!(answer, Some(DataAnswer::Acknowledged { .. })) {
-                        self.replicas.record_staging(admitted.vm, None);
+                        self.replicas.space.record_staging(admitted.vm, None);
                     }
                     answer
                 }
                 Err(refusal) => {
                     tracing::info!(vm = %admitted.vm, %refusal, "change set refused");
-                    self.replicas.record_staging(admitted.vm, Some(&refusal));
+                    self.replicas.space.record_staging(admitted.vm, Some(&refusal));
                     Some(self.error_answer(admitted, refusal))
                 }
             };
@@ -80,7 +80,7 @@ impl Receiver {
         if admitted.local_fork.is_none() {
             store.set_recovery_points(replica.recovery_points)?;
         }
-        Ok(self.replicas.should_retain(&replica, store, set))
+        Ok(self.replicas.retention.should_retain(&replica, store, set))
     }
 
     fn process_request(
@@ -106,7 +106,8 @@ impl Receiver {
                 store.resume_filling(epochs)?;
                 meter.reserve_direct(extent::data_length(&extent))?;
                 store.fill(epochs, &extent)?;
-                self.replicas.record_traffic(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
+                let traffic = Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 };
+                self.replicas.statistics.record_traffic(*vm, traffic);
                 Ok(None)
             }
             DataRequest::Begin(set) => {
@@ -140,8 +141,9 @@ impl Receiver {
                     return Err(refusal);
                 }
                 store.append(epochs, &extent)?;
-                self.replicas.hear_data(*vm);
-                self.replicas.record_traffic(*vm, Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 });
+                self.replicas.retention.changes.hear_data(*vm);
+                let traffic = Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 };
+                self.replicas.statistics.record_traffic(*vm, traffic);
                 forwarder.forward_extent(extent);
                 Ok(None)
             }

@@ -11,10 +11,13 @@ use landfall_proto::model::Replica;
 use landfall_replica::folder;
 use landfall_store::State;
 use landfall_vm::service::{Registration, VmRole, VmService};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{REGISTER_DEADLINE, Replicas, SharedStore};
+use super::space::Space;
+use super::stores::{REGISTER_DEADLINE, SharedStore, Stores};
 use crate::latest::Latest;
+use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::changes::{Changed, Changes};
 
@@ -28,16 +31,24 @@ fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
     changed
 }
 
-impl Replicas {
-    /// Starts the workers that scrub, repair and merge recovery points, and register replicas with the VM service.
-    pub fn start_workers(&self) {
-        self.start_scrubbing();
-        self.start_repair_worker();
-        self.start_remount_worker();
-        self.node.start_loop("merging", self, |this| async move { this.run_merge_loop().await });
-        self.node.start_loop("registrations", self, Self::run_registration_loop);
-    }
+/// The worker that registers and unregisters replicas.
+#[derive(Clone)]
+struct Registrar {
+    node: Node,
+    stores: Arc<Stores>,
+    space: Space,
+    listed_by_service: Arc<Mutex<BTreeSet<VmId>>>,
+    /// Replicas that are unregistered but may still be in an outdated list of the VM service.
+    unregistered: Arc<Mutex<BTreeSet<VmId>>>,
+}
 
+pub(super) fn start(stores: Arc<Stores>, space: Space) {
+    let (listed_by_service, unregistered) = Default::default();
+    let registrar = Registrar { node: stores.node.clone(), stores, space, listed_by_service, unregistered };
+    registrar.node.start_loop("registrations", &registrar, Registrar::run_registration_loop);
+}
+
+impl Registrar {
     async fn run_registration_loop(self) {
         let mut changes = Changes::subscribe(&self.node, CHECK_INTERVAL);
         let mut names = BTreeMap::new();
@@ -86,10 +97,10 @@ impl Replicas {
             if is_listed {
                 self.listed_by_service.lock().insert(vm);
             }
-            self.probe_if_due(replica).await;
-            let current = (replica.vm.name.clone(), self.location(&replica.storage, vm));
+            self.space.probe_if_due(replica).await;
+            let current = (replica.vm.name.clone(), self.stores.locations.location(&replica.storage, vm));
             let has_changed = names.get(&vm).is_some_and(|before| *before != current);
-            if self.still_fails_to_open(replica).await || (registered && !is_lost && !has_changed) {
+            if self.stores.still_fails_to_open(replica).await || (registered && !is_lost && !has_changed) {
                 continue;
             }
             match timeout(REGISTER_DEADLINE, self.register(service.as_ref(), replica)).await {
@@ -139,20 +150,21 @@ impl Replicas {
         };
         // A former replica is opened on demand, and stays open while it is in use.
         let is_used = |vm: &VmId, store: &SharedStore| {
-            let is_wanted = self.has_readers(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
-            is_wanted && !state.replicas.contains(vm) && self.former_replicas.lock().contains_key(vm)
+            let is_wanted =
+                self.stores.has_readers(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
+            is_wanted && !state.replicas.contains(vm) && self.stores.locations.is_former(*vm)
         };
         let should_close = |(vm, store): &(&VmId, &SharedStore)| filter(vm) && !is_assigned(vm) && !is_used(vm, store);
         let to_close: Vec<VmId> =
-            self.open_stores.lock().await.iter().filter(should_close).map(|(vm, _)| *vm).collect();
+            self.stores.open.lock().await.iter().filter(should_close).map(|(vm, _)| *vm).collect();
         for vm in to_close {
-            self.close(vm).await;
+            self.stores.close(vm).await;
         }
     }
 
     async fn register(&self, service: &dyn VmService, replica: &Replica) -> Result<(), Refusal> {
-        let folder = self.folder(&replica.storage, replica.vm.id)?;
-        let (path, acknowledged) = (folder.clone(), self.has_acknowledged(replica));
+        let folder = self.stores.folder(&replica.storage, replica.vm.id)?;
+        let (path, acknowledged) = (folder.clone(), self.stores.has_acknowledged(replica));
         let prepare_folder = blocking(move || match acknowledged {
             true => folder::check_acknowledged(&path),
             false => folder::make_folder(&path),
@@ -168,8 +180,8 @@ impl Replicas {
         // registered again later, or placed elsewhere and unregistered here.
         let prepare_folder = async {
             let Err(why) = prepare_folder.await else { return Ok(()) };
-            let why = self.with_found_files(replica, why).await;
-            self.record_open_error(replica.vm.id, &why);
+            let why = self.stores.locations.with_found_files(replica, why).await;
+            self.stores.statistics.record_open_error(replica.vm.id, &why);
             Err(why)
         };
         tokio::try_join!(prepare_folder, service.register(&registration))?;

@@ -1,6 +1,5 @@
-//! Scans this node's storage locations for replica folders, including those that the cluster no longer knows.
-//!
-//! All functions perform blocking I/O.
+//! Scans this node's storage locations for replica folders, including those that the cluster no longer knows, and
+//! protects the folders of other installations. The functions that take a path perform blocking I/O.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,26 +7,30 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{StorageName, UnixMillis, VmId};
 use landfall_proto::internal::ReplicaRecord;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::trail::Trail;
 use landfall_replica::image::durable::fault;
-use landfall_replica::internal::{read_former_name, read_record};
+use landfall_replica::internal::{claim_folder, disown_start, read_former_name, read_record, write_record};
 use landfall_store::State;
+use landfall_store::internal::{imported, replica_record};
 use landfall_vm::config::StorageConfig;
 
-use crate::decide::replica_host::folder_origin::is_foreign;
+use crate::codes;
+use crate::decide::replica_host::folder_origin::{has_trace, is_foreign, is_own};
+use crate::node::Node;
 
 /// The name prefix of the folders that contain a failed-over VM's writable images.
 const RUN_PREFIX: &str = "run-";
 
 /// The unit of `st_blocks`, in bytes.
-pub(in crate::replica_host::replicas) const STAT_BLOCK: u64 = 512;
+pub(super) const STAT_BLOCK: u64 = 512;
 
 /// A summary of one replica folder on this node.
 #[derive(Clone, Debug)]
@@ -111,4 +114,53 @@ pub(crate) fn size_of(folder: &Path) -> u64 {
         Err(_) => 0,
     };
     entries.map(size).fold(0, u64::saturating_add)
+}
+
+/// Returns true if `folder` has points of another installation that were not imported. Performs blocking I/O.
+pub(crate) fn is_foreign_folder(state: &State, folder: &Path, vm: VmId) -> bool {
+    let record = read_record(folder, vm).ok().flatten().filter(|record| !is_own(state, record));
+    record.is_some_and(|record| {
+        // An unreadable manifest may hide any number of points.
+        let newest = manifest_of(folder, vm).map_or(Some(0), |manifest| manifest.newest().map(|point| point.sequence));
+        is_foreign(state, &record, newest)
+    })
+}
+
+/// Returns true if this installation is known to have written `folder`. Performs blocking I/O.
+pub(crate) fn is_own_folder(state: &State, folder: &Path, vm: VmId) -> bool {
+    read_record(folder, vm).ok().flatten().map_or_else(|| has_trace(state, vm), |record| is_own(state, &record))
+}
+
+/// Fails if `folder` must not be written or replaced, because it is [foreign](is_foreign_folder).
+pub(crate) fn refuse_foreign(state: &State, folder: &Path, vm: VmId) -> Result<(), Refusal> {
+    if !is_foreign_folder(state, folder, vm) {
+        return Ok(());
+    }
+    let message = format!("{} has recovery points from an earlier installation", quoted(&folder.to_string_lossy()));
+    Err(Refusal::new(Class::Failed, codes::NOT_IMPORTED, message).field("storage").remedy(format!(
+        "at the replica site, run `landfall storage import {vm}` to use them, or move that directory elsewhere"
+    )))
+}
+
+/// Prepares the `folder` of a replica before its store is opened, in case another installation wrote it. Performs
+/// blocking I/O.
+pub(super) fn claim(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal> {
+    let state = node.state();
+    let Some(replica) = state.replicas.get(&vm) else { return Ok(()) };
+    refuse_foreign(&state, folder, vm)?;
+    if !needs_claim(&state, folder, vm) || !folder.join(MANIFEST).exists() {
+        return Ok(());
+    }
+    claim_folder(folder, replica.epoch)?;
+    state.running(vm).map_or(Ok(()), |run| disown_start(folder, run.id))?;
+    // Under the old record, the next point would look like one of the other installation that was not imported.
+    current_record(node, &state, vm).map_or(Ok(()), |record| write_record(folder, &record))
+}
+
+pub(super) fn current_record(node: &Node, state: &State, vm: VmId) -> Option<ReplicaRecord> {
+    replica_record(state, vm, node.outside.clock.wall(), node.config.testing.day_ms())
+}
+
+pub(super) fn needs_claim(state: &State, folder: &Path, vm: VmId) -> bool {
+    read_record(folder, vm).ok().flatten().map_or(imported(state, vm).is_some(), |record| !is_own(state, &record))
 }

@@ -33,8 +33,8 @@ use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
 use crate::node::{Node, rpc};
 use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::inventory::records::refuse_foreign;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
+use crate::replica_host::replicas::stored::refuse_foreign;
 
 /// The number of pipelined read requests (8 MiB in flight).
 const READS_IN_FLIGHT: usize = 16;
@@ -69,7 +69,7 @@ impl IncomingTransfer<'_> {
         let Self { node, replicas, replica, .. } = self;
         let vm = replica.vm.id;
         if self.purpose == Purpose::Join {
-            replicas.check_reserve(replica, 1)?;
+            replicas.space.check_reserve(replica, 1)?;
         }
         replicas.close(vm).await;
         let started_at = node.outside.clock.now();
@@ -137,7 +137,7 @@ impl IncomingTransfer<'_> {
         let (vm, folder) = (replica.vm.id, self.replicas.folder(&replica.storage, replica.vm.id)?);
         let listing = client.list_files(false).await?;
         let remote_manifest = Arc::new(client.fetch_manifest(&listing).await?);
-        self.replicas.ensure_replaceable(replica, &remote_manifest).await?;
+        self.replicas.integrity.ensure_replaceable(replica, &remote_manifest).await?;
         let manifest = Arc::clone(&remote_manifest);
         let state = self.node.state();
         let begin_import = move || {
@@ -337,7 +337,7 @@ impl CopyClient {
     /// Downloads the missing data of the current pass: the listed files, then the logs of the rewind journal.
     pub(super) async fn fetch_missing(&mut self, mut import: Import) -> Result<Import, Refusal> {
         let mut in_flight = 0;
-        let mut meter = SpaceMeter::for_copy(self.replicas.clone(), self.vm);
+        let mut meter = SpaceMeter::for_copy(self.replicas.space.clone(), self.vm);
         loop {
             while in_flight < READS_IN_FLIGHT
                 && let Some(step) = import.next_step()

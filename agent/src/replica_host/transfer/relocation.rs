@@ -81,7 +81,7 @@ fn pending_destination(replicas: &Replicas, state: &State, vm: VmId) -> Option<S
     let me = replicas.node().me;
     let row = storage_move(state, vm)?;
     let replica = state.replicas.get(&vm)?;
-    let has_arrived = replicas.location(&replica.storage, vm) == row.to;
+    let has_arrived = replicas.locations.location(&replica.storage, vm) == row.to;
     (replica.is_kept_at(me) && !has_arrived && !row.failures.contains_key(&me)).then(|| row.to.clone())
 }
 
@@ -98,10 +98,10 @@ fn may_copy(replicas: &Replicas, vm: VmId, to: &StorageName) -> bool {
 /// switch.
 async fn adopt_if_arrived(replicas: &Replicas, replica: &Replica, to: &StorageName) -> Result<(), Refusal> {
     let vm = replica.vm.id;
-    let Ok(folder) = replicas.folder_in(to, vm) else { return Ok(()) };
+    let Ok(folder) = replicas.locations.folder_in(to, vm) else { return Ok(()) };
     let from = replicas.folder(&replica.storage, vm).ok();
     if blocking(move || Ok(has_arrived(from.as_deref(), &folder, vm))).await? {
-        replicas.set_location(vm, to.clone());
+        replicas.locations.set_location(vm, to.clone());
         replicas.close(vm).await;
     }
     Ok(())
@@ -134,7 +134,7 @@ pub(crate) async fn forget_removed_location(node: &Node, primary: &Fqdn, vm: VmI
 /// Commits the new location of each replica that has switched, and then deletes its old files.
 async fn commit_locations(replicas: &Replicas) -> Result<(), Refusal> {
     let node = replicas.node();
-    let uncommitted = replicas.uncommitted_locations.lock().clone();
+    let uncommitted = replicas.locations.uncommitted.lock().clone();
     for (vm, storage) in uncommitted {
         let name = node.state().replicas.get(&vm).map(|replica| replica.vm.name.clone());
         if let Some(name) = name {
@@ -142,7 +142,7 @@ async fn commit_locations(replicas: &Replicas) -> Result<(), Refusal> {
             let message = format!("the replica of {name} is now in the storage location '{storage}' on this host");
             node.events.record(Happening::info("storage_moved", message).vm(vm).node(&node.name));
         }
-        replicas.uncommitted_locations.lock().remove(&vm);
+        replicas.locations.uncommitted.lock().remove(&vm);
         remove_leftovers(replicas, vm).await?;
     }
     Ok(())
@@ -155,7 +155,7 @@ async fn end_complete_moves(replicas: &Replicas) -> Result<(), Refusal> {
     for replica in state.replicas.values().filter(|replica| replica.receiver() == node.me) {
         let vm = replica.vm.id;
         if storage_move(&state, vm).is_some_and(|row| row.is_complete(&state, replica)) {
-            commit(node, vm, StorageStep::Arrived(node.me, replicas.location(&replica.storage, vm))).await?;
+            commit(node, vm, StorageStep::Arrived(node.me, replicas.locations.location(&replica.storage, vm))).await?;
         }
     }
     Ok(())
@@ -166,7 +166,7 @@ async fn remove_leftovers(replicas: &Replicas, vm: VmId) -> Result<(), Refusal> 
     let state = replicas.node().state();
     let current = state.replicas.get(&vm).and_then(|replica| replicas.folder(&replica.storage, vm).ok());
     let Some(current) = current else { return Ok(()) };
-    let mut others = replicas.candidate_folders(vm);
+    let mut others = replicas.locations.candidate_folders(vm);
     others.retain(|(_, folder)| *folder != current);
     if others.is_empty() {
         return Ok(());
@@ -179,11 +179,11 @@ async fn relocate(replicas: &Replicas, replica: &Replica, to: &StorageName) -> R
     let node = replicas.node();
     let vm = replica.vm.id;
     let outcome = copy_and_switch(replicas, replica, to).await;
-    if replicas.location(&replica.storage, vm) == *to {
+    if replicas.locations.location(&replica.storage, vm) == *to {
         return Ok(());
     }
     let mut cleaned = remove_leftovers(replicas, vm).await;
-    if let Ok(folder) = replicas.folder_in(to, vm) {
+    if let Ok(folder) = replicas.locations.folder_in(to, vm) {
         cleaned = blocking(move || Import::discard(&folder, vm)).await.and(cleaned);
     }
     // If something else has replaced the files, the next attempt starts over.
@@ -207,7 +207,7 @@ async fn relocate(replicas: &Replicas, replica: &Replica, to: &StorageName) -> R
 /// Copies `replica` in passes and switches its store. Returns early if the move is cancelled or has to give way.
 async fn copy_and_switch(replicas: &Replicas, replica: &Replica, to: &StorageName) -> Result<(), Refusal> {
     let vm = replica.vm.id;
-    let folder = replicas.folder_in(to, vm)?;
+    let folder = replicas.locations.folder_in(to, vm)?;
     remove_leftovers(replicas, vm).await?;
     let shared = replicas.store(replica).await?;
     let mut space = Space::reserve(replicas, replicas.folder(&replica.storage, vm)?, &folder).await?;

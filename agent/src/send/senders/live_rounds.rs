@@ -45,7 +45,7 @@ impl Senders {
     pub(crate) fn lacks_space(&self, vm: VmId) -> bool {
         let is_full = |fault: Refusal| [codes::DISK_FULL, codes::NO_ROOM].contains(&fault.code.as_str());
         self.node().state().makes_own_points(vm)
-            && (self.replicas.lacks_space(vm)
+            && (self.replicas.space.lacks_space(vm)
                 || self.sender_status(vm).and_then(|status| status.fault).is_some_and(is_full))
     }
 

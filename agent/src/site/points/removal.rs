@@ -120,7 +120,7 @@ pub(in crate::site) async fn remove_local(
     points: Vec<PointName>,
 ) -> Result<u64, Refusal> {
     let node = &context.node;
-    let (freed, newest) = context.replicas.remove_points(vm, points.clone()).await?;
+    let (freed, newest) = context.replicas.points.remove_points(vm, points.clone()).await?;
     let numbers: Vec<u64> = points.iter().map(|point| point.sequence).collect();
     let message = format!("an operator removed the recovery points {numbers:?} of {vm}");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));

@@ -34,7 +34,7 @@ async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let hosted_replicas =
         state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
     let due_dates = |replica: &Replica| {
-        let seen = context.replicas.arrival_times.get(replica.vm.id);
+        let seen = context.replicas.retention.arrival_times.get(replica.vm.id);
         arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
     };
     let mut datings: Vec<Dating> =
@@ -55,7 +55,7 @@ pub(in crate::site) fn start_retention_worker(context: &AgentContext) {
 }
 
 async fn apply_retention(context: &AgentContext) {
-    Box::pin(context.replicas.commit_change_steps()).await;
+    Box::pin(context.replicas.retention.changes.commit_change_steps()).await;
     let node = &context.node;
     let state = node.state();
     let policy = RetentionPolicy { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };

@@ -176,7 +176,7 @@ async fn export_on_member(
     let sequence = point.sequence;
     let write = |context: AgentContext| async move {
         if member == context.node.me {
-            return Ok(context.replicas.export(id, Some(sequence), folder.into()).await?.files);
+            return Ok(context.replicas.points.export(id, Some(sequence), folder.into()).await?.files);
         }
         rpc::export(id, sequence, folder)
             .ask_member(&context.node, member, NO_DEADLINE, codes::HOLDER_UNREACHABLE)
@@ -215,7 +215,7 @@ pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -
         }
     }
     let disks = if member == node.me {
-        context.replicas.diff_points(id, from, to, limit).await?
+        context.replicas.points.diff_points(id, from, to, limit).await?
     } else {
         let question = rpc::difference(id, from, to, limit);
         question.ask_member(node, member, POINT_DEADLINE, codes::HOLDER_UNREACHABLE).await?

@@ -42,12 +42,16 @@ pub(crate) async fn handle_member_request(
     request: RewindRequest,
 ) -> Result<RewindAnswer, Refusal> {
     Ok(match request {
-        RewindRequest::List(window) => RewindAnswer::Listing(Box::new(context.replicas.list_trail(vm, window).await?)),
-        RewindRequest::Make(which) => context.replicas.materialize_point(vm, which).await?,
-        RewindRequest::Find(time) => RewindAnswer::Point(context.replicas.tick_before(vm, time).await?, Vec::new()),
+        RewindRequest::List(window) => {
+            RewindAnswer::Listing(Box::new(context.replicas.points.list_trail(vm, window).await?))
+        }
+        RewindRequest::Make(which) => context.replicas.points.materialize_point(vm, which).await?,
+        RewindRequest::Find(time) => {
+            RewindAnswer::Point(context.replicas.points.tick_before(vm, time).await?, Vec::new())
+        }
         RewindRequest::Label(label) => label_newest_point(context, vm, label).await.map(|()| RewindAnswer::Done)?,
-        RewindRequest::SameDisks(_, root) => context.replicas.same_disks(vm, root).await?,
-        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.list_holds(vm).await?),
+        RewindRequest::SameDisks(_, root) => context.replicas.points.same_disks(vm, root).await?,
+        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.points.list_holds(vm).await?),
         RewindRequest::Plan(disks) => {
             RewindAnswer::Notes(context.failover.restores.describe_legacy_restore(vm, &disks).await?)
         }
@@ -61,13 +65,13 @@ pub(crate) async fn handle_member_request(
                         .await
                         .map(RewindAnswer::Notes);
                 }
-                RestoreRequest::Pin(point) => context.replicas.pin_target(vm, point).await?,
-                RestoreRequest::KeepNewest(target) => context.replicas.keep_newest(vm, target).await?,
-                RestoreRequest::Relist(point) => context.replicas.relist_target(vm, point).await?,
-                RestoreRequest::Finished(_, point) => context.replicas.record_finished(vm, point).await?,
-                RestoreRequest::Release(point) => context.replicas.release_target(vm, point, None).await?,
+                RestoreRequest::Pin(point) => context.replicas.points.pin_target(vm, point).await?,
+                RestoreRequest::KeepNewest(target) => context.replicas.points.keep_newest(vm, target).await?,
+                RestoreRequest::Relist(point) => context.replicas.points.relist_target(vm, point).await?,
+                RestoreRequest::Finished(_, point) => context.replicas.points.record_finished(vm, point).await?,
+                RestoreRequest::Release(point) => context.replicas.points.release_target(vm, point, None).await?,
                 RestoreRequest::Postpone(point) => {
-                    context.replicas.release_target(vm, point, Some(Label::DAYS)).await?
+                    context.replicas.points.release_target(vm, point, Some(Label::DAYS)).await?
                 }
             }
             RewindAnswer::Done

@@ -149,7 +149,7 @@ async fn request_progress(
 ) -> Result<ProofFigures, Refusal> {
     let node = &context.node;
     if member == node.me {
-        return Box::pin(context.replicas.verify_point(vm, Some(point), begin)).await;
+        return Box::pin(context.replicas.integrity.verify_point(vm, Some(point), begin)).await;
     }
     rpc::prove(vm, point, begin).ask_member(node, member, PROGRESS_TIMEOUT, codes::HOLDER_UNREACHABLE).await
 }

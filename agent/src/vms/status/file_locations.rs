@@ -23,7 +23,7 @@ type NodeFiles = (NodeName, Result<VmFiles, String>);
 
 pub(crate) async fn fetch_files(context: &AgentContext, member: &Member, vm: VmId) -> Result<VmFiles, String> {
     if member.id == context.node.me {
-        return Ok(context.replicas.list_vm_files(vm).await);
+        return Ok(context.replicas.inventory.list_vm_files(vm).await);
     }
     query_live_member(&context.node, member, &rpc::files(vm), FILES_DEADLINE).await
 }
@@ -34,7 +34,7 @@ pub(crate) async fn images_on(context: &AgentContext, node: &NodeName, vm: VmId)
     let state = context.node.state();
     let Some(member) = state.member_named(node) else { return Vec::new() };
     if member.id == context.node.me {
-        return context.replicas.estimate_images(vm).await.unwrap_or_default();
+        return context.replicas.inventory.estimate_images(vm).await.unwrap_or_default();
     }
     let question = rpc::member(MemberRequest::EstimateImages(Form, vm));
     match query_live_member(&context.node, member, &question, FILES_DEADLINE).await {

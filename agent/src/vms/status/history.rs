@@ -30,7 +30,7 @@ pub(crate) async fn former_replicas(context: &AgentContext, vm: VmId) -> Vec<(Re
     let (node, state) = (&context.node, context.node.state());
     let query_member = async |member: &Member| {
         let (storage, mut points) = if member.id == node.me {
-            context.replicas.former_points(vm).await.ok()?
+            context.replicas.points.former_points(vm).await.ok()?
         } else {
             match query_live_member(node, member, &rpc::member(MemberRequest::Former(Form, vm)), POINTS_DEADLINE)
                 .await
@@ -92,7 +92,7 @@ pub(crate) async fn stored_name(context: &AgentContext, vm: VmId) -> String {
 }
 
 async fn stored_names(context: &AgentContext) -> Vec<(VmId, String)> {
-    let folders = context.replicas.list_stored().await.unwrap_or_default();
+    let folders = context.replicas.inventory.list_stored().await.unwrap_or_default();
     folders.into_iter().filter_map(|(folder, _)| Some((folder.vm, folder.name?))).collect()
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn list_branches(context: &AgentContext, vm: VmId) -> Vec<Branc
     let (node, state) = (&context.node, context.node.state());
     let query_member = async |member: &Member| {
         let stored = if member.id == node.me {
-            tokio::time::timeout(BRANCHES_DEADLINE, context.replicas.list_branches(vm)).await.ok()?.ok()?
+            tokio::time::timeout(BRANCHES_DEADLINE, context.replicas.points.list_branches(vm)).await.ok()?.ok()?
         } else {
             match query_live_member(node, member, &rpc::member(MemberRequest::Branches(Form, vm)), BRANCHES_DEADLINE)
                 .await

@@ -124,7 +124,7 @@ impl Receiver {
         }
         let mut packer = Packer::new(state.resolved_settings().compression);
         let state = std::sync::Arc::clone(&state);
-        let pins = self.replicas.pins.clone();
+        let pins = self.replicas.retention.pins.clone();
         blocking(move || {
             let _read_guard = read_guard;
             let mut extents = if resume_position.is_some() { resume_at } else { 0 };

@@ -1,31 +1,25 @@
 //! Follows storage that is unmounted, replaced or mounted again while the agent runs, and protects the recovery points
 //! that reappear after `storage rebuild`.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::model::{Command, PointName, Replica};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::Refusal;
+use landfall_proto::model::{Command, Replica};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::internal::folder_identity;
 use landfall_store::internal::{is_rebuilding, lost_points};
 
-use crate::codes;
+use super::Integrity;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::replica_host::replicas::Replicas;
 
 /// How often the directories of open replicas are checked. Until then, a store refuses to write to another directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-fn has_point(manifest: &Manifest, point: &PointName) -> bool {
-    manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
-}
-
-impl Replicas {
-    pub(in crate::replica_host::replicas) fn start_remount_worker(&self) {
+impl Integrity {
+    pub(crate) fn start_remount_worker(&self) {
         let wake = Wake::every(CHECK_INTERVAL).only_if(|state| !state.replicas.is_empty());
         self.node.start_worker("remounts", wake, self, |this, ()| Box::pin(this.follow_remounts()));
     }
@@ -44,7 +38,7 @@ impl Replicas {
 
     /// Returns false also if the store is busy, or cannot be opened, which the replica's statistics report.
     async fn lists_points(&self, replica: &Replica) -> bool {
-        let Ok(store) = self.store(replica).await else { return false };
+        let Ok(store) = self.stores.store(replica).await else { return false };
         store.try_lock().is_ok_and(|store| !store.manifest().points.is_empty())
     }
 
@@ -54,7 +48,7 @@ impl Replicas {
     pub(crate) async fn close_replaced_stores(&self) -> Result<(), Refusal> {
         let state = self.node.state();
         let mut stores = Vec::new();
-        for (vm, store) in self.open_stores.lock().await.iter() {
+        for (vm, store) in self.stores.open.lock().await.iter() {
             let is_kept_here = state.replicas.get(vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
             if is_kept_here && !state.vm(*vm).is_pinned() {
                 let identity = store.try_lock().ok().map(|store| folder_identity(&store));
@@ -70,10 +64,10 @@ impl Replicas {
         });
         for (vm, store, _) in replaced.await? {
             let is_still_open =
-                self.open_stores.lock().await.get(&vm).is_some_and(|open| Arc::downgrade(open).ptr_eq(&store));
+                self.stores.open.lock().await.get(&vm).is_some_and(|open| Arc::downgrade(open).ptr_eq(&store));
             if is_still_open {
                 tracing::warn!(%vm, "the directory of an open replica was unmounted or replaced");
-                self.close(vm).await;
+                self.stores.close(vm).await;
             }
         }
         Ok(())
@@ -85,32 +79,9 @@ impl Replicas {
         if lost_points(&self.node.state(), vm, self.node.outside.clock.wall()).is_empty() {
             return Ok(());
         }
-        let folder = self.folder(&replica.storage, vm)?;
+        let folder = self.stores.folder(&replica.storage, vm)?;
         let path = folder.clone();
         let local = blocking(move || Ok(manifest_of(&path, vm))).await?;
-        local.map_or(Ok(()), |local| self.ensure_no_reappeared_points(&folder, &local, Some(incoming)))
-    }
-
-    /// Fails if `folder`, whose manifest is `local`, has a kept or labelled point that was missing at a rebuild, unless
-    /// its `replacement` has that point too.
-    pub(in crate::replica_host::replicas) fn ensure_no_reappeared_points(
-        &self,
-        folder: &Path,
-        local: &Manifest,
-        replacement: Option<&Manifest>,
-    ) -> Result<(), Refusal> {
-        let lost = lost_points(&self.node.state(), local.vm, self.node.outside.clock.wall());
-        let is_only_here =
-            |point: &&PointName| has_point(local, point) && !replacement.is_some_and(|other| has_point(other, point));
-        let Some(point) = lost.iter().find(is_only_here) else { return Ok(()) };
-        let message = format!(
-            "{} on {} has the kept or labelled recovery point {}, which was missing when the replica was rebuilt",
-            folder.display(),
-            self.node.name,
-            point.sequence
-        );
-        Err(Refusal::new(Class::Refused, codes::IN_USE, message).field("storage").remedy(
-            "wait until its kept and labelled points have expired, or move the directory out of the storage location",
-        ))
+        local.map_or(Ok(()), |local| self.stores.ensure_no_reappeared_points(&folder, &local, Some(incoming)))
     }
 }

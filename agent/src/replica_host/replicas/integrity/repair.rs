@@ -12,7 +12,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::PointState;
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::leaves::{LeafAnswer, LeafRequest};
 use landfall_proto::model::Replica;
@@ -23,12 +22,13 @@ use landfall_replica::folder::repair::{Fetched, WantedLeaf};
 use quinn::{RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
 
+use super::Integrity;
 use crate::codes;
 use crate::node::Node;
 use crate::node::blocking::blocking;
 use crate::node::targets::data_target;
 use crate::node::workers::Wake;
-use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::stores::Stores;
 
 /// The number of leaves buffered in memory before they are written (64 MiB).
 const LEAVES_PER_BATCH: usize = 1024;
@@ -55,7 +55,7 @@ pub struct RepairOutcome {
 /// Serves leaves of a replica to a member that is repairing its copy. Both nodes must be in the in-sync set.
 pub async fn serve_leaves(
     node: &Node,
-    replicas: &Replicas,
+    stores: &Stores,
     (from, vm): (MemberId, VmId),
     mut send: SendStream,
     mut receive: RecvStream,
@@ -64,14 +64,14 @@ pub async fn serve_leaves(
     loop {
         let next = timeout(IO_TIMEOUT, frame::receive_or_end::<LeafRequest, _>(&mut receive, frame_max));
         let Some(request) = next.await.unwrap_or(Err(FrameError::Late(IO_TIMEOUT)))? else { return Ok(()) };
-        let read = read_leaf(node, replicas, (from, vm), request).await;
+        let read = read_leaf(node, stores, (from, vm), request).await;
         frame::send(&mut send, &read.map_or_else(LeafAnswer::Refused, LeafAnswer::Leaf), frame_max).await?;
     }
 }
 
 async fn read_leaf(
     node: &Node,
-    replicas: &Replicas,
+    stores: &Stores,
     (from, vm): (MemberId, VmId),
     request: LeafRequest,
 ) -> Result<Vec<u8>, Refusal> {
@@ -79,7 +79,7 @@ async fn read_leaf(
     let both_in_sync = |replica: &&Replica| replica.in_sync.contains(&from) && replica.in_sync.contains(&node.me);
     let replica =
         state.replicas.get(&vm).filter(both_in_sync).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-    let store = replicas.store(replica).await?;
+    let store = stores.store(replica).await?;
     let pinned = store.lock().await.pin(Some(request.point.sequence))?;
     if pinned.tip() != request.point {
         return Err(Refusal::not_found("point", &request.point.sequence.to_string()));
@@ -127,11 +127,11 @@ fn stream_error(name: &NodeName, error: &FrameError) -> Refusal {
     )
 }
 
-impl Replicas {
+impl Integrity {
     /// Repairs those ranges in `damage` for which another copy has intact data.
-    pub(crate) async fn repair_ranges(&self, replica: &Replica, damage: &[Damage]) -> Result<RepairOutcome, Refusal> {
+    pub(super) async fn repair_ranges(&self, replica: &Replica, damage: &[Damage]) -> Result<RepairOutcome, Refusal> {
         let outcome = self.repair_in_batches(replica, damage).await;
-        let mut errors = self.repair_errors.lock();
+        let mut errors = self.stores.statistics.repair_errors.lock();
         match &outcome {
             Ok(_) => errors.remove(&replica.vm.id),
             Err(why) => errors.insert(replica.vm.id, why.clone()),
@@ -139,29 +139,21 @@ impl Replicas {
         outcome
     }
 
-    /// Appends to a description of `damage` why the last repair failed, so that nobody gives up data that can be saved.
-    pub(in crate::replica_host::replicas) fn with_repair_error(&self, vm: VmId, damage: String) -> String {
-        match self.repair_errors.lock().get(&vm) {
-            Some(why) => format!("{damage}; its repair on {} failed: {why}", self.node.name),
-            None => damage,
-        }
-    }
-
     async fn repair_in_batches(&self, replica: &Replica, damage: &[Damage]) -> Result<RepairOutcome, Refusal> {
-        let (node, mut outcome) = (self.node().clone(), RepairOutcome::default());
+        let (node, mut outcome) = (self.node.clone(), RepairOutcome::default());
         let others: Vec<MemberId> = match replica.in_sync.contains(&node.me) {
             true => replica.in_sync.iter().copied().filter(|member| *member != node.me).collect(),
             false => Vec::new(),
         };
         for _ in 0..BATCHES_MAX {
-            let (guard, ranges) = (self.store(replica).await?.lock_owned().await, damage.to_vec());
+            let (guard, ranges) = (self.stores.store(replica).await?.lock_owned().await, damage.to_vec());
             let wanted = blocking(move || guard.wanted(&ranges, LEAVES_PER_BATCH)).await?;
             let fetched = self.fetch_leaves(replica.vm.id, &others, &wanted, &mut outcome.sources).await;
             if !wanted.iter().any(|leaf| fetched.has(leaf)) {
                 break;
             }
             let (mut guard, ranges, mut fetched) =
-                (self.store(replica).await?.lock_owned().await, damage.to_vec(), fetched);
+                (self.stores.store(replica).await?.lock_owned().await, damage.to_vec(), fetched);
             let leaves = blocking(move || guard.repair(&ranges, &mut fetched)).await?;
             outcome.leaves += leaves;
             if leaves == 0 {
@@ -185,7 +177,7 @@ impl Replicas {
             if missing.is_empty() {
                 break;
             }
-            let mut link = match CopyLink::open(self.node(), *member, vm).await {
+            let mut link = match CopyLink::open(&self.node, *member, vm).await {
                 Ok(link) => link,
                 Err(refusal) => {
                     tracing::info!(%vm, %member, %refusal, "another copy cannot be asked for the damaged blocks");
@@ -234,7 +226,7 @@ impl Replicas {
             return Ok((None, damage));
         }
         let message = self.report_repair(replica, &outcome, &damage);
-        let (guard, entry) = (self.store(replica).await?.lock_owned().await, point.clone());
+        let (guard, entry) = (self.stores.store(replica).await?.lock_owned().await, point.clone());
         let remaining = blocking(move || guard.left_of(&entry, damage)).await?;
         Ok((Some(message), remaining))
     }
@@ -248,8 +240,8 @@ impl Replicas {
              SMART)",
             replica.vm.name
         );
-        let event = Happening::warning("point_repaired", event).vm(replica.vm.id).node(&self.node().name);
-        self.node().events.record(event.with("leaves", &outcome.leaves).with("from", &from.join(",")));
+        let event = Happening::warning("point_repaired", event).vm(replica.vm.id).node(&self.node.name);
+        self.node.events.record(event.with("leaves", &outcome.leaves).with("from", &from.join(",")));
         message
     }
 
@@ -261,12 +253,12 @@ impl Replicas {
     }
 
     async fn retry_repairs(&self, last_attempts: &mut BTreeMap<VmId, Instant>) {
-        let state = self.node().state();
-        last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && self.has_points_in_state(*vm, PointState::Damaged));
-        self.repair_errors.lock().retain(|vm, _| state.replicas.contains(vm));
-        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-        let damaged = local.filter(|replica| self.has_points_in_state(replica.vm.id, PointState::Damaged));
-        let damaged: Vec<Replica> = damaged.cloned().collect();
+        let state = self.node.state();
+        let is_damaged = |vm| self.stores.statistics.has_damaged_points(vm);
+        last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && is_damaged(*vm));
+        self.stores.statistics.repair_errors.lock().retain(|vm, _| state.replicas.contains(vm));
+        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me));
+        let damaged: Vec<Replica> = local.filter(|replica| is_damaged(replica.vm.id)).cloned().collect();
         for replica in &damaged {
             if last_attempts.contains_key(&replica.vm.id) {
                 continue;
@@ -279,13 +271,13 @@ impl Replicas {
     }
 
     async fn repair_known_damage(&self, replica: &Replica) -> Result<(), Refusal> {
-        let store = self.store(replica).await?;
+        let store = self.stores.store(replica).await?;
         let damage = store.lock().await.known_damage();
         let outcome = self.repair_ranges(replica, &damage).await;
         if let Some(outcome) = outcome.as_ref().ok().filter(|outcome| outcome.leaves > 0) {
             self.report_repair(replica, outcome, &damage);
         }
-        self.refresh_stats(replica.vm.id, replica.epoch, &*store.lock().await);
+        self.stores.refresh_stats(replica.vm.id, replica.epoch, &*store.lock().await);
         outcome.map(drop)
     }
 }

@@ -4,16 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Replica;
-use landfall_replica::folder::ReplicaStore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::Integrity;
 use super::verify::{CHECK_INTERVAL, Pace, is_busy};
 use crate::decide::replica_host::points::due_for_verification;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::replica_host::replicas::Replicas;
 
 /// The most bytes read from one recovery point per slice (one step of a scrub). A slice locks the store, which delays
 /// replication. Pinning the point instead would last for days, and keep old points from being pruned.
@@ -25,25 +23,7 @@ const SLICE_PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait for a locked store before moving on to the next replica.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The scrub status of one replica.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ScrubStatus {
-    /// The oldest verification time of any of the replica's data. Unverified data counts from when it was written.
-    pub(crate) verified_at: UnixMillis,
-    /// A recovery point whose files another program has modified.
-    suspect: Option<u64>,
-}
-
-impl ScrubStatus {
-    pub(in crate::replica_host::replicas) fn from_store(store: &ReplicaStore) -> Option<Self> {
-        let suspects = store.suspects();
-        let points = store.manifest().points.iter().filter(|point| store.damage_of(point).is_empty());
-        let suspect = points.map(|point| point.sequence).find(|point| suspects.contains(point));
-        Some(Self { verified_at: store.read_back_at()?, suspect })
-    }
-}
-
-impl Replicas {
+impl Integrity {
     /// Starts the worker that scrubs replicas, one at a time, at `scrub_rate`.
     pub fn start_scrubbing(&self) {
         self.node.start_worker("scrubbing", Wake::every(CHECK_INTERVAL), self, |this, ()| Box::pin(this.scrub()));
@@ -55,20 +35,20 @@ impl Replicas {
 
     /// Verifies a suspect point or the next slice that is due. Returns true if a slice was read and more may follow.
     async fn scrub_next(&self) -> bool {
-        let (state, now) = (self.node().state(), self.node().outside.clock.wall());
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let settings = state.resolved_settings();
         let Some(rate) = settings.scrub_rate else { return false };
-        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node().me));
-        let idle = local.filter(|replica| !is_busy(&state, replica.vm.id) && !self.has_readers(replica.vm.id));
+        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me));
+        let idle = local.filter(|replica| !is_busy(&state, replica.vm.id) && !self.stores.has_readers(replica.vm.id));
         let idle: Vec<_> = idle.collect();
+        let status_of = |replica: &Replica| self.stores.statistics.scrub_status(replica.vm.id);
         // Open idle replicas to learn their scrub status. Nothing else opens a replica that receives no data.
         for replica in
-            idle.iter().filter(|replica| self.has_acknowledged(replica) && self.scrub_status(replica.vm.id).is_none())
+            idle.iter().filter(|replica| self.stores.has_acknowledged(replica) && status_of(replica).is_none())
         {
-            self.stats(replica.vm.id).await;
+            self.stores.stats(replica.vm.id).await;
         }
-        let idle: Vec<_> =
-            idle.into_iter().filter_map(|replica| Some((replica, self.scrub_status(replica.vm.id)?))).collect();
+        let idle: Vec<_> = idle.into_iter().filter_map(|replica| Some((replica, status_of(replica)?))).collect();
         if let Some((replica, point)) = idle.iter().find_map(|(replica, status)| Some((replica, status.suspect?))) {
             match self.verify_and_wait(replica, point, Pace::Slow(rate)).await {
                 Ok(()) => return false,
@@ -92,13 +72,13 @@ impl Replicas {
 
     /// Verifies one slice, then sleeps to stay within `rate`. Returns false if the store is locked.
     async fn scrub_slice(&self, replica: &Replica, rate: u64) -> Result<bool, Refusal> {
-        let store = self.store(replica).await?;
+        let store = self.stores.store(replica).await?;
         let Ok(mut store) = timeout(LOCK_TIMEOUT, store.lock_owned()).await else { return Ok(false) };
-        let (started_at, clock) = (Instant::now(), Arc::clone(&self.node().outside.clock));
+        let (started_at, clock) = (Instant::now(), Arc::clone(&self.node.outside.clock));
         let (this, vm, epoch) = (self.clone(), replica.vm.id, replica.epoch);
         let slice = blocking(move || {
             let slice = store.read_back_slice(clock.wall(), SLICE_BYTES);
-            this.refresh_stats(vm, epoch, &store);
+            this.stores.refresh_stats(vm, epoch, &store);
             slice
         })
         .await?;

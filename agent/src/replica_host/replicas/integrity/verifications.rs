@@ -1,20 +1,13 @@
 //! Tracks the progress and results of recovery point verifications on this node.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use landfall_proto::Refusal;
-use landfall_proto::id::VmId;
 use landfall_proto::level::Since;
 use landfall_proto::message::control::ProofFigures;
 use landfall_replica::folder::PointEntry;
 use landfall_replica::folder::proofs::Damage;
 use parking_lot::Mutex;
-
-/// The most recent verification of each VM.
-#[derive(Clone, Debug, Default)]
-pub struct Verifications(pub(crate) Arc<Mutex<BTreeMap<VmId, Arc<Verification>>>>);
 
 /// A running or finished verification of one recovery point.
 #[derive(Debug)]

@@ -22,57 +22,57 @@ use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::Integrity;
+use super::verifications::{Verification, VerifyOutcome};
 use crate::codes;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::integrity::verifications::{Verification, VerifyOutcome};
 
 /// How often this node checks whether a verification is due, has finished or may resume.
-pub(in crate::replica_host::replicas) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of bytes between checks whether a verification must slow down, pause or stop.
 const THROTTLE_CHECK_BYTES: u64 = 1 << 20;
 
 /// The speed of a verification.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::replica_host::replicas) enum Pace {
+pub(crate) enum Pace {
     /// Unthrottled, because a caller is waiting for the result.
     Full,
     /// Throttled to this many bytes per second.
     Slow(u64),
 }
 
-impl Replicas {
+impl Integrity {
     /// Starts verifying `point` (by default the newest), unless that is already running at full speed, and returns the
     /// progress. If `start` is false, only reports on the latest verification.
     pub async fn verify_point(&self, vm: VmId, point: Option<u64>, start: bool) -> Result<ProofFigures, Refusal> {
-        let latest = self.verifications.0.lock().get(&vm).cloned();
+        let latest = self.verifications.lock().get(&vm).cloned();
         let matching = latest.filter(|latest| point.is_none_or(|point| latest.point.sequence == point));
         match matching.filter(|latest| !start || !(latest.is_finished() || latest.is_throttled)) {
             Some(latest) => latest.progress(),
             None if !start => Err(Refusal::not_found("point", &point.map_or("newest".to_owned(), |at| at.to_string()))),
             None => {
-                let _read_guard = self.read_guard(vm);
-                self.start_verification(&self.find_replica(vm).await?, point, Pace::Full).await?.progress()
+                let _read_guard = self.stores.read_guard(vm);
+                self.start_verification(&self.stores.find_replica(vm).await?, point, Pace::Full).await?.progress()
             }
         }
     }
 
     /// Returns true if the recovery point `sequence` is being verified at full speed.
     pub(crate) fn is_verifying(&self, vm: VmId, sequence: u64) -> bool {
-        let verification = self.verifications.0.lock().get(&vm).cloned();
+        let verification = self.verifications.lock().get(&vm).cloned();
         verification.is_some_and(|verification| {
             verification.point.sequence == sequence && !verification.is_throttled && !verification.is_finished()
         })
     }
 
-    pub(in crate::replica_host::replicas) async fn start_verification(
+    pub(super) async fn start_verification(
         &self,
         replica: &Replica,
         point: Option<u64>,
         pace: Pace,
     ) -> Result<Arc<Verification>, Refusal> {
-        let store = self.store(replica).await?;
+        let store = self.stores.store(replica).await?;
         let mut store = store.lock_owned().await;
         let (pinned, known_damage, was_modified) = blocking(move || {
             let pinned = store.pin(point)?;
@@ -93,10 +93,10 @@ impl Replicas {
             outcome,
         });
         let (this, shared, replica) = (self.clone(), Arc::clone(&verification), replica.clone());
-        self.verifications.0.lock().insert(replica.vm.id, Arc::clone(&verification));
-        let read_guard = self.read_guard(replica.vm.id);
-        self.node().tasks.spawn(async move {
-            let (replicas, progress) = (this.clone(), Arc::clone(&shared));
+        self.verifications.lock().insert(replica.vm.id, Arc::clone(&verification));
+        let read_guard = self.stores.read_guard(replica.vm.id);
+        self.node.tasks.spawn(async move {
+            let (integrity, progress) = (this.clone(), Arc::clone(&shared));
             let vm = replica.vm.id;
             let scan_result = blocking(move || {
                 let mut throttle = Throttle::new(pace, RealClock(Instant::now()));
@@ -104,9 +104,9 @@ impl Replicas {
                 let scan_result = pinned.examine(&mut |checked_bytes, data_bytes| {
                     progress.read_bytes.store(checked_bytes, Ordering::Relaxed);
                     read_bytes += data_bytes;
-                    throttle.wait(read_bytes, &|| replicas.when_to_proceed(vm, pace))
+                    throttle.wait(read_bytes, &|| integrity.when_to_proceed(vm, pace))
                 });
-                replicas.pins.renew(vm, progress.point.sequence, Instant::now());
+                integrity.stores.retention.pins.renew(vm, progress.point.sequence, Instant::now());
                 scan_result
             })
             .await;
@@ -123,14 +123,14 @@ impl Replicas {
     /// Decides whether a verification may continue. A throttled one pauses for failovers, replica moves and other
     /// readers.
     fn when_to_proceed(&self, vm: VmId, pace: Pace) -> Proceed {
-        let state = self.node().state();
-        let is_here = |replica: &Replica| replica.is_kept_at(self.node().me);
-        if !state.replicas.get(&vm).map_or_else(|| self.former_replicas.lock().contains_key(&vm), is_here) {
+        let state = self.node.state();
+        let is_here = |replica: &Replica| replica.is_kept_at(self.node.me);
+        if !state.replicas.get(&vm).map_or_else(|| self.stores.locations.is_former(vm), is_here) {
             return Proceed::Never;
         }
         let is_throttled = matches!(pace, Pace::Slow(_));
-        let should_pause = is_throttled && (is_busy(&state, vm) || self.reader_count(vm) > 1);
-        if should_pause || self.node().config.testing.hold_read_back { Proceed::Later } else { Proceed::Now }
+        let should_pause = is_throttled && (is_busy(&state, vm) || self.stores.reader_count(vm) > 1);
+        if should_pause || self.node.config.testing.hold_read_back { Proceed::Later } else { Proceed::Now }
     }
 
     async fn record_verification(
@@ -139,10 +139,10 @@ impl Replicas {
         verification: &Verification,
         damage: Vec<Damage>,
     ) -> Result<VerifyOutcome, Refusal> {
-        let (vm, at) = (replica.vm.id, self.node().outside.clock.wall());
+        let (vm, at) = (replica.vm.id, self.node.outside.clock.wall());
         let (repaired, damage) = self.repair_point(replica, &verification.point, damage).await?;
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
-        let store = self.store(replica).await?;
+        let store = self.stores.store(replica).await?;
         let (mut guard, entry, known_damage) =
             (store.lock_owned().await, verification.point.clone(), verification.known_damage.clone());
         let (guard, damaged) = blocking(move || {
@@ -150,20 +150,20 @@ impl Replicas {
             Ok((guard, damaged))
         })
         .await?;
-        self.refresh_stats(vm, replica.epoch, &guard);
+        self.stores.refresh_stats(vm, replica.epoch, &guard);
         let vm_runs_from_it =
-            self.node().state().runs_from(vm).is_some_and(|point| point.root == verification.point.root);
+            self.node.state().runs_from(vm).is_some_and(|point| point.root == verification.point.root);
         if ranges.is_empty() {
             if vm_runs_from_it {
                 let message =
                     format!("the recovery point that {} is running from was verified and is intact", replica.vm.name);
-                self.node().events.record(Happening::info("point_verified", message).vm(vm).node(&self.node().name));
+                self.node.events.record(Happening::info("point_verified", message).vm(vm).node(&self.node.name));
             }
             return Ok(VerifyOutcome { finished_at: at, damage: None, repaired });
         }
         let points: Vec<String> = damaged.iter().map(u64::to_string).collect();
-        let message =
-            self.with_repair_error(vm, format!("{}; damaged points: {}", ranges.join("; "), points.join(", ")));
+        let message = format!("{}; damaged points: {}", ranges.join("; "), points.join(", "));
+        let message = self.stores.statistics.with_repair_error(vm, message);
         let warning =
             if vm_runs_from_it { "; the VM runs from this replica and may have read the damaged data" } else { "" };
         let event = format!(
@@ -171,14 +171,14 @@ impl Replicas {
              `landfall vm show` for the VM to see the next step",
             replica.vm.name
         );
-        let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node().name);
-        self.node().events.record(event.with("points", &points.join(",")));
+        let event = Happening::critical("point_damaged", event).vm(vm).node(&self.node.name);
+        self.node.events.record(event.with("points", &points.join(",")));
         Ok(VerifyOutcome { finished_at: at, damage: Some(message), repaired })
     }
 }
 
 /// Returns true if `vm` is in a failover or its replica is moving to another host.
-pub(in crate::replica_host::replicas) fn is_busy(state: &State, vm: VmId) -> bool {
+pub(crate) fn is_busy(state: &State, vm: VmId) -> bool {
     let is_moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
     is_moving || state.vm(vm).is_in_failover()
 }

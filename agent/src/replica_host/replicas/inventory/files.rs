@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -15,6 +16,7 @@ use landfall_vm::retired::retired_images;
 use landfall_vm::service::{Image, VmReport};
 use serde::Serialize;
 
+use super::Inventory;
 use super::image_sizes::{allocated_bytes, estimate_data_bytes};
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::{FileStatus, FileUses, ReplicaFiles};
@@ -23,8 +25,8 @@ use crate::latest::Latest;
 use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::stored::{ReplicaFolder, scan_locations, size_of};
+use crate::replica_host::replicas::stores::Stores;
 
 /// The name prefix of a VM definition that was archived when the VM left its folder. The failover id follows.
 const ARCHIVED_PREFIX: &str = "vm.toml.";
@@ -32,7 +34,7 @@ const ARCHIVED_PREFIX: &str = "vm.toml.";
 /// The size limit for reading an archived VM definition, the same as for `vm.toml`.
 const DEFINITION_BYTES_MAX: u64 = 256 << 10;
 
-impl Replicas {
+impl Inventory {
     /// Returns the replica folders on this node, each with its usage status.
     pub async fn list_stored(&self) -> Result<Vec<(ReplicaFolder, FileStatus)>, Refusal> {
         let locations = self.node.config.storage.clone();
@@ -68,7 +70,7 @@ impl Replicas {
         let files = stored.manifest.as_ref().map(|manifest| ReplicaFiles {
             epoch: manifest.epoch,
             registered: !vms_known || used_by_vm || node.registered.latest().contains_key(&vm),
-            in_use: self.has_readers(vm),
+            in_use: self.stores.has_readers(vm),
             has_branches: stored.has_branches,
         });
         leftover::file_status(
@@ -107,7 +109,7 @@ impl Replicas {
         let spec = replica.map(|replica| &replica.vm).or(state.primaries.get(&vm).map(|primary| &primary.vm));
         let disks = spec.map(|spec| spec.disks.clone());
         let replica = replica.filter(|replica| replica.is_kept_at(node.me));
-        let replica = replica.and_then(|replica| self.folder(&replica.storage, vm).ok());
+        let replica = replica.and_then(|replica| self.stores.folder(&replica.storage, vm).ok());
         let path = node.config.vm_service.as_ref().map(|service| service.path.clone());
         let data_dir = node.config.data_dir.clone();
         let image_scan = blocking(move || {
@@ -142,19 +144,19 @@ impl Replicas {
 const MEASURE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Starts the worker that commits the disk usage of each replica hosted on this node.
-pub fn start(replicas: &Replicas) {
-    replicas.node().start_worker("replica-sizes", Wake::every(MEASURE_INTERVAL), replicas, |replicas, ()| {
-        Box::pin(commit_sizes(replicas))
+pub fn start(stores: &Arc<Stores>) {
+    stores.node().start_worker("replica-sizes", Wake::every(MEASURE_INTERVAL), stores, |stores, ()| {
+        Box::pin(commit_sizes(stores))
     });
 }
 
-async fn commit_sizes(replicas: &Replicas) {
-    let node = replicas.node();
+async fn commit_sizes(stores: &Stores) {
+    let node = stores.node();
     let state = node.state();
     let hosted = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
     for replica in hosted.filter(|_| state.level >= feature::REPLICA_SIZES) {
         let (vm, epoch) = (replica.vm.id, replica.epoch);
-        let Ok(folder) = replicas.folder(&replica.storage, vm) else { continue };
+        let Ok(folder) = stores.folder(&replica.storage, vm) else { continue };
         let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };
         if !is_size_outdated(replica.allocated.0, bytes) {
             continue;

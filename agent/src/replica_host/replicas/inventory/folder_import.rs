@@ -19,13 +19,13 @@ use landfall_store::State;
 use landfall_store::internal::is_live;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
+use super::Inventory;
 use crate::codes;
 use crate::decide::replica_host::folder_import::{FolderFacts, Surroundings, plan_import};
 use crate::decide::replica_host::folder_origin::standing;
 use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::{confirm, vm_locations};
-use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::stored::list_folders;
 
 /// The maximum age of the other hosts' VM lists. The VMs of a site are imported within seconds.
@@ -90,7 +90,7 @@ fn defined_run(vm: &VmReport, folder: &Path, runs: &[StoredRun]) -> Result<Optio
     }
 }
 
-impl Replicas {
+impl Inventory {
     /// Lists this host's folders of the VMs in `range`, as many as fit into one message.
     pub(crate) async fn find_folders(&self, range: RangeInclusive<VmId>) -> Result<FoundFolders, Refusal> {
         let node = self.node.clone();
@@ -144,7 +144,7 @@ impl Replicas {
     }
 
     async fn inspect_folder(&self, vm: VmId, storage: &StorageName) -> Result<FolderFacts, Refusal> {
-        let (state, me, folder) = (self.node.state(), self.node.me, self.folder_in(storage, vm)?);
+        let (state, me, folder) = (self.node.state(), self.node.me, self.stores.locations.folder_in(storage, vm)?);
         if is_live(&state, vm) {
             let refusal =
                 Refusal::new(Class::Refused, codes::ALREADY_HERE, "this site already has a replica of the VM");
@@ -152,7 +152,7 @@ impl Replicas {
         }
         let reports = self.node.vms.service()?.list_vm(vm).await?;
         // This agent has the folder locked while `point list` or the like has it open.
-        self.while_closed(vm, move || {
+        let inspection = self.stores.while_closed(vm, move || {
             check_foreign_folder(&folder)?;
             let (manifest, record, runs) =
                 (read_manifest(&folder, vm)?, read_record(&folder, vm), stored_runs(&folder)?);
@@ -160,13 +160,13 @@ impl Replicas {
             let standing = standing(&state, me, vm, record.as_ref().ok().and_then(Option::as_ref));
             let (former_name, journal_seconds) = (read_former_name(&folder), journal_seconds(&folder));
             Ok(FolderFacts { manifest, record, standing, former_name, journal_seconds, runs, defined })
-        })
-        .await
+        });
+        inspection.await
     }
 
     async fn close_former(&self, vm: VmId) {
-        if self.former_replicas.lock().contains_key(&vm) {
-            self.close(vm).await;
+        if self.stores.locations.is_former(vm) {
+            self.stores.close(vm).await;
         }
     }
 }

@@ -5,6 +5,7 @@
 //! folder, so nothing can open or replace them in between. The next scan finishes a deletion that a crash interrupted.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -18,27 +19,27 @@ use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
 use landfall_replica::folder::run::has_failovers;
 use landfall_vm::service::VmRole;
 
-use super::records::is_foreign_folder;
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::ReplicaFiles;
 use crate::latest::Latest;
 use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
 use crate::node::{Node, confirm};
-use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::stored::is_foreign_folder;
+use crate::replica_host::replicas::stores::Stores;
 
 /// The time between scans: a fraction of the grace period, and long enough to read each replica's manifest.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the worker that deletes superseded replica files.
-pub fn start(replicas: &Replicas) {
-    replicas.node().start_worker("leftovers", Wake::every(CHECK_INTERVAL), replicas, |replicas, superseded| {
-        Box::pin(remove_leftovers(replicas, superseded))
+pub fn start(stores: &Arc<Stores>) {
+    stores.node().start_worker("leftovers", Wake::every(CHECK_INTERVAL), stores, |stores, superseded| {
+        Box::pin(remove_leftovers(stores, superseded))
     });
 }
 
-async fn remove_leftovers(replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) -> Result<(), Refusal> {
-    let node = replicas.node();
+async fn remove_leftovers(stores: &Stores, superseded: &mut BTreeMap<VmId, Time>) -> Result<(), Refusal> {
+    let node = stores.node();
     let mut outcome = Ok(());
     for location in &node.config.storage {
         let path = location.path.clone();
@@ -48,18 +49,18 @@ async fn remove_leftovers(replicas: &Replicas, superseded: &mut BTreeMap<VmId, T
             Err(refusal) => outcome = Err(refusal),
         }
     }
-    sweep(node, replicas, superseded).await;
+    sweep(node, stores, superseded).await;
     outcome
 }
 
 /// Deletes the replica files whose grace period is over. `superseded` tracks when each was first found outdated.
-async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId, Time>) {
+async fn sweep(node: &Node, stores: &Stores, superseded: &mut BTreeMap<VmId, Time>) {
     let (state, now) = (node.state(), node.outside.clock.now());
     let mut previously_superseded = std::mem::take(superseded);
     for replica in state.replicas.values().filter(|replica| replica.receiver() != node.me) {
         let vm = replica.vm.id;
-        let Some((manifest, has_branches)) = inspect_folder(replicas, replica).await else { continue };
-        if leftover::keep_reason(Some(replica), node.me, file_usage(node, replicas, vm, (&manifest, has_branches)))
+        let Some((manifest, has_branches)) = inspect_folder(stores, replica).await else { continue };
+        if leftover::keep_reason(Some(replica), node.me, file_usage(node, stores, vm, (&manifest, has_branches)))
             .is_some()
         {
             continue;
@@ -69,7 +70,7 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
         if !leftover::is_grace_over(since, now) {
             continue;
         }
-        match delete_if_unused(node, replicas, vm, (manifest, has_branches)).await {
+        match delete_if_unused(node, stores, vm, (manifest, has_branches)).await {
             Ok(true) => drop(superseded.remove(&vm)),
             Ok(false) => {}
             Err(refusal) => tracing::warn!(%vm, %refusal, "failed to remove outdated replica files"),
@@ -78,9 +79,9 @@ async fn sweep(node: &Node, replicas: &Replicas, superseded: &mut BTreeMap<VmId,
 }
 
 /// Returns the local manifest of `replica`, and whether its folder contains a branch or a failover's images.
-async fn inspect_folder(replicas: &Replicas, replica: &Replica) -> Option<(Manifest, bool)> {
-    let (folder, vm) = (replicas.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
-    let state = replicas.node().state();
+async fn inspect_folder(stores: &Stores, replica: &Replica) -> Option<(Manifest, bool)> {
+    let (folder, vm) = (stores.folder(&replica.storage, replica.vm.id).ok()?, replica.vm.id);
+    let state = stores.node().state();
     blocking(move || {
         Ok(manifest_of(&folder, vm)
             .filter(|_| !is_foreign_folder(&state, &folder, vm))
@@ -91,20 +92,20 @@ async fn inspect_folder(replicas: &Replicas, replica: &Replica) -> Option<(Manif
     .flatten()
 }
 
-fn file_usage(node: &Node, replicas: &Replicas, vm: VmId, (manifest, has_branches): (&Manifest, bool)) -> ReplicaFiles {
+fn file_usage(node: &Node, stores: &Stores, vm: VmId, (manifest, has_branches): (&Manifest, bool)) -> ReplicaFiles {
     let listed = node.vms.vms();
     // If the VM service is unreachable, assume that the replica is still registered.
     let is_list_unavailable = listed.is_none();
     let is_listed =
         listed.is_some_and(|vms| vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Replica));
     let registered = is_list_unavailable || is_listed || node.registered.latest().contains_key(&vm);
-    ReplicaFiles { epoch: manifest.epoch, registered, in_use: replicas.has_readers(vm), has_branches }
+    ReplicaFiles { epoch: manifest.epoch, registered, in_use: stores.has_readers(vm), has_branches }
 }
 
 /// Deletes a replica's files if the quorum-confirmed state still allows it. Returns true if they were deleted.
 async fn delete_if_unused(
     node: &Node,
-    replicas: &Replicas,
+    stores: &Stores,
     vm: VmId,
     (manifest, has_branches): (Manifest, bool),
 ) -> Result<bool, Refusal> {
@@ -113,12 +114,11 @@ async fn delete_if_unused(
     }
     let state = node.state();
     let replica = state.replicas.get(&vm);
-    let keep_reason =
-        leftover::keep_reason(replica, node.me, file_usage(node, replicas, vm, (&manifest, has_branches)));
+    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(node, stores, vm, (&manifest, has_branches)));
     let Some(replica) = replica.filter(|_| keep_reason.is_none()) else { return Ok(false) };
     let (epoch, points) = (manifest.epoch, manifest.points.len());
-    let folder = replicas.folder(&replica.storage, vm)?;
-    let Some(trash) = replicas.move_for_deletion(vm, folder, manifest).await? else { return Ok(false) };
+    let folder = stores.folder(&replica.storage, vm)?;
+    let Some(trash) = stores.move_for_deletion(vm, folder, manifest).await? else { return Ok(false) };
     let bytes = blocking(move || remove(&trash)).await?;
     let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
     let hours = leftover::GRACE_PERIOD.as_secs() / 3600;

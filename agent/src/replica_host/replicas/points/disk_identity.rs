@@ -9,9 +9,9 @@ use landfall_replica::folder::{PinnedPoint, PointEntry, PointsDisk, ReplicaStore
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 
+use super::Points;
 use crate::decide::replica_host::disk_identity::{DiskHistory, PointDisks};
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
 
 /// The largest recovery point whose disks are compared by content. Beyond this size, the hashes exceed 128 MiB.
 const COMPARE_BYTES_MAX: u64 = 256 << 30;
@@ -58,11 +58,11 @@ pub(crate) fn newest_disks(store: &ReplicaStore, parent: Option<u64>) -> Result<
     Ok(targets.filter(|target| is_disk_of_guest(target.as_str())).map(describe).collect())
 }
 
-impl Replicas {
+impl Points {
     /// Answers [`SameDisks`](landfall_proto::message::rewind::RewindRequest::SameDisks).
     pub(crate) async fn same_disks(&self, vm: VmId, root: Root) -> Result<RewindAnswer, Refusal> {
-        let _reading = self.read_guard(vm);
-        let store = self.store(&self.find_replica(vm).await?).await?.lock_owned().await;
+        let _reading = self.stores.read_guard(vm);
+        let store = self.stores.store(&self.stores.find_replica(vm).await?).await?.lock_owned().await;
         let old_point = store.manifest().points.iter().rfind(|point| point.root == root);
         let old_point = old_point.ok_or_else(|| Refusal::not_found("point", "with the requested content"))?.sequence;
         let points = PointPair::new(&store, store.pin(Some(old_point))?, store.pin(None)?);

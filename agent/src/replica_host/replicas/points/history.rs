@@ -6,22 +6,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{Root, StorageName, VmId};
-use landfall_proto::message::control::Point;
+use landfall_proto::id::{Root, StorageName, UnixMillis, VmId};
+use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::KeptBranch;
-use landfall_proto::model::{HeldPoint, PointName, Replica};
+use landfall_proto::model::{HeldPoint, PointName};
 use landfall_replica::folder::branch::{Branch, described};
-use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::{Merges, PointEntry};
-use landfall_store::State;
+use tokio::time::Instant;
 
-use crate::decide::replica_host::former_replica::placeholder_replica;
+use super::Points;
 use crate::decide::replica_host::holds;
+use crate::decide::vms::verb::no_replica_error;
 use crate::node::answers::count_fitting;
 use crate::node::blocking::blocking;
 use crate::node::exports::{self, Export};
-use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::space::merge::merge_turn;
+use crate::replica_host::replicas::statistics::hide_cancelled;
 use crate::replica_host::replicas::stored::size_of;
 
 /// The result of exporting a recovery point.
@@ -33,90 +33,18 @@ pub struct ExportSummary {
     pub files: Vec<(String, u64, Root)>,
 }
 
-impl Replicas {
-    /// Returns the path of the replica folder of `vm` at each storage location, whether or not it exists.
-    pub(crate) fn candidate_folders(&self, vm: VmId) -> Vec<(StorageName, PathBuf)> {
-        self.node
-            .config
-            .storage
-            .iter()
-            .map(|location| (location.name.clone(), location.path.join(vm.to_string())))
-            .collect()
-    }
-
-    /// Returns the replica of `vm`, or a synthetic record if this node only has the points of a former replica.
-    pub(crate) async fn find_replica(&self, vm: VmId) -> Result<Replica, Refusal> {
-        let state = self.node.state();
-        if let Some(replica) = self.cached_replica(&state, vm) {
-            return Ok(replica);
-        }
-        let folders = self.candidate_folders(vm);
-        let newest_copy = blocking(move || {
-            let listed = folders.into_iter().filter_map(|(storage, folder)| Some((storage, manifest_of(&folder, vm)?)));
-            let with_points = listed.filter(|(_, manifest)| !manifest.points.is_empty());
-            Ok(with_points.map(|(storage, manifest)| (storage, manifest.epoch)).max_by_key(|(_, epoch)| *epoch))
-        });
-        let newest_copy = newest_copy.await?;
-        self.former_replicas.lock().extend(newest_copy.map(|newest_copy| (vm, newest_copy)));
-        self.cached_replica(&state, vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
-    }
-
-    /// Like `find_replica`, but uses only the committed state and the cache, without scanning the disks.
-    pub(crate) fn cached_replica(&self, state: &State, vm: VmId) -> Option<Replica> {
-        state.replicas.get(&vm).cloned().or_else(|| {
-            let (storage, epoch) = self.former_replicas.lock().get(&vm).cloned()?;
-            placeholder_replica(state, vm, self.node.me, storage, epoch)
-        })
-    }
-
-    /// Returns the folders that may contain test failover images of the VMs that match `filter`, including VMs that
-    /// have moved to this site.
-    pub(crate) fn test_folders(&self, state: &State, filter: impl Fn(VmId) -> bool) -> Vec<(VmId, PathBuf)> {
-        let vm_folders = |vm: VmId| {
-            let matches_storage = |storage: &StorageName| {
-                state.replicas.get(&vm).is_none_or(|replica| self.location(&replica.storage, vm) == *storage)
-            };
-            self.candidate_folders(vm)
-                .into_iter()
-                .filter(|(storage, _)| matches_storage(storage))
-                .map(|(_, folder)| (vm, folder))
-                .collect::<Vec<_>>()
-        };
-        let moved = state.lineages.keys().filter(|vm| !state.replicas.contains(vm));
-        state.replicas.keys().chain(moved).copied().filter(|vm| filter(*vm)).flat_map(vm_folders).collect()
-    }
-
-    /// Forgets the VM's former replica if `replica` uses another storage location. Returns true in that case, and the
-    /// caller must close the former replica's store.
-    pub(in crate::replica_host::replicas) fn forget_former_if_moved(&self, replica: &Replica) -> bool {
-        let mut former = self.former_replicas.lock();
-        let has_moved = former.get(&replica.vm.id).is_some_and(|(storage, _)| *storage != replica.storage);
-        has_moved && former.remove(&replica.vm.id).is_some()
-    }
-
-    /// Closes the store of `vm`, and keeps it closed while `replace` exchanges its folder.
-    pub(crate) async fn while_closed<T: Send + 'static>(
-        &self,
-        vm: VmId,
-        replace: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Refusal> {
-        self.close(vm).await;
-        let mut open = self.open_stores.lock().await;
-        open.remove(&vm);
-        blocking(replace).await
-    }
-
+impl Points {
     /// Returns the storage location and the recovery points, oldest first, of a former replica on this node.
     pub(crate) async fn former_points(&self, vm: VmId) -> Result<(StorageName, Vec<Point>), Refusal> {
-        let _read_guard = self.read_guard(vm);
-        let replica = self.find_replica(vm).await?;
-        let store = self.store(&replica).await?;
-        Ok((replica.storage, self.points(&*store.lock().await)))
+        let _read_guard = self.stores.read_guard(vm);
+        let replica = self.stores.find_replica(vm).await?;
+        let store = self.stores.store(&replica).await?;
+        Ok((replica.storage, self.stores.statistics.points(&*store.lock().await)))
     }
 
     /// Returns the branches of `vm` on this node, truncated to fit into one message.
     pub(crate) async fn list_branches(&self, vm: VmId) -> Result<Vec<KeptBranch>, Refusal> {
-        let folders = self.candidate_folders(vm);
+        let folders = self.stores.locations.candidate_folders(vm);
         let summarize = |Branch { id, point, files, expires_at, .. }| {
             let files = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
             KeptBranch { id, point, files, expires_at }
@@ -130,8 +58,8 @@ impl Replicas {
 
     /// Returns each recovery point of `vm`, oldest first, with the reasons why it is retained.
     pub(crate) async fn list_holds(&self, vm: VmId) -> Result<Vec<HeldPoint>, Refusal> {
-        let _read_guard = self.read_guard(vm);
-        let store = self.store(&self.find_replica(vm).await?).await?.lock_owned().await;
+        let _read_guard = self.stores.read_guard(vm);
+        let store = self.stores.store(&self.stores.find_replica(vm).await?).await?.lock_owned().await;
         let state = self.node.state();
         let is_abandoned = holds::abandoned_filter(&state, vm, None);
         let held = |point: &PointEntry| HeldPoint {
@@ -148,16 +76,16 @@ impl Replicas {
         vm: VmId,
         points: Vec<PointName>,
     ) -> Result<(u64, Option<Point>), Refusal> {
-        let _read_guard = self.read_guard(vm);
-        let replica = self.find_replica(vm).await?;
-        let shared = self.store(&replica).await?;
+        let _read_guard = self.stores.read_guard(vm);
+        let replica = self.stores.find_replica(vm).await?;
+        let shared = self.stores.store(&replica).await?;
         let mut store = Arc::clone(&shared).lock_owned().await;
         let this = self.clone();
         let size_before = blocking(move || {
             let size_before = size_of(store.folder());
             let removed = store.remove_points(&points);
             if this.node.state().replicas.contains(&vm) {
-                this.refresh_stats(vm, replica.epoch, &store);
+                this.stores.refresh_stats(vm, replica.epoch, &store);
             }
             removed.map(|()| size_before)
         })
@@ -182,8 +110,8 @@ impl Replicas {
         folder: PathBuf,
         export: Arc<Export>,
     ) -> Result<ExportSummary, Refusal> {
-        let read_guard = self.read_guard(vm);
-        let store = self.store(&self.find_replica(vm).await?).await?;
+        let read_guard = self.stores.read_guard(vm);
+        let store = self.stores.store(&self.stores.find_replica(vm).await?).await?;
         let pinned = store.lock().await.pin(point)?;
         blocking(move || {
             let entry = pinned.entry();
@@ -194,5 +122,29 @@ impl Replicas {
             Ok(ExportSummary { point: entry.sequence, files })
         })
         .await
+    }
+
+    /// Pins the newest point for a failover and returns its number. Waits for a change set that is being applied.
+    pub(crate) async fn pin_newest(&self, vm: VmId) -> Result<u64, Refusal> {
+        let state = self.node.state();
+        let replica = state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me);
+        let store = self.stores.store(replica.ok_or_else(|| no_replica_error(vm))?).await?;
+        let store = store.lock().await;
+        let mut points = store.points();
+        points.retain(|point| point.state != PointState::Unreachable);
+        hide_cancelled(&self.node.state(), vm, &mut points);
+        let newest = points.last().ok_or_else(|| Refusal::not_found("point", "newest"))?.sequence;
+        self.stores.retention.pins.pin_for_failover(vm, newest, Instant::now());
+        Ok(newest)
+    }
+
+    /// Returns the number of the newest point that had arrived by `time` and that no failover has abandoned.
+    pub(crate) fn newest_arrived_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
+        let is_abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
+        let mut arrivals = self.stores.retention.arrival_times.get(vm).into_iter();
+        let newest = arrivals.rfind(|arrival| arrival.seen_at <= time && !is_abandoned(arrival.point.sequence));
+        newest
+            .map(|arrival| arrival.point.sequence)
+            .ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 }

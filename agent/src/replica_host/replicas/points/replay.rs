@@ -2,7 +2,6 @@
 //!
 //! A replay can take minutes, so it runs in a background task while the client polls.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,48 +9,45 @@ use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, Which};
-use landfall_proto::model::Replica;
+use landfall_proto::model::{PointName, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::trail::Replay;
+use landfall_store::internal::may_have_journal;
 use landfall_vm::aside::wait;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::Points;
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::latest::Latest;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::{Replicas, SharedStore};
+use crate::node::rewind;
+use crate::replica_host::replicas::stores::SharedStore;
 
 /// How long a request waits for a replay or the store's lock before it tells the client to poll again.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
 
-type Outcome = watch::Receiver<Option<Result<(), Refusal>>>;
-
-/// The running or finished replay of each replica, kept until a request collects the outcome.
-pub(in crate::replica_host::replicas) type Replays = Arc<Mutex<BTreeMap<VmId, (Which, Outcome)>>>;
-
-impl Replicas {
+impl Points {
     /// Answers [`Make`](landfall_proto::message::rewind::RewindRequest::Make).
     pub(crate) async fn materialize_point(&self, vm: VmId, which: Which) -> Result<RewindAnswer, Refusal> {
-        let (_read_guard, running) = (self.read_guard(vm), self.replays.lock().get(&vm).cloned());
+        let (_read_guard, running) = (self.stores.read_guard(vm), self.stores.replays.lock().get(&vm).cloned());
         if let Some((replayed, mut outcome)) = running {
             if timeout(REQUEST_WAIT, outcome.wait_for(Option::is_some)).await.is_err() {
                 return Ok(RewindAnswer::Making);
             }
-            self.replays.lock().retain(|_, (_, other)| !other.same_channel(&outcome));
+            self.stores.replays.lock().retain(|_, (_, other)| !other.same_channel(&outcome));
             outcome.latest().filter(|_| replayed == which).transpose()?;
         }
-        let replica = self.find_replica(vm).await?;
-        let shared = self.store(&replica).await?;
+        let replica = self.stores.find_replica(vm).await?;
+        let shared = self.stores.store(&replica).await?;
         let Ok(mut store) = timeout(REQUEST_WAIT, Arc::clone(&shared).lock_owned()).await else {
             return Ok(RewindAnswer::Making);
         };
         let this = self.clone();
         blocking(move || {
-            if this.replays.lock().contains_key(&vm) {
+            if this.stores.replays.lock().contains_key(&vm) {
                 return Ok(RewindAnswer::Making);
             }
             let sequence = match which {
@@ -62,10 +58,10 @@ impl Replicas {
                 this.spawn_replay(&replica, shared, (which, sequence), replay);
                 return Ok(RewindAnswer::Making);
             }
-            this.pins.pin_requested(vm, sequence, Instant::now());
+            this.stores.retention.pins.pin_requested(vm, sequence, Instant::now());
             let entry = store.pin(Some(sequence))?.entry().clone();
-            let mut point =
-                this.points(&store).into_iter().find(|point| point.sequence == sequence).unwrap_or(entry.point());
+            let points = this.stores.statistics.points(&store);
+            let mut point = points.into_iter().find(|point| point.sequence == sequence).unwrap_or(entry.point());
             point.taken_at = arrival_times::capture_time(&this.node.state(), vm, &point);
             Ok(RewindAnswer::Point(point, entry.specs()))
         })
@@ -74,15 +70,15 @@ impl Replicas {
 
     fn spawn_replay(&self, replica: &Replica, store: SharedStore, (which, sequence): (Which, u64), replay: Replay) {
         let (vm, this, (outcome_tx, outcome)) = (replica.vm.id, self.clone(), watch::channel(None));
-        self.replays.lock().insert(vm, (which, outcome));
-        let (read_guard, epoch) = (self.read_guard(vm), replica.epoch);
+        self.stores.replays.lock().insert(vm, (which, outcome));
+        let (read_guard, epoch) = (self.stores.read_guard(vm), replica.epoch);
         let task = blocking(move || {
             let (_read_guard, replayed) = (read_guard, replay.run()?);
             let mut store = wait(store.lock());
-            this.pins.pin_requested(vm, sequence, Instant::now());
+            this.stores.retention.pins.pin_requested(vm, sequence, Instant::now());
             store.list_replayed(replayed)?;
             if this.node.state().replicas.contains(&vm) {
-                this.refresh_stats(vm, epoch, &store);
+                this.stores.refresh_stats(vm, epoch, &store);
             }
             Ok(())
         });
@@ -107,5 +103,14 @@ impl Replicas {
                 .field("before")
                 .remedy(format!("run `landfall point list {vm}` to see the available recovery points"))
         })
+    }
+
+    /// If `point` is a rewind point (tick), builds a recovery point from it here. Errors are ignored, and surface when
+    /// the point is used.
+    pub(crate) async fn materialize_if_tick(&self, vm: VmId, point: PointName) {
+        if may_have_journal(&self.node.state(), vm) {
+            let which = Which::Number(point.sequence);
+            drop(rewind::build_point(which, |_| self.materialize_point(vm, which)).await);
+        }
     }
 }

@@ -13,23 +13,23 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::internal::{is_relisting, pinned_points, reported_restore};
 use tokio::time::timeout;
 
+use super::Points;
 use crate::codes;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
 
 /// The timeout for locking the store to relist a point. Without an answer the primary starts its VM, and the point must
 /// not be relisted after that.
 const RELIST_DEADLINE: Duration = Duration::from_secs(3);
 
-impl Replicas {
+impl Points {
     fn days_from_now(&self, days: u64) -> UnixMillis {
         UnixMillis(self.node.outside.clock.wall().0 + days * self.node.config.testing.day_ms())
     }
 
     /// Pins `point` as the target of a restore. Each session of the restore renews the pin.
     pub(crate) async fn pin_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
-        let listed = self.stats(vm).await.map(|stats| stats.points).unwrap_or_default();
+        let listed = self.stores.stats(vm).await.map(|stats| stats.points).unwrap_or_default();
         listed
             .iter()
             .find(|candidate| point_name(candidate) == point)
@@ -88,7 +88,7 @@ impl Replicas {
     /// it has the content of the restore's `target`.
     pub(crate) async fn keep_newest(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
         // The restore drops the changes that did not fit, and its sender is stopped until the disks are written.
-        self.quotas.forget(vm);
+        self.stores.statistics.shortages.lock().remove(&vm);
         // Do not wait for the store's lock: a transfer that the restore does not wait for may hold it.
         if let Some(newest) = self.newest_listed_name(vm).await {
             if newest.root == target.root {
@@ -106,16 +106,16 @@ impl Replicas {
     }
 
     async fn newest_listed_name(&self, vm: VmId) -> Option<PointName> {
-        self.stats(vm).await?.points.last().map(point_name)
+        self.stores.stats(vm).await?.points.last().map(point_name)
     }
 
     /// Lists the pinned point `from` again as the newest.
     pub(crate) async fn relist_target(&self, vm: VmId, from: PointName) -> Result<(), Refusal> {
-        let replica = self.find_replica(vm).await?;
+        let replica = self.stores.find_replica(vm).await?;
         let busy_error = |_| Refusal::new(Class::Failed, codes::POINT_IN_USE, "the replica is busy receiving changes");
         // Hold the store's lock until `Relist` is committed, or a change set could take the same sequence number.
         let lock_and_number = async {
-            let mut store = self.lock_with_fork(&replica).await?;
+            let mut store = self.stores.lock_with_fork(&replica).await?;
             blocking(move || store.fork_number().map(|number| (store, number))).await
         };
         let (store, number) = timeout(RELIST_DEADLINE, lock_and_number).await.map_err(busy_error)??;
@@ -144,6 +144,6 @@ impl Replicas {
             replica.primary, replica.vm.name, from.sequence
         );
         self.node.events.record(Happening::info("point_restored", message).vm(vm).node(&self.node.name));
-        self.lock_with_fork(&replica).await.map(drop)
+        self.stores.lock_with_fork(&replica).await.map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! Lists the rewind journals (trails) on this node, prunes them when disk space is short, and reports their problems.
+//! Lists the rewind journals (trails) on this node, keeps them within their limits, and reports their problems.
 //!
 //! A journal consists of segments (legs), each a base recovery point followed by rewind points (ticks).
 
@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
@@ -15,19 +14,18 @@ use landfall_proto::message::reading::Note;
 use landfall_proto::message::rewind::{TrailListing, Window};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::trail::{Leg, Tick, Trail};
+use landfall_replica::folder::trail::{Tick, Trail};
 use landfall_store::State;
 use landfall_store::internal::rewind_of;
 use tokio::time::sleep;
 
+use super::Points;
 use crate::codes;
 use crate::decide::operations::causes::format_seconds;
 use crate::decide::replica_host::holds;
 use crate::decide::replica_host::quota::Limit;
-use crate::latest::Latest;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::inventory::records::is_own_folder;
+use crate::replica_host::replicas::space::journals::IfTooSmall;
 
 /// The number of replication intervals without a rewind point that counts as a gap.
 const GAP_INTERVALS: u64 = 3;
@@ -35,28 +33,20 @@ const GAP_INTERVALS: u64 = 3;
 /// journals on other nodes.
 const QUOTA_HEADROOM_DIVISOR: u64 = 20;
 
-/// What to do if pruning all journal logs would free less disk space than is needed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replica_host::replicas) enum IfTooSmall {
-    /// Prune them anyway, because merging their base points may free the rest.
-    Remove,
-    Spare,
-}
-
 fn intact_tips(points: &[Point]) -> Vec<Tip> {
     let listed = points.iter().filter(|point| point.state == PointState::Listed);
     listed.map(|point| Tip { sequence: point.sequence, root: point.root }).collect()
 }
 
-impl Replicas {
+impl Points {
     /// Returns the replica of `vm`, its folder and its recovery points. Uses the cache to avoid waiting for the store.
     async fn replica_with_points(&self, vm: VmId) -> Result<(Replica, PathBuf, Vec<Point>), Refusal> {
-        let replica = self.find_replica(vm).await?;
-        let points = match self.stats(vm).await {
+        let replica = self.stores.find_replica(vm).await?;
+        let points = match self.stores.stats(vm).await {
             Some(stats) => stats.points,
             None => self.former_points(vm).await?.1,
         };
-        self.folder(&replica.storage, vm).map(|folder| (replica, folder, points))
+        self.stores.folder(&replica.storage, vm).map(|folder| (replica, folder, points))
     }
 
     pub(crate) async fn list_trail(&self, vm: VmId, window: Window) -> Result<TrailListing, Refusal> {
@@ -79,7 +69,7 @@ impl Replicas {
 
     /// Returns the newest rewind point that had arrived by `time` and that no failover has abandoned. Fails if `time`
     /// is ambiguous because the clock was set back. Performs blocking I/O.
-    pub(in crate::replica_host::replicas) fn find_tick(
+    pub(super) fn find_tick(
         &self,
         replica: &Replica,
         trail: &Trail,
@@ -112,75 +102,6 @@ impl Replicas {
         tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 
-    /// Returns the rewind journals at the storage locations that match `filter`, including those of former replicas.
-    /// Performs blocking I/O.
-    fn scan_trails(&self, filter: impl Fn(&landfall_proto::id::StorageName) -> bool) -> Vec<(VmId, Trail)> {
-        let locations = self.node.config.storage.iter().filter(|location| filter(&location.name));
-        let folders = locations.flat_map(|location| std::fs::read_dir(&location.path)).flatten().flatten();
-        let state = self.node.state();
-        folders
-            .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
-            .filter(|(vm, folder)| state.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
-            .map(|(vm, folder)| (vm, Trail::of(&folder)))
-            .collect()
-    }
-
-    /// Prunes the oldest journal segments that count against `limit`, to free `bytes` for `replica`. Performs blocking
-    /// I/O.
-    ///
-    /// Stops once running merges will free the rest. Merges lose no history, so replication waits for them instead.
-    pub(in crate::replica_host::replicas) fn prune_trail_segments(
-        &self,
-        replica: &Replica,
-        limit: &Limit,
-        mut bytes: u64,
-        if_too_small: IfTooSmall,
-    ) {
-        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
-        let may_prune = |vm: VmId| {
-            let is_of_primary = state.replicas.get(&vm).is_some_and(|other| other.primary == replica.primary);
-            // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
-            let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
-                || self.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
-            (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
-        };
-        let trails = self.scan_trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
-        let legs = trails.iter().filter(|(vm, _)| may_prune(*vm));
-        let mut legs: Vec<(VmId, &Leg)> =
-            legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
-        // Prune rewind points from after a failover first. The earlier points may be the only clean history.
-        let is_after_failover = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
-        if state.makes_own_points(replica.vm.id) {
-            legs.retain(|(vm, leg)| is_after_failover(*vm, leg) || !state.vm(*vm).is_failed_over());
-        }
-        if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {
-            return;
-        }
-        legs.sort_by_key(|(vm, leg)| (!is_after_failover(*vm, leg), leg.first.at));
-        let shares_limit = |other: &Replica| {
-            (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
-                && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
-        };
-        // Count segment sizes instead of measuring free space, which some file systems update only later.
-        for (vm, leg) in legs {
-            if bytes <= self.bytes_being_merged(shares_limit) {
-                return;
-            }
-            if let Err(refusal) = leg.give_way(now) {
-                tracing::warn!(%vm, %refusal, "failed to prune a rewind journal to free disk space");
-                continue;
-            }
-            bytes = bytes.saturating_sub(leg.stored_bytes());
-            self.merge_queue.add_after_prune(vm);
-            let message = format!(
-                "disk space is low, so the rewind points of {vm} up to {} were pruned early; add disk space or \
-                 lower the `rewind` setting",
-                Utc(leg.last.at)
-            );
-            self.node.events.record(Happening::warning("trail_short", message).vm(vm).node(&self.node.name));
-        }
-    }
-
     /// Keeps rewind journals within their disk space limits, and deletes them when `rewind` is turned off. Never
     /// returns.
     pub(crate) async fn watch_trails(&self) {
@@ -208,18 +129,18 @@ impl Replicas {
     fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
         let Some(rewind) = state.rewind_span() else {
             // An imported journal has its own retention.
-            let (trails, now) = (self.scan_trails(|_| true), self.node.outside.clock.wall());
+            let (trails, now) = (self.space.scan_trails(|_| true), self.node.outside.clock.wall());
             let mut unwanted = trails.iter().filter(|(vm, _)| rewind_of(state, *vm, now).is_none());
             return unwanted.try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
         };
         let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
             if checked.insert((&replica.primary, &replica.storage)) {
-                self.prune_trails(replica, IfTooSmall::Remove, |limit| {
+                self.space.prune_trails(replica, IfTooSmall::Remove, |limit| {
                     if let Limit::Quota(quota) = limit { quota / QUOTA_HEADROOM_DIVISOR } else { 1 }
                 });
             }
-            let Ok(folder) = self.folder(&replica.storage, replica.vm.id) else { continue };
+            let Ok(folder) = self.stores.folder(&replica.storage, replica.vm.id) else { continue };
             let trail = Trail::of(&folder);
             notes.extend(pruned_warning(replica, &trail, rewind, self.node.outside.clock.wall()));
             notes.extend(damage_warning(replica.vm.id, &trail));

@@ -4,15 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_store::State;
 use parking_lot::Mutex;
 
 use crate::decide::replica_host::arrival_times::{SeenPoint, latest_arrival, point_name};
-use crate::decide::replica_host::holds;
-use crate::replica_host::replicas::Replicas;
 
 /// The clock skew between hosts, or backward correction, that is tolerated before this node's clock counts as behind.
 const CLOCK_SKEW_MS: u64 = 60_000;
@@ -31,7 +28,7 @@ struct Arrivals {
 
 impl ArrivalTimes {
     /// Updates the arrival times of `vm` from its current `points`. New points get the time `now`.
-    pub(in crate::replica_host::replicas) fn update(&self, state: &State, vm: VmId, points: &[Point], now: UnixMillis) {
+    pub(crate) fn update(&self, state: &State, vm: VmId, points: &[Point], now: UnixMillis) {
         let mut by_vm = self.0.lock();
         let was_open = by_vm.contains_key(&vm);
         let before = by_vm.remove(&vm).unwrap_or_default();
@@ -55,23 +52,8 @@ impl ArrivalTimes {
         self.0.lock().get(&vm).map(|arrivals| arrivals.listed.clone()).unwrap_or_default()
     }
 
-    pub(in crate::replica_host::replicas) fn forget(&self, vm: VmId) {
+    pub(crate) fn forget(&self, vm: VmId) {
         self.0.lock().remove(&vm);
-    }
-}
-
-impl Replicas {
-    /// Returns the number of the newest point that had arrived by `time` and that no failover has abandoned.
-    pub(crate) fn newest_arrived_by(&self, vm: VmId, time: UnixMillis) -> Result<u64, Refusal> {
-        let is_abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
-        let newest = self
-            .arrival_times
-            .get(vm)
-            .into_iter()
-            .rfind(|arrival| arrival.seen_at <= time && !is_abandoned(arrival.point.sequence));
-        newest
-            .map(|arrival| arrival.point.sequence)
-            .ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 }
 

@@ -6,15 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::message::control::PointState;
 use landfall_proto::model::{Hold, HoldReason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::decide::vms::verb::no_replica_error;
-use crate::replica_host::replicas::Replicas;
 
 /// How long a failover's point stays pinned after it was chosen or verified. Allows for a leader election.
 const FAILOVER_PIN_TTL: Duration = Duration::from_secs(20);
@@ -31,7 +26,7 @@ type ByReplica<T> = Arc<Mutex<BTreeMap<VmId, T>>>;
 pub(crate) struct TemporaryPins(ByReplica<(u64, Instant)>, ByReplica<Vec<(u64, Instant)>>);
 
 impl TemporaryPins {
-    fn pin_for_failover(&self, vm: VmId, sequence: u64, now: Instant) {
+    pub(crate) fn pin_for_failover(&self, vm: VmId, sequence: u64, now: Instant) {
         self.0.lock().insert(vm, (sequence, now + FAILOVER_PIN_TTL));
     }
 
@@ -45,7 +40,7 @@ impl TemporaryPins {
         pins.for_each(|(_, until)| *until = now + REQUEST_PIN_TTL);
     }
 
-    pub(in crate::replica_host::replicas) fn pin_requested(&self, vm: VmId, sequence: u64, now: Instant) {
+    pub(crate) fn pin_requested(&self, vm: VmId, sequence: u64, now: Instant) {
         let mut by_vm = self.1.lock();
         let pins = by_vm.entry(vm).or_default();
         pins.retain(|(point, _)| *point != sequence);
@@ -54,13 +49,7 @@ impl TemporaryPins {
     }
 
     /// Returns the unexpired pins on the point `sequence` as reasons to retain it. `wall` is the wall time at `now`.
-    pub(in crate::replica_host::replicas) fn holds(
-        &self,
-        vm: VmId,
-        sequence: u64,
-        now: Instant,
-        wall: UnixMillis,
-    ) -> Vec<Hold> {
+    pub(crate) fn holds(&self, vm: VmId, sequence: u64, now: Instant, wall: UnixMillis) -> Vec<Hold> {
         let requested = self
             .1
             .lock()
@@ -84,22 +73,6 @@ impl TemporaryPins {
     /// Releases the failover pin of `vm`. Once the failover is committed, the committed state retains the point.
     pub(crate) fn release_failover_pin(&self, vm: VmId) {
         self.0.lock().remove(&vm);
-    }
-}
-
-impl Replicas {
-    /// Pins the newest point for a failover and returns its number. Waits for a change set that is being applied.
-    pub(crate) async fn pin_newest(&self, vm: VmId) -> Result<u64, Refusal> {
-        let state = self.node.state();
-        let replica = state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me);
-        let store = self.store(replica.ok_or_else(|| no_replica_error(vm))?).await?;
-        let store = store.lock().await;
-        let mut points = store.points();
-        points.retain(|point| point.state != PointState::Unreachable);
-        crate::replica_host::replicas::points::forks::hide_cancelled(&self.node.state(), vm, &mut points);
-        let newest = points.last().ok_or_else(|| Refusal::not_found("point", "newest"))?.sequence;
-        self.pins.pin_for_failover(vm, newest, Instant::now());
-        Ok(newest)
     }
 }
 

@@ -14,11 +14,14 @@ use landfall_store::consensus::Consensus;
 use landfall_store::internal::rewind_of;
 use tokio::time::Instant;
 
+use super::Retention;
 use super::failover_pins::TemporaryPins;
+use super::merge_queue::MergeQueue;
 use super::unusual_change::ChangeMeters;
 use crate::decide::replica_host::{holds, reserve};
-use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::space::merge::{MergeQueue, SLICE_BYTES};
+
+/// The bytes merged between syncs: half a second on a hard disk, far less than the timeout for a second copy.
+const SLICE_BYTES: u64 = 32 << 20;
 
 /// How long after startup a node that is behind the Raft log retains every point. Longer than an election.
 /// After this time it prunes anyway, or the points would pile up.
@@ -26,7 +29,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(30);
 
 /// The retention policy of one replica, derived from the committed state and the temporary pins.
 #[derive(Debug)]
-pub(in crate::replica_host::replicas) struct StorePolicy {
+pub(crate) struct StorePolicy {
     consensus: Consensus,
     clock: Arc<dyn Clock>,
     vm: VmId,
@@ -37,22 +40,22 @@ pub(in crate::replica_host::replicas) struct StorePolicy {
     change_meters: ChangeMeters,
     merge_queue: MergeQueue,
     /// The newest point when the store was opened. Points up to it are retained until the Raft log has caught up.
-    pub(in crate::replica_host::replicas) newest_at_open: OnceLock<u64>,
+    pub(crate) newest_at_open: OnceLock<u64>,
 }
 
 impl StorePolicy {
-    pub(in crate::replica_host::replicas) fn new(replicas: &Replicas, vm: VmId) -> Self {
-        let node = &replicas.node;
+    pub(crate) fn new(retention: &Retention, vm: VmId, pulse: Pulse) -> Self {
+        let node = &retention.node;
         Self {
             consensus: node.consensus.clone(),
             clock: Arc::clone(&node.outside.clock),
             vm,
             day_ms: node.config.testing.day_ms(),
             node_started_at: node.started_at,
-            pulse: replicas.progress_counter(vm),
-            pins: replicas.pins.clone(),
-            change_meters: replicas.change_meters.clone(),
-            merge_queue: replicas.merge_queue.clone(),
+            pulse,
+            pins: retention.pins.clone(),
+            change_meters: retention.changes.meters.clone(),
+            merge_queue: retention.merge_queue.clone(),
             newest_at_open: OnceLock::new(),
         }
     }

@@ -18,11 +18,11 @@ use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::arrival_times::ArrivalTimes;
 use crate::decide::replica_host::arrival_times::{known_arrival, point_name};
 use crate::decide::replica_host::holds::abandoned_filter;
 use crate::decide::replica_host::unusual_change::{ChangeMeter, ChangeRule};
 use crate::node::Node;
-use crate::replica_host::replicas::Replicas;
 
 /// How long a change set waits for its warning to be committed. After that, the point is pinned on this host only.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,7 +53,7 @@ impl Metered {
 
 impl ChangeMeters {
     /// Returns the hold that an uncommitted warning places on the point `sequence`.
-    pub(in crate::replica_host::replicas) fn pin(&self, vm: VmId, sequence: u64) -> Option<Hold> {
+    pub(crate) fn pin(&self, vm: VmId, sequence: u64) -> Option<Hold> {
         let by_vm = self.0.lock();
         by_vm.get(&vm)?.uncommitted.iter().find_map(|step| match step {
             ChangeStep::Warn(UnusualChange { point: Some((point, _)), until, .. }) if point.sequence == sequence => {
@@ -69,7 +69,14 @@ pub(crate) fn change_rule(node: &Node, state: &State) -> Option<ChangeRule> {
     ChangeRule::of(state, node.config.testing.day_ms(), landfall_proto::planted::change_floor())
 }
 
-impl Replicas {
+/// Measures the incoming data, and commits the results.
+pub(crate) struct ChangeDetector {
+    pub(super) node: Node,
+    pub(super) arrival_times: ArrivalTimes,
+    pub(super) meters: ChangeMeters,
+}
+
+impl ChangeDetector {
     /// Records that data of `vm` is arriving.
     pub(crate) fn hear_data(&self, vm: VmId) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
@@ -80,7 +87,7 @@ impl Replicas {
             let newest = self.arrival_times.get(vm).last().map(|seen| seen.taken_at);
             dates.chain(newest).max().unwrap_or(now)
         };
-        let mut by_vm = self.change_meters.0.lock();
+        let mut by_vm = self.meters.0.lock();
         let metered = by_vm.entry(vm).or_default();
         let ended = metered.meter.get_or_insert_with(|| ChangeMeter::new(last_heard())).hear(rule, now);
         metered.queue_window(ended.and_then(|window| rule.measure(change_history(&state, vm), window, now)));
@@ -93,14 +100,14 @@ impl Replicas {
         let Some((tip, bytes)) = staged_change(store) else {
             // An initial replication is no part of a window.
             if store.manifest().newest().is_none() {
-                self.change_meters.0.lock().entry(vm).or_default().meter = None;
+                self.meters.0.lock().entry(vm).or_default().meter = None;
             }
             return;
         };
         self.hear_data(vm);
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let history = change_history(&state, vm);
-        let mut by_vm = self.change_meters.0.lock();
+        let mut by_vm = self.meters.0.lock();
         let metered = by_vm.entry(vm).or_default();
         let is_new = metered.counted.replace(tip) != Some(tip);
         let Some(meter) = metered.meter.as_mut() else { return };
@@ -111,7 +118,7 @@ impl Replicas {
         let Some(change) = change else { return };
         let point = rule.point_to_hold(&self.dated_points(&state, vm, store), change.since);
         let step = ChangeStep::Warn(UnusualChange { point, ..change });
-        self.change_meters.0.lock().entry(vm).or_default().uncommitted.push(step);
+        self.meters.0.lock().entry(vm).or_default().uncommitted.push(step);
         wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
     }
 
@@ -132,7 +139,7 @@ impl Replicas {
     pub(crate) async fn commit_change_steps(&self) {
         let state = self.node.state();
         let waiting: Vec<VmId> = {
-            let mut by_vm = self.change_meters.0.lock();
+            let mut by_vm = self.meters.0.lock();
             by_vm.retain(|vm, metered| {
                 let receives = |replica: &Replica| replica.receiver() == self.node.me;
                 state.replicas.get(vm).is_some_and(|replica| receives(replica) || !metered.uncommitted.is_empty())
@@ -149,14 +156,14 @@ impl Replicas {
     /// Commits the uncommitted steps of `vm`, and returns true if none remains. Every step is idempotent.
     async fn commit_steps_of(&self, vm: VmId) -> bool {
         loop {
-            let next = self.change_meters.0.lock().get(&vm).and_then(|metered| metered.uncommitted.first().cloned());
+            let next = self.meters.0.lock().get(&vm).and_then(|metered| metered.uncommitted.first().cloned());
             let Some(step) = next else { return true };
             let command = Command::Site(Form, Box::new(SiteChange::Changes(Form, vm, step.clone())));
             if let Err(refusal) = self.node.proposer.commit(command).await {
                 tracing::debug!(%vm, %refusal, "the amount of changed data could not be recorded yet");
                 return false;
             }
-            if let Some(metered) = self.change_meters.0.lock().get_mut(&vm) {
+            if let Some(metered) = self.meters.0.lock().get_mut(&vm) {
                 metered.uncommitted.retain(|other| *other != step);
             }
         }

@@ -2,7 +2,6 @@
 //! that failovers and change sets can proceed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -11,16 +10,14 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_replica::folder::{Merges, ReplicaStore};
 use landfall_replica::internal::{expire_points, mergeable_bytes};
-use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Space;
 use crate::decide::replica_host::holds;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::retention::merge_queue::MergeQueue;
 
-/// The bytes merged between syncs: half a second on a hard disk, far less than the timeout for a second copy.
-pub(in crate::replica_host::replicas) const SLICE_BYTES: u64 = 32 << 20;
 /// How long a merge keeps starting new slices before it unlocks the store.
 const TURN_DURATION: Duration = Duration::from_millis(250);
 /// How long to wait for a locked store before moving on to the next replica.
@@ -30,47 +27,26 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The delay before a failed merge is retried. Long, because the merge restarts from the beginning.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
-/// The queue of replicas that need merging. Clones share the same queue.
-#[derive(Clone, Debug, Default)]
-pub(in crate::replica_host::replicas) struct MergeQueue {
-    vms: Arc<Mutex<BTreeSet<VmId>>>,
-    added: Arc<Notify>,
-    /// The replicas whose merges are queued or making progress.
-    active: Arc<Mutex<BTreeSet<VmId>>>,
-    /// The replicas whose rewind journals were pruned, which may allow recovery points to expire.
-    pruned: Arc<Mutex<BTreeSet<VmId>>>,
-}
-
-impl MergeQueue {
-    pub(in crate::replica_host::replicas) fn add(&self, vm: VmId) {
-        self.active.lock().insert(vm);
-        self.vms.lock().insert(vm);
-        self.added.notify_one();
+impl Space {
+    fn queue(&self) -> &MergeQueue {
+        &self.stores.retention.merge_queue
     }
 
-    /// Queues `vm` after its rewind journal was pruned, so that the released points are expired and merged.
-    pub(in crate::replica_host::replicas) fn add_after_prune(&self, vm: VmId) {
-        self.pruned.lock().insert(vm);
-        self.add(vm);
-    }
-}
-
-impl Replicas {
     /// Merges the queued replicas in turns, one at a time. Never returns.
-    pub(in crate::replica_host::replicas) async fn run_merge_loop(&self) {
+    pub(crate) async fn run_merge_loop(&self) {
         let mut due: BTreeMap<VmId, Instant> = BTreeMap::new();
         let mut warned_vms = BTreeSet::new();
         loop {
-            let added = std::mem::take(&mut *self.merge_queue.vms.lock());
+            let added = std::mem::take(&mut *self.queue().vms.lock());
             for vm in added {
                 due.entry(vm).or_insert_with(Instant::now);
             }
             let Some((&vm, &at)) = due.iter().min_by_key(|(_, at)| **at) else {
-                self.merge_queue.added.notified().await;
+                self.queue().added.notified().await;
                 continue;
             };
             if at > Instant::now() {
-                drop(tokio::time::timeout_at(at, self.merge_queue.added.notified()).await);
+                drop(tokio::time::timeout_at(at, self.queue().added.notified()).await);
                 continue;
             }
             let status = self.try_merge(vm).await;
@@ -96,14 +72,14 @@ impl Replicas {
     }
 
     async fn try_merge(&self, vm: VmId) -> Result<Merges, Refusal> {
-        let open_store = self.open_stores.lock().await.get(&vm).cloned();
+        let open_store = self.stores.open.lock().await.get(&vm).cloned();
         let mut status = Ok(Merges::Done);
         if let Some(store) = open_store {
             let Ok(store) = timeout(LOCK_TIMEOUT, store.lock_owned()).await else { return Ok(Merges::Waiting) };
             status = async { merge_turn(self.expire_released_points(vm, store).await?).await }.await;
         }
-        if status != Ok(Merges::Unfinished) && !self.merge_queue.vms.lock().contains(&vm) {
-            self.merge_queue.active.lock().remove(&vm);
+        if status != Ok(Merges::Unfinished) && !self.queue().vms.lock().contains(&vm) {
+            self.queue().active.lock().remove(&vm);
         }
         status
     }
@@ -113,7 +89,7 @@ impl Replicas {
         vm: VmId,
         mut store: OwnedMutexGuard<ReplicaStore>,
     ) -> Result<OwnedMutexGuard<ReplicaStore>, Refusal> {
-        if !self.merge_queue.pruned.lock().remove(&vm) {
+        if !self.queue().pruned.lock().remove(&vm) {
             return Ok(store);
         }
         let store = blocking(move || expire_points(&mut store).map(|()| store)).await?;
@@ -122,13 +98,13 @@ impl Replicas {
             .replicas
             .get(&vm)
             .into_iter()
-            .for_each(|replica| self.refresh_stats(vm, replica.epoch, &store));
+            .for_each(|replica| self.stores.refresh_stats(vm, replica.epoch, &store));
         Ok(store)
     }
 
     /// Returns an upper bound on the bytes that active merges will free in the replicas that match `filter`. Returns 0
     /// while a failed-over VM runs on this host, because a guest cannot wait for a merge. Performs blocking I/O.
-    pub(in crate::replica_host::replicas) fn bytes_being_merged(&self, filter: impl Fn(&Replica) -> bool) -> u64 {
+    pub(super) fn bytes_being_merged(&self, filter: impl Fn(&Replica) -> bool) -> u64 {
         let state = self.node.state();
         if state.failovers().any(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == self.node.me)) {
             return 0;
@@ -138,17 +114,15 @@ impl Replicas {
             let vm = replica.vm.id;
             let is_held =
                 |point| !holds::committed_holds(&state, vm, point, now, self.node.config.testing.day_ms()).is_empty();
-            Some(mergeable_bytes(&self.folder(&replica.storage, vm).ok()?, vm, is_held))
+            Some(mergeable_bytes(&self.stores.folder(&replica.storage, vm).ok()?, vm, is_held))
         };
-        let active = self.merge_queue.active.lock().clone();
+        let active = self.queue().active.lock().clone();
         active.iter().filter_map(|vm| state.replicas.get(vm)).filter(|replica| filter(replica)).filter_map(bytes).sum()
     }
 }
 
 /// Merges for one turn. If work remains, sleeps for about as long to let other tasks use the store and the disk.
-pub(in crate::replica_host::replicas) async fn merge_turn(
-    mut store: OwnedMutexGuard<ReplicaStore>,
-) -> Result<Merges, Refusal> {
+pub(crate) async fn merge_turn(mut store: OwnedMutexGuard<ReplicaStore>) -> Result<Merges, Refusal> {
     let started_at = Instant::now();
     let status = blocking(move || store.merge_some(&|| started_at.elapsed() < TURN_DURATION)).await?;
     if status == Merges::Unfinished {

@@ -10,19 +10,15 @@ use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::extent::data_length;
 use landfall_replica::image::room::{self, Reservation};
 
+use super::Space;
+use super::journals::IfTooSmall;
+use super::quotas::{STEP_BYTES_MAX, STEP_DIVISOR};
 use crate::decide::replica_host::quota::SpaceAllowance;
 use crate::decide::replica_host::reserve;
-use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::points::trails::IfTooSmall;
-
-/// The largest reservation step. A step is also limited to a fraction of the free space, to leave some for other
-/// sessions.
-pub(in crate::replica_host::replicas) const STEP_BYTES_MAX: u64 = 64 << 20;
-pub(in crate::replica_host::replicas) const STEP_DIVISOR: u64 = 16;
 
 /// The disk space reservation of one session. Released on drop.
 pub(crate) struct SpaceMeter {
-    replicas: Replicas,
+    space: Space,
     vm: VmId,
     /// True for a second copy, which skips quota checks because the replica host has already made them.
     is_copy: bool,
@@ -42,9 +38,9 @@ pub(crate) struct SpaceMeter {
 }
 
 impl SpaceMeter {
-    pub(crate) fn new(replicas: Replicas, vm: VmId) -> Self {
+    pub(crate) fn new(space: Space, vm: VmId) -> Self {
         Self {
-            replicas,
+            space,
             vm,
             is_copy: false,
             staged: 0,
@@ -58,8 +54,8 @@ impl SpaceMeter {
     }
 
     /// Creates a meter for data that arrives from the replica host instead of the primary.
-    pub(crate) fn for_copy(replicas: Replicas, vm: VmId) -> Self {
-        let mut meter = Self::new(replicas, vm);
+    pub(crate) fn for_copy(space: Space, vm: VmId) -> Self {
+        let mut meter = Self::new(space, vm);
         meter.is_copy = true;
         meter
     }
@@ -102,7 +98,7 @@ impl SpaceMeter {
     fn consume(&mut self, bytes: u64) -> Result<(), Refusal> {
         if bytes > self.unused {
             self.end_step();
-            let state = self.replicas.node.state();
+            let state = self.space.node.state();
             let step = match state.replicas.get(&self.vm) {
                 Some(replica) => self.reserve_step(replica, bytes)?,
                 // The replica was removed, so the session will fail its next check.
@@ -117,9 +113,9 @@ impl SpaceMeter {
 
     /// Reserves at least `bytes`, in addition to the space for applying the staged data. Returns the size of the step.
     fn reserve_step(&mut self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
-        let folder = self.replicas.folder(&replica.storage, self.vm)?;
+        let folder = self.space.stores.folder(&replica.storage, self.vm)?;
         let keep_free =
-            reserve::reserve_bytes(self.replicas.node.state().settings_values(), room::balance(&folder)?.total);
+            reserve::reserve_bytes(self.space.node.state().settings_values(), room::balance(&folder)?.total);
         let step = self.next_step_size(replica, bytes)?;
         let growth = self.growth();
         let reservation = self.reservation.take().map_or_else(|| room::reserve(&folder, "a replica", 0), Ok)?;
@@ -128,9 +124,9 @@ impl SpaceMeter {
         if reservation.resize(growth + step, keep_free).is_ok() {
             return Ok(step);
         }
-        self.replicas.check_reserve(replica, (growth + bytes).saturating_sub(reservation.bytes()))?;
+        self.space.check_reserve(replica, (growth + bytes).saturating_sub(reservation.bytes()))?;
         reservation
-            .resize(growth + bytes, keep_free.saturating_sub(self.replicas.borrowable_reserve(replica)))
+            .resize(growth + bytes, keep_free.saturating_sub(self.space.borrowable_reserve(replica)))
             .map(|()| bytes)
     }
 
@@ -138,13 +134,13 @@ impl SpaceMeter {
     /// limit.
     fn next_step_size(&self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
         let room = if self.is_copy {
-            self.replicas.check_reserve(replica, bytes)?;
-            self.replicas.space_above_reserve(&self.replicas.node.state(), replica)
+            self.space.check_reserve(replica, bytes)?;
+            self.space.space_above_reserve(&self.space.node.state(), replica)
         } else {
-            match self.replicas.available_space(self.vm, None) {
+            match self.space.available_space(self.vm, None) {
                 Some(room) if room.bytes < bytes => {
-                    self.replicas.prune_trails(replica, IfTooSmall::Remove, |_| bytes);
-                    self.replicas.available_space(self.vm, None)
+                    self.space.prune_trails(replica, IfTooSmall::Remove, |_| bytes);
+                    self.space.available_space(self.vm, None)
                 }
                 enough => enough,
             }
@@ -160,7 +156,7 @@ impl SpaceMeter {
                 };
                 // Add a margin: dropping the log also frees its overhead, which must not look like newly added space.
                 let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_DIVISOR);
-                Err(self.replicas.record_shortage(self.vm, needed, &room))
+                Err(self.space.record_shortage(self.vm, needed, &room))
             }
             room => Ok(room.map_or(STEP_BYTES_MAX, |room| (room.bytes / STEP_DIVISOR).min(STEP_BYTES_MAX)).max(bytes)),
         }
@@ -180,7 +176,7 @@ impl SpaceMeter {
         if self.is_copy {
             return;
         }
-        let mut reserved = self.replicas.quotas.reserved.lock();
+        let mut reserved = self.space.reserved.lock();
         let total = reserved.remove(&self.vm).unwrap_or_default().saturating_sub(self.charged) + bytes;
         reserved.extend((total > 0).then_some((self.vm, total)));
         self.charged = bytes;

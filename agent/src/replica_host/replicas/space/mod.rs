@@ -1,7 +1,40 @@
-//! Disk space for replicas: reservations for incoming data, quotas, the failover reserve, and write errors.
+//! Disk space for replicas: reservations for incoming data, quotas, the failover reserve, merges and write errors.
 
+pub(super) mod journals;
 pub(super) mod merge;
 pub(crate) mod meter;
 mod prune;
-pub(crate) mod quotas;
-pub(super) mod staging_faults;
+mod quotas;
+mod staging_faults;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landfall_proto::id::VmId;
+use parking_lot::Mutex;
+
+use crate::node::Node;
+use crate::replica_host::replicas::stores::Stores;
+
+/// Measures, reserves and frees the disk space of replicas.
+#[derive(Clone)]
+pub struct Space {
+    node: Node,
+    stores: Arc<Stores>,
+    /// The reserved bytes per VM. Quotas need this, because a file system's reservations are not tracked by VM.
+    reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
+    /// Serializes the pruning of rewind journals. A concurrent caller would count logs being deleted, and prune too
+    /// much.
+    prune_lock: Arc<Mutex<()>>,
+}
+
+impl Space {
+    pub(super) fn new(stores: &Arc<Stores>) -> Self {
+        Self {
+            node: stores.node.clone(),
+            stores: Arc::clone(stores),
+            reserved: Arc::default(),
+            prune_lock: Arc::default(),
+        }
+    }
+}

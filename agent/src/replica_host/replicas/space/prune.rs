@@ -14,16 +14,16 @@ use landfall_replica::folder::{OwnPoints, ReplicaStore};
 use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
+use super::Space;
+use super::journals::IfTooSmall;
 use crate::decide::replica_host::quota::format_size;
 use crate::decide::replica_host::reserve;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::points::trails::IfTooSmall;
 
 /// How often free space is measured, and how long to wait for a locked store.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Replicas {
+impl Space {
     /// Monitors the free space of the VMs failed over to this node, and prunes points as needed. Never returns.
     pub(crate) async fn monitor_guest_space(&self) {
         let mut states = self.node.consensus.watch_state();
@@ -82,7 +82,7 @@ impl Replicas {
         work: fn(&Self, &Replica, &mut ReplicaStore, OwnPoints) -> Result<T, Refusal>,
     ) -> Option<T> {
         let vm = replica.vm.id;
-        let mut store = timeout(CHECK_INTERVAL, self.store(replica).await.ok()?.lock_owned()).await.ok()?;
+        let mut store = timeout(CHECK_INTERVAL, self.stores.store(replica).await.ok()?.lock_owned()).await.ok()?;
         let prunable = self.prunable_points(&self.node.state(), vm).filter(|prunable| store.has_fork(prunable.fork))?;
         let this = self.clone();
         let replica = replica.clone();
@@ -108,7 +108,7 @@ impl Replicas {
             return Ok(false);
         }
         let outcome = store.give_way(prunable);
-        self.refresh_stats(vm, replica.epoch, store);
+        self.stores.refresh_stats(vm, replica.epoch, store);
         // Raise the alert if the points are gone from the manifest, even if a later step failed.
         if store.last_part().is_some() || surplus.points.iter().any(|point| store.manifest().point(*point).is_some()) {
             return outcome.map(|_| false);

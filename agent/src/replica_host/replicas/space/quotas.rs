@@ -4,70 +4,40 @@
 //! Functions that measure or free space perform blocking I/O.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
-use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
 use landfall_store::internal::may_have_journal;
 use landfall_vm::config::StorageConfig;
-use parking_lot::Mutex;
+use parking_lot::MutexGuard;
 
-use super::meter::{STEP_BYTES_MAX, STEP_DIVISOR};
+use super::Space;
+use super::journals::IfTooSmall;
 use crate::decide::replica_host::quota::{Limit, SpaceAllowance};
 use crate::decide::replica_host::{quota, reserve};
-use crate::replica_host::replicas::Replicas;
-use crate::replica_host::replicas::points::trails::IfTooSmall;
+use crate::replica_host::replicas::statistics::Shortage;
 use crate::replica_host::replicas::stored::size_of;
+
+/// The largest reservation step. A step is also limited to a fraction of the free space, to leave some for other
+/// sessions.
+pub(super) const STEP_BYTES_MAX: u64 = 64 << 20;
+pub(super) const STEP_DIVISOR: u64 = 16;
 
 /// How long sessions are rejected after a change set did not fit, unless space is freed. A retry costs bandwidth, but
 /// the sender may have a smaller change set by then.
 const SHORTAGE_TTL: Duration = Duration::from_secs(3600);
 
-/// The disk space reserved by this node's sessions, and the replicas that are waiting for space.
-#[derive(Clone, Debug, Default)]
-pub(in crate::replica_host::replicas) struct QuotaState {
-    /// The reserved bytes per VM. Quotas need this, because a file system's reservations are not tracked by VM.
-    pub(in crate::replica_host::replicas) reserved: Arc<Mutex<BTreeMap<VmId, u64>>>,
-    shortages: Arc<Mutex<BTreeMap<VmId, Shortage>>>,
-    /// Serializes the pruning of rewind journals. A concurrent caller would count logs being deleted, and prune too
-    /// much.
-    prune_lock: Arc<Mutex<()>>,
-}
-
-#[derive(Clone, Debug)]
-struct Shortage {
-    /// The minimum disk space that the rejected changes need.
-    needed: u64,
-    since: Time,
-    refusal: Refusal,
-    /// The fork whose points were pruned to keep the guest running, if that is the cause. Such a shortage never times
-    /// out.
-    pruned_fork: Option<u64>,
-}
-
-impl QuotaState {
-    /// Returns the error if the replica of `vm` is waiting for disk space.
-    pub(in crate::replica_host::replicas) fn shortage_error(&self, vm: VmId) -> Option<Refusal> {
-        self.shortages.lock().get(&vm).map(|shortage| shortage.refusal.clone())
-    }
-
-    pub(in crate::replica_host::replicas) fn forget(&self, vm: VmId) {
-        self.shortages.lock().remove(&vm);
-    }
-}
-
-impl Replicas {
+impl Space {
     /// Fails if the change set that was last rejected for lack of disk space still does not fit.
     pub(crate) fn check_shortage(&self, vm: VmId) -> Result<(), Refusal> {
-        let Some(shortage) = self.quotas.shortages.lock().get(&vm).cloned() else { return Ok(()) };
+        let Some(shortage) = self.shortages().get(&vm).cloned() else { return Ok(()) };
         let state = self.node.state();
         if let Some(replica) = state.replicas.get(&vm).filter(|_| shortage.pruned_fork.is_none()) {
             // Journals were already pruned at the rejection. On a retry, prune newer segments only if that frees
@@ -82,48 +52,34 @@ impl Replicas {
             .available_space(vm, Some(shortage.needed))
             .filter(|space| still_applies && space.bytes < shortage.needed)
         else {
-            self.quotas.forget(vm);
+            self.shortages().remove(&vm);
             return Ok(());
         };
         if shortage.pruned_fork.is_some() {
             return Err(shortage.refusal);
         }
         let refusal = self.no_space_error(vm, shortage.needed, &space);
-        self.quotas.shortages.lock().insert(vm, Shortage { refusal: refusal.clone(), ..shortage });
+        self.shortages().insert(vm, Shortage { refusal: refusal.clone(), ..shortage });
         Err(refusal)
     }
 
     /// Returns true if the replica of `vm` is waiting for disk space.
     pub(crate) fn lacks_space(&self, vm: VmId) -> bool {
-        self.quotas.shortage_error(vm).is_some()
+        self.shortages().contains_key(&vm)
     }
 
-    pub(in crate::replica_host::replicas) fn record_shortage(
-        &self,
-        vm: VmId,
-        needed: u64,
-        room: &SpaceAllowance,
-    ) -> Refusal {
+    pub(super) fn record_shortage(&self, vm: VmId, needed: u64, room: &SpaceAllowance) -> Refusal {
         let (since, refusal) = (self.node.outside.clock.now(), self.no_space_error(vm, needed, room));
-        self.quotas
-            .shortages
-            .lock()
-            .insert(vm, Shortage { needed, since, refusal: refusal.clone(), pruned_fork: None });
+        self.shortages().insert(vm, Shortage { needed, since, refusal: refusal.clone(), pruned_fork: None });
         self.node.events.record(Happening::warning("replica_waits", refusal.to_string()).vm(vm).node(&self.node.name));
         refusal
     }
 
     /// Rejects a failed-over VM's change sets until `needed` bytes are free, because new points would only be pruned
     /// again. `fork` is the number under which the point that the VM started from was listed again.
-    pub(in crate::replica_host::replicas) fn record_pruned_fork(
-        &self,
-        vm: VmId,
-        fork: u64,
-        needed: u64,
-        refusal: Refusal,
-    ) {
+    pub(super) fn record_pruned_fork(&self, vm: VmId, fork: u64, needed: u64, refusal: Refusal) {
         let since = self.node.outside.clock.now();
-        self.quotas.shortages.lock().insert(vm, Shortage { needed, since, refusal, pruned_fork: Some(fork) });
+        self.shortages().insert(vm, Shortage { needed, since, refusal, pruned_fork: Some(fork) });
     }
 
     fn no_space_error(&self, vm: VmId, needed: u64, room: &SpaceAllowance) -> Refusal {
@@ -136,11 +92,7 @@ impl Replicas {
 
     /// Returns the space available to `vm` under its tightest limit, or `None` if there is no limit. `needed` is the
     /// size of previously rejected changes.
-    pub(in crate::replica_host::replicas) fn available_space(
-        &self,
-        vm: VmId,
-        needed: Option<u64>,
-    ) -> Option<SpaceAllowance> {
+    pub(crate) fn available_space(&self, vm: VmId, needed: Option<u64>) -> Option<SpaceAllowance> {
         let state = self.node.state();
         let replica = state.replicas.get(&vm)?;
         if state.makes_own_points(vm) {
@@ -153,7 +105,7 @@ impl Replicas {
     }
 
     /// Prunes rewind journals until `replica` has `bytes_needed(limit)` bytes available under each of its limits.
-    pub(in crate::replica_host::replicas) fn prune_trails(
+    pub(crate) fn prune_trails(
         &self,
         replica: &Replica,
         if_too_small: IfTooSmall,
@@ -163,7 +115,7 @@ impl Replicas {
         if !may_have_journal(&state, replica.vm.id) {
             return;
         }
-        let _guard = self.quotas.prune_lock.lock();
+        let _guard = self.prune_lock.lock();
         let prune_for = |limit: Limit, space: u64, overdrawn: u64| {
             if let shortage @ 1.. = bytes_needed(&limit).saturating_sub(space) {
                 self.prune_trail_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
@@ -185,16 +137,12 @@ impl Replicas {
     }
 
     /// Returns the total, free and reserved space of the file system that stores `replica`.
-    pub(in crate::replica_host::replicas) fn space_balance(&self, replica: &Replica) -> Option<Balance> {
-        room::balance(&self.folder(&replica.storage, replica.vm.id).ok()?).ok()
+    pub(super) fn space_balance(&self, replica: &Replica) -> Option<Balance> {
+        room::balance(&self.stores.folder(&replica.storage, replica.vm.id).ok()?).ok()
     }
 
     /// Returns the space available without using the failover reserve.
-    pub(in crate::replica_host::replicas) fn space_above_reserve(
-        &self,
-        state: &State,
-        replica: &Replica,
-    ) -> Option<SpaceAllowance> {
+    pub(super) fn space_above_reserve(&self, state: &State, replica: &Replica) -> Option<SpaceAllowance> {
         let balance = self.space_balance(replica)?;
         let keep_free = reserve::reserve_bytes(state.settings_values(), balance.total).max(balance.kept);
         Some(SpaceAllowance {
@@ -225,7 +173,7 @@ impl Replicas {
 
     /// Returns the bytes of the failover reserve that a second copy may borrow until running merges free them. Unlike
     /// the replica host, a second copy cannot wait for merges, so it would otherwise have to delete rewind history.
-    pub(in crate::replica_host::replicas) fn borrowable_reserve(&self, replica: &Replica) -> u64 {
+    pub(super) fn borrowable_reserve(&self, replica: &Replica) -> u64 {
         let state = self.node.state();
         let is_copy = replica.holder != self.node.me && state.rewind_span().is_some();
         let Some(balance) = is_copy.then(|| self.space_balance(replica)).flatten() else { return 0 };
@@ -331,14 +279,18 @@ impl Replicas {
     /// Returns the bytes that a replica uses or has reserved. For a replica on another node, returns its last committed
     /// size.
     fn used_bytes(&self, replica: &Replica) -> u64 {
-        match self.folder(&replica.storage, replica.vm.id) {
+        match self.stores.folder(&replica.storage, replica.vm.id) {
             Ok(folder) if replica.is_kept_at(self.node.me) => size_of(&folder) + self.reserved_bytes(replica.vm.id),
             _ => replica.allocated.0.unwrap_or_default(),
         }
     }
 
     fn reserved_bytes(&self, vm: VmId) -> u64 {
-        self.quotas.reserved.lock().get(&vm).copied().unwrap_or_default()
+        self.reserved.lock().get(&vm).copied().unwrap_or_default()
+    }
+
+    fn shortages(&self) -> MutexGuard<'_, BTreeMap<VmId, Shortage>> {
+        self.stores.statistics.shortages.lock()
     }
 }
 

@@ -13,8 +13,8 @@ use landfall_proto::model::Replica;
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::room;
 
+use super::Space;
 use crate::node::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
 
 /// The size of the probe file: about one change set of an idle VM.
 const PROBE_BYTES: usize = 1 << 20;
@@ -26,31 +26,31 @@ const PROBE_FILE: &str = "room";
 /// leader has reassigned the replica if another node can take it.
 const PROBE_DELAY_FACTOR: u32 = 2;
 
-impl Replicas {
+impl Space {
     /// Records the result of staging a change set. A disk error is reported until staging succeeds.
     pub fn record_staging(&self, vm: VmId, refusal: Option<&Refusal>) {
         let now = self.node.outside.clock.now();
         match refusal {
             Some(refusal) if durable::is_fault(refusal) => {
-                self.staging_errors.lock().insert(vm, (now, refusal.clone()));
+                self.stores.statistics.staging_errors.lock().insert(vm, (now, refusal.clone()));
             }
             // Other errors say nothing about this node's disk.
             Some(_) => {}
             None => {
-                self.staging_errors.lock().remove(&vm);
+                self.stores.statistics.staging_errors.lock().remove(&vm);
             }
         }
     }
 
     /// Probes whether staging works again for a replica that no sender has tried for a while.
-    pub(in crate::replica_host::replicas) async fn probe_if_due(&self, replica: &Replica) {
+    pub(crate) async fn probe_if_due(&self, replica: &Replica) {
         let vm = replica.vm.id;
-        let Some((failed_at, _)) = self.staging_errors.lock().get(&vm).cloned() else { return };
+        let Some((failed_at, _)) = self.stores.statistics.staging_errors.lock().get(&vm).cloned() else { return };
         let delay = self.node.state().resolved_settings().node_down_after * PROBE_DELAY_FACTOR;
         if self.node.outside.clock.now().since(failed_at) < delay {
             return;
         }
-        let Ok(folder) = self.folder(&replica.storage, vm) else { return };
+        let Ok(folder) = self.stores.folder(&replica.storage, vm) else { return };
         let this = self.clone();
         let result = blocking(move || this.check_shortage(vm).and_then(|()| write_probe(&folder))).await;
         self.record_staging(vm, result.as_ref().err());

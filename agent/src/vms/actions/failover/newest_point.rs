@@ -34,7 +34,7 @@ pub(crate) async fn pin_newest_point(
         return None;
     }
     if holder == context.node.me {
-        return timeout(CHOOSE_DEADLINE, context.replicas.pin_newest(vm)).await.ok()?.ok();
+        return timeout(CHOOSE_DEADLINE, context.replicas.points.pin_newest(vm)).await.ok()?.ok();
     }
     match rpc::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, holder, CHOOSE_DEADLINE).await? {
         MemberAnswer::Chosen(sequence) => Some(sequence),

@@ -1,0 +1,91 @@
+//! Prunes rewind journals (trails) when disk space is short.
+
+use landfall_api::events::Happening;
+use landfall_api::shapes::Utc;
+use landfall_proto::id::{StorageName, VmId};
+use landfall_proto::model::Replica;
+use landfall_replica::folder::trail::{Leg, Trail};
+
+use super::Space;
+use crate::decide::replica_host::quota::Limit;
+use crate::latest::Latest;
+use crate::replica_host::replicas::stored::is_own_folder;
+
+/// What to do if pruning all journal logs would free less disk space than is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfTooSmall {
+    /// Prune them anyway, because merging their base points may free the rest.
+    Remove,
+    Spare,
+}
+
+impl Space {
+    /// Returns the rewind journals at the storage locations that match `filter`, including those of former replicas.
+    /// Performs blocking I/O.
+    pub(crate) fn scan_trails(&self, filter: impl Fn(&StorageName) -> bool) -> Vec<(VmId, Trail)> {
+        let locations = self.node.config.storage.iter().filter(|location| filter(&location.name));
+        let folders = locations.flat_map(|location| std::fs::read_dir(&location.path)).flatten().flatten();
+        let state = self.node.state();
+        folders
+            .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+            .filter(|(vm, folder)| state.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
+            .map(|(vm, folder)| (vm, Trail::of(&folder)))
+            .collect()
+    }
+
+    /// Prunes the oldest journal segments that count against `limit`, to free `bytes` for `replica`. Performs blocking
+    /// I/O.
+    ///
+    /// Stops once running merges will free the rest. Merges lose no history, so replication waits for them instead.
+    pub(super) fn prune_trail_segments(
+        &self,
+        replica: &Replica,
+        limit: &Limit,
+        mut bytes: u64,
+        if_too_small: IfTooSmall,
+    ) {
+        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let may_prune = |vm: VmId| {
+            let is_of_primary = state.replicas.get(&vm).is_some_and(|other| other.primary == replica.primary);
+            // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
+            let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
+                || self.stores.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
+            (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
+        };
+        let trails = self.scan_trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
+        let legs = trails.iter().filter(|(vm, _)| may_prune(*vm));
+        let mut legs: Vec<(VmId, &Leg)> =
+            legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
+        // Prune rewind points from after a failover first. The earlier points may be the only clean history.
+        let is_after_failover = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
+        if state.makes_own_points(replica.vm.id) {
+            legs.retain(|(vm, leg)| is_after_failover(*vm, leg) || !state.vm(*vm).is_failed_over());
+        }
+        if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {
+            return;
+        }
+        legs.sort_by_key(|(vm, leg)| (!is_after_failover(*vm, leg), leg.first.at));
+        let shares_limit = |other: &Replica| {
+            (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
+                && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
+        };
+        // Count segment sizes instead of measuring free space, which some file systems update only later.
+        for (vm, leg) in legs {
+            if bytes <= self.bytes_being_merged(shares_limit) {
+                return;
+            }
+            if let Err(refusal) = leg.give_way(now) {
+                tracing::warn!(%vm, %refusal, "failed to prune a rewind journal to free disk space");
+                continue;
+            }
+            bytes = bytes.saturating_sub(leg.stored_bytes());
+            self.stores.retention.merge_queue.add_after_prune(vm);
+            let message = format!(
+                "disk space is low, so the rewind points of {vm} up to {} were pruned early; add disk space or \
+                 lower the `rewind` setting",
+                Utc(leg.last.at)
+            );
+            self.node.events.record(Happening::warning("trail_short", message).vm(vm).node(&self.node.name));
+        }
+    }
+}
