@@ -9,6 +9,7 @@ mod limits;
 mod metrics;
 mod pages;
 mod replica_folder;
+mod replicas;
 mod rules;
 mod tree;
 

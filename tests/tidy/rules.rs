@@ -163,7 +163,7 @@ pub fn failover_extensions(tree: &Tree) -> Vec<Trespass> {
 }
 
 /// Checks that each child of the agent's module `parent` is listed in `order`, and imports no sibling that is listed before it.
-fn import_order(tree: &Tree, parent: &[&str], order: &[&str]) -> Vec<Trespass> {
+pub fn import_order(tree: &Tree, parent: &[&str], order: &[&str]) -> Vec<Trespass> {
     // `Agent` and `Seams` are at the root of the crate too.
     let rank = |name: &str| order.iter().position(|known| known.eq_ignore_ascii_case(name));
     let mut breaches = Vec::new();
