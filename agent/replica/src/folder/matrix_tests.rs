@@ -154,7 +154,7 @@ fn check(folder: &Path, scratch: &Path, case: &Case, done: bool, shown: &str, co
     assert!(store.fault().is_none() && listed(&store).len() <= usize::from(case.keep) + 1, "{shown}");
     check_points(&store, &primary.history);
     counts.compared += listed(&store).len();
-    let names = store::list_folder(&layout::Layout::new(folder)).unwrap();
+    let names = open_check::list_folder(&layout::Layout::new(folder)).unwrap();
     assert!(names.iter().all(|name| !name.ends_with(TEMPORARY)), "{shown}: {names:?}");
 }
 

@@ -45,7 +45,7 @@ fn no_leftovers(store: &ReplicaStore) {
         .collect();
     wanted.sort();
     wanted.dedup();
-    let mut found = store::list_folder(&layout::Layout::new(store.folder())).unwrap();
+    let mut found = open_check::list_folder(&layout::Layout::new(store.folder())).unwrap();
     found.sort();
     // An index that was not known to be right is made when it is needed.
     wanted.retain(|name| !name.ends_with(".index") || found.contains(name));

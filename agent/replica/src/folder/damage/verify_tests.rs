@@ -251,7 +251,8 @@ fn a_damaged_head_is_compared_with_its_primary_and_the_next_point_is_whole() {
 fn what_somebody_else_changed_is_noticed_before_anything_is_built_upon_it() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let path = folder.path().join("one");
-    for name in store::list_folder(&layout::Layout::new(&path)).unwrap().iter().filter(|name| name.ends_with(".qcow2"))
+    for name in
+        open_check::list_folder(&layout::Layout::new(&path)).unwrap().iter().filter(|name| name.ends_with(".qcow2"))
     {
         let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(path.join(name)).unwrap());
         assert_eq!(mode & 0o222, 0, "{name} can be written between two applications");

@@ -178,7 +178,7 @@ fn no_point_has_more_files_than_libvirt_opens_and_a_long_copy_stops_nothing() {
         assert!(deepest <= BACKING_FILES_MAX, "{deepest} files in cycle {cycle}");
     }
     assert_eq!(listed(&holder.store).len(), 25);
-    let files = store::list_folder(holder.store.layout()).unwrap();
+    let files = open_check::list_folder(holder.store.layout()).unwrap();
     assert!(files.iter().filter(|name| name.ends_with(".qcow2")).count() < 40, "{files:?}");
     holder.check();
     holder.check_copy();
@@ -274,7 +274,7 @@ fn history(seed: u64) {
     assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done);
     holder.check();
     check_with_qemu(&holder.store);
-    let files = store::list_folder(holder.store.layout()).unwrap();
+    let files = open_check::list_folder(holder.store.layout()).unwrap();
     assert_eq!(files.iter().filter(|name| name.contains(".qcow2")).count(), 2, "{files:?}");
 }
 

@@ -48,7 +48,7 @@ fn the_newest_is_listed_with_the_ones_that_stay_and_what_is_between_is_folded() 
         // One base, the points, and what is between the last two.
         assert!(deepest <= usize::from(keep) + 2 + 16, "{deepest} files deep");
         chain_tests::check_with_qemu(&store);
-        let files = store::list_folder(&layout::Layout::new(store.folder())).unwrap();
+        let files = open_check::list_folder(&layout::Layout::new(store.folder())).unwrap();
         assert!(files.len() < 4 * (usize::from(keep) + 2 + 16), "{files:?}");
         drop(store);
         check_points(&ReplicaStore::open(&folder.path().join(every.to_string()), VM).unwrap(), &primary.history);
