@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_passes_and_then_one_a_step() {
+    fn rate_limit_allows_a_burst_then_one_request_per_interval() {
         let quota = Quota { at_once: 3, every: Duration::from_secs(10) };
         let at = |seconds| Time(Duration::from_secs(seconds));
         let mut allowance = Allowance::full(quota, at(100));
@@ -74,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_more_passes_than_a_burst_and_one_a_step(
+        fn rate_limit_never_allows_more_than_burst_plus_one_per_interval(
             at_once in 1u32..20,
             every in 1u64..5_000,
             pauses in prop::collection::vec(0u64..10_000, 1..200),

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_length_that_claims_more_than_the_message_holds_is_refused_without_allocating_it() {
+    fn length_prefix_larger_than_message_is_rejected_without_allocating() {
         // Format, then a string that claims 2^40 bytes.
         let mut bytes = vec![FORMAT, 253];
         bytes.extend_from_slice(&(1_u64 << 40).to_le_bytes());
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_in_one_piece_are_encoded_as_any_sequence() {
+    fn byte_buffer_has_same_encoding_as_generic_sequence() {
         #[derive(Serialize, serde::Deserialize, PartialEq, Debug)]
         struct Piece(#[serde(with = "bytes")] Vec<u8>);
         let content: Vec<u8> = (0..=255).collect();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_and_left_over_bytes_are_named() {
+    fn unknown_format_trailing_bytes_and_empty_input_give_distinct_errors() {
         let mut bytes = encode(&7_u32).unwrap();
         bytes.push(0);
         assert_eq!(decode::<u32>(&bytes), Err(CodecError::LeftOver(1)));

@@ -209,14 +209,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_frame_that_claims_too_much_is_refused_before_its_content() {
+    async fn oversized_frame_is_rejected_before_payload_is_read() {
         let mut input: &[u8] = &[0xff, 0xff, 0xff, 0xff, 1];
         let error = receive::<u32, _>(&mut input, 1024).await.unwrap_err();
         assert!(matches!(error, FrameError::TooLong { length: 0xffff_ffff, max: 1024 }), "{error}");
     }
 
     #[test]
-    fn a_refused_frame_names_the_field_the_value_and_the_remedy() {
+    fn frame_error_reports_field_value_and_remedy() {
         let refusal = |error: FrameError| Refusal::from(&error);
         let long = refusal(FrameError::TooLong { length: 70_000, max: 65_536 });
         assert_eq!(long.message, "a frame of 70000 bytes is longer than the 65536 allowed here");
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_end_between_frames_is_peace_and_within_one_is_not() {
+    async fn eof_is_clean_between_frames_and_an_error_inside_a_frame() {
         let frame = encode(&"hello", 1024).unwrap();
         let mut input = frame.as_slice();
         assert_eq!(receive_or_end::<String, _>(&mut input, 1024).await.unwrap().as_deref(), Some("hello"));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_exchange_ends_at_its_deadline() {
+    async fn unanswered_request_times_out_at_deadline() {
         let (mut near, _far) = tokio::io::duplex(64);
         let (mut receiving, mut sending) = tokio::io::split(&mut near);
         let answer: Result<u32, _> =

@@ -322,14 +322,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_incarnation_is_above_every_index_of_an_earlier_one() {
+    fn log_positions_are_ordered_by_incarnation_then_index() {
         assert!(Position::new(1, 1) > Position::new(0, u64::MAX >> 20));
         assert_eq!(Position::new(0, 7).number(), 7);
         assert_eq!((Position::new(3, 9).incarnation(), Position::new(3, 9).index()), (3, 9));
     }
 
     #[test]
-    fn a_wildcard_stands_for_one_whole_first_label() {
+    fn wildcard_matches_exactly_one_leading_dns_label() {
         let pattern: PrimaryPattern = "*.Contoso.com".parse().unwrap();
         assert!(pattern.matches(&"p-broker.contoso.com".parse().unwrap()));
         assert!(!pattern.matches(&"a.b.contoso.com".parse().unwrap()));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_could_leave_their_folder_are_refused() {
+    fn names_that_allow_path_traversal_are_rejected() {
         for bad in ["../x", "a/b", "a\0b", "", "..", &"x".repeat(300)] {
             let refusal = bad.parse::<VmName>().unwrap_err();
             assert_eq!(refusal.field.as_deref(), Some("name"), "{bad:?}");

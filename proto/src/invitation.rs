@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn text_gives_back_the_invitation_even_over_broken_lines() {
+    fn join_token_round_trips_even_with_line_breaks() {
         let text = to_text(Purpose::Join, &invitation()).unwrap();
         assert!(text.starts_with("landfall-join-"), "{text}");
         assert!(text.len() < 240, "{} characters", text.len());
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn every_single_wrong_character_is_noticed_and_the_secret_is_not_repeated() {
+    fn any_single_character_typo_in_token_is_rejected_without_echoing_secret() {
         let text = to_text(Purpose::Join, &invitation()).unwrap();
         for at in Purpose::Join.prefix().len()..text.len() {
             let mut wrong = text.clone().into_bytes();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_is_not_a_token() {
+    fn pairing_code_is_rejected_as_join_token() {
         let code = to_text(Purpose::Pair, &invitation()).unwrap();
         let refusal = from_text(Purpose::Join, &code).unwrap_err();
         assert!(refusal.message.contains("pairing code"), "{refusal}");

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_agent_reads_whatever_does_not_need_the_new_field() {
+    fn value_with_default_new_field_is_compatible_with_old_format() {
         let old = OldDisk { bytes: 300, target: "vda".to_owned() };
         assert_eq!(encode(&disk("")).unwrap(), encode(&old).unwrap());
         assert_eq!(decode::<OldDisk>(&encode(&disk("")).unwrap()).unwrap(), old);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_needs_a_higher_level_says_so_in_its_first_byte_and_comes_back_whole() {
+    fn first_byte_holds_required_format_level_and_value_round_trips() {
         for value in [disk("raw"), disk("")] {
             let bytes = encode(&value).unwrap();
             assert_eq!(level_of(&bytes), Level(if value.format.0.is_empty() { 1 } else { 2 }));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_leaves_out_what_the_other_end_cannot_know_but_never_changes_its_kind() {
+    fn answer_to_older_agent_omits_new_fields_but_fails_on_new_variant() {
         let bytes = encode_answer(&disk("raw"), Level(1)).unwrap();
         assert_eq!(decode::<OldDisk>(&bytes).unwrap().bytes, 300);
         assert_eq!(encode_answer(&disk("raw"), Level(2)).unwrap(), encode(&disk("raw")).unwrap());
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frequency_below_half_a_minute_never_reaches_an_older_agent() {
+    fn replication_interval_below_30s_requires_format_level_4() {
         use crate::model::Frequency;
         for (seconds, level) in [(5, 4), (15, 4), (30, 1), (300, 1), (900, 1)] {
             let frequency: Frequency = serde_json::from_str(&seconds.to_string()).unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_form_under_an_old_level_is_refused_and_json_has_every_field() {
+    fn new_variant_is_rejected_at_old_format_level_and_json_has_all_fields() {
         let mut bytes = encode(&Ask::Raise(Form, Level(7))).unwrap();
         bytes[0] = 1;
         assert!(matches!(decode::<Ask>(&bytes), Err(CodecError::Malformed(_))));

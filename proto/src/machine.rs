@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_gets_its_buffers_whatever_the_cap() {
+    fn socket_buffers_exceed_system_limit_if_privileged_and_never_shrink() {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP)).unwrap();
         let before = socket.recv_buffer_size().unwrap();
         let may_force = sockopt::set_socket_recv_buffer_size_force(&socket, before / 2).is_ok();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_bytes() {
+    fn same_seed_gives_same_random_bytes() {
         let draw = |seed| {
             let mut bytes = [0; 40];
             SeededRandom::new(seed).fill(&mut bytes);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machines_addresses_are_those_that_sockets_can_have() {
+    fn local_addresses_are_parsed_and_can_all_be_bound() {
         let routes = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 192.0.2.0\n        /24 link UNICAST\n     |-- 192.0.2.2\n        \
                       /32 host LOCAL\nLocal:\n     |-- 192.0.2.2\n        /32 host LOCAL\n     |-- 192.0.2.255\n        \
                       /32 link BROADCAST\n";
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_monotonic_clock_moves_forward_only() {
+    fn monotonic_clock_never_goes_backwards() {
         let first = MachineClock.now();
         assert!(MachineClock.now() >= first);
         assert!(MachineClock.wall().0 > 1_700_000_000_000);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_of_any_length_is_bounded_and_stable_once_cleaned() {
+    fn cleaning_text_limits_its_length_and_is_idempotent() {
         for length in TEXT_MAX - 8..TEXT_MAX + 2 {
             let once = format!("\u{1b}{}€€", "x".repeat(length)).cleaned();
             assert!(once.len() <= TEXT_MAX && once.starts_with('x'), "{length}");

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_dialled_elsewhere_only_where_it_has_announced_another_address() {
+    fn host_is_redirected_only_if_it_announced_a_different_address() {
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let (redirects, key, other) = (Redirects::default(), Fingerprint([1; 32]), Fingerprint([2; 32]));
         assert_eq!(redirects.alternate_address(Some(&key), Role::Control, at(1)), None);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_announced_addresses_have_a_bound_and_known_nodes_may_move_again() {
+    fn full_redirect_table_ignores_new_hosts_but_updates_known_ones() {
         let redirects = Redirects::default();
         let key = |number: usize| {
             let mut key = [0; 32];

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quoted_text_stays_one_short_line() {
+    fn quoted_text_is_truncated_and_has_no_control_characters() {
         let line = quoted(&format!("a\nb\u{1b}[31m{}", "x".repeat(400)));
         assert!(!line.contains('\n') && !line.contains('\u{1b}'));
         assert!(line.len() < 200, "{line}");

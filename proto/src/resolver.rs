@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_of_the_hosts_file_resolves_to_each_of_its_addresses_once() {
+    async fn localhost_resolves_to_loopback_addresses_without_duplicates() {
         let found = resolve("localhost".to_owned()).await;
         assert!((1..=2).contains(&found.len()) && found.iter().all(IpAddr::is_loopback), "{found:?}");
     }

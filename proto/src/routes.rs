@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn announced_ways_come_first_then_heard_ones_then_tcp_and_none_twice() {
+    fn routes_are_deduplicated_and_ordered_announced_then_observed_then_tcp() {
         let at = |text: &str| Destination::from(text.parse::<HostPort>().unwrap());
         let [listed, mapped, heard] =
             ["10.0.0.2:7444", "[::ffff:10.0.0.2]:7444", "198.51.100.7:40000"].map(|text| text.parse().unwrap());
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_attempt_begins_at_its_time_or_when_the_earlier_ones_have_failed() {
+    async fn connection_attempt_starts_after_its_delay_or_once_earlier_attempts_fail() {
         let race = async |ends: &[(u64, bool)]| {
             let began = Instant::now();
             let attempts = ends.iter().zip(0..).map(|((millis, works), number)| {

@@ -23,7 +23,7 @@ pub(super) fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Batch {
 }
 
 #[tokio::test]
-async fn what_is_committed_is_there_after_reopening() {
+async fn committed_data_survives_reopening() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -47,7 +47,7 @@ async fn what_is_committed_is_there_after_reopening() {
 }
 
 #[tokio::test]
-async fn one_folder_is_one_process_and_one_node() {
+async fn store_rejects_concurrent_open_and_different_node_name() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -61,7 +61,7 @@ async fn one_folder_is_one_process_and_one_node() {
 }
 
 #[tokio::test]
-async fn an_unknown_format_and_a_foreign_folder_are_refused() {
+async fn unknown_format_and_unrelated_directory_are_rejected() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -79,7 +79,7 @@ async fn an_unknown_format_and_a_foreign_folder_are_refused() {
 }
 
 #[tokio::test]
-async fn after_one_failed_sync_every_call_fails() {
+async fn all_commits_fail_after_one_failed_sync() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let syncs = AtomicU64::new(0);
@@ -97,7 +97,7 @@ async fn after_one_failed_sync_every_call_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_commits_share_a_sync() {
+async fn concurrent_commits_share_a_sync() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let syncs = Arc::new(AtomicU64::new(0));
@@ -145,7 +145,7 @@ async fn commit_until_killed() {
 }
 
 #[tokio::test]
-async fn a_killed_process_loses_nothing_that_it_acknowledged() {
+async fn acknowledged_commits_survive_process_kill() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
     let mut acknowledged = BTreeSet::new();

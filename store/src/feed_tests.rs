@@ -62,7 +62,7 @@ async fn is_quiet(watcher: &mut Watcher) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_change_comes_once_in_order_with_old_and_new() {
+async fn each_setting_change_is_delivered_once_in_order_with_old_and_new_value() {
     let mut source = Source::new();
     let mut watcher = source.feed().watch(Revision::default());
     assert!(is_quiet(&mut watcher).await);
@@ -81,7 +81,7 @@ async fn every_change_comes_once_in_order_with_old_and_new() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_begins_where_it_says_and_one_that_is_ahead_waits() {
+async fn watcher_starts_after_given_revision_and_waits_if_it_is_in_the_future() {
     let mut source = Source::new();
     let revisions: Vec<_> = (1..=20).map(|number| source.count(number)).collect();
     let mut watcher = source.feed().watch(revisions[4]);
@@ -100,7 +100,7 @@ async fn a_watcher_begins_where_it_says_and_one_that_is_ahead_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_watcher_is_told_to_resync_and_goes_on_from_there() {
+async fn slow_watcher_gets_resync_notice_and_then_new_changes() {
     let mut source = Source::new();
     let mut slow = source.feed().watch(Revision::default());
     source.count(1);
@@ -119,7 +119,7 @@ async fn a_slow_watcher_is_told_to_resync_and_goes_on_from_there() {
 
 /// Nobody reads, and every change is made all the same; a late reader gets one resync, and goes on.
 #[tokio::test(start_paused = true)]
-async fn a_thousand_watchers_that_stand_still_hold_nothing_up() {
+async fn stalled_watchers_do_not_block_setting_changes() {
     let mut source = Source::new();
     let mut watchers: Vec<_> = (0..1000).map(|_| source.feed().watch(Revision::default())).collect();
     source.count(1);
@@ -138,7 +138,7 @@ async fn a_thousand_watchers_that_stand_still_hold_nothing_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revision_of_another_life_is_told_to_resync_once() {
+async fn watcher_from_another_incarnation_gets_one_resync_notice() {
     let mut source = Source::new();
     source.count(1);
     let mut watcher = source.feed().watch(Revision(Position::new(3, 1)));
@@ -149,7 +149,7 @@ async fn a_revision_of_another_life_is_told_to_resync_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_watchers_see_the_same_and_the_end() {
+async fn concurrent_watchers_receive_all_changes_and_stop_when_feed_closes() {
     let mut source = Source::new();
     let watchers: Vec<_> = (0..50)
         .map(|_| {

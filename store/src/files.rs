@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_listed_and_removed() {
+    fn written_files_can_be_read_listed_and_removed() {
         both(|files| {
             assert_eq!(files.read("node.key").unwrap(), None);
             files.write("node.key", b"one", SECRET).unwrap();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_leave_the_folder() {
+    fn file_names_that_allow_path_traversal_are_rejected() {
         both(|files| {
             for bad in ["", "..", "../x", "/etc/passwd", "a/../../x", "a/", "./a"] {
                 assert!(files.write(bad, b"", PUBLIC).is_err(), "{bad:?}");
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_restored_and_another_one_is_left() {
+    fn corrupt_file_is_restored_from_backup_but_replaced_file_is_kept() {
         let folder = tempfile::tempdir().unwrap();
         let files = DiskFiles::open(folder.path()).unwrap();
         let path = folder.path().join("node.key");
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_never_readable_by_others_even_after_a_left_over() {
+    fn secret_file_has_mode_0600_despite_leftover_temporary_file() {
         let folder = tempfile::tempdir().unwrap();
         let files = DiskFiles::open(folder.path()).unwrap();
         fs::write(folder.path().join("k.unfinished"), b"half").unwrap();

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cut_drops_what_has_not_returned_and_keeps_what_has() {
+    async fn power_loss_drops_pending_commits_and_keeps_completed_ones() {
         let kv = MemoryKv::new();
         kv.set_latency(Duration::from_millis(10));
         kv.commit(put("a", "1")).await.unwrap();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cut_may_keep_the_first_of_what_has_not_returned() {
+    async fn power_loss_can_keep_a_prefix_of_pending_commits() {
         let kv = MemoryKv::new();
         kv.set_latency(Duration::from_millis(10));
         let commit = |key: &'static str| {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_failed_sync_nothing_more_is_taken() {
+    async fn all_commits_fail_after_one_failed_sync() {
         let kv = MemoryKv::new();
         let mut health = kv.health();
         kv.fail_sync_after(1);

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_and_every_cut_is_an_error() {
+    fn rows_round_trip_and_any_truncation_is_an_error() {
         let mut writer = RowWriter::default();
         writer.push(&7u64).unwrap();
         writer.push_raw(b"raw").unwrap();

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_line_stays_full_with_a_short_queue_for_minutes() {
+    fn slow_link_stays_saturated_with_low_queueing_delay() {
         for (megabits, round_trip) in [(2.0, 10.0), (5.0, 30.0), (20.0, 150.0)] {
             let mut line = Line::new(megabits, round_trip);
             line.run(20_000);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_becomes_wider_or_longer_is_filled_again() {
+    fn link_is_saturated_again_after_bandwidth_or_rtt_increases() {
         for (megabits, round_trip) in [(50.0, 30.0), (5.0, 300.0)] {
             let mut line = Line::new(5.0, 30.0);
             line.run(15_000);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_waits_for_the_processor_sees_no_queue() {
+    fn process_stalls_do_not_limit_congestion_window() {
         let mut line = Line::new(1000.0, 0.2);
         for pause in [50, 120, 300, 1000, 120, 120] {
             line.run(150);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn periods_without_an_acknowledged_packet_keep_the_round_trip_and_the_limit() {
+    fn periods_without_acks_keep_base_rtt_and_window_limit() {
         let mut line = Line::new(10.0, 40.0);
         line.run(5000);
         let round_trip = line.limit.base_rtt();

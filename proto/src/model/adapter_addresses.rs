@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_together_is_checked_together() {
+    fn inconsistent_addresses_gateways_and_dns_servers_are_rejected() {
         let good = given(
             &["10.9.0.5/24", "10.9.1.5/24", "fd00:9::5/64"],
             &["10.9.0.1", "fe80::1"],

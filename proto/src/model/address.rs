@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_comes_with_its_mask_and_is_one_that_a_host_can_have() {
+    fn host_address_requires_netmask_and_assignable_unicast_ip() {
         for (text, shown) in [
             ("10.9.0.5/24", "10.9.0.5/24"),
             ("10.9.0.5/255.255.255.0", "10.9.0.5/24"),
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_has_no_host_bits() {
+    fn subnet_with_host_bits_or_reserved_range_is_rejected() {
         assert_eq!(subnet("10.1.0.0/16").to_string(), "10.1.0.0/16");
         assert_eq!(subnet("fd00:1::/48").to_string(), "fd00:1::/48");
         for (text, word) in [
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn host_bits_are_kept() {
+    fn mapping_address_to_another_subnet_keeps_host_bits() {
         let moved = |to: &str, from: &str| subnet(to).with_host_of(&from.parse().unwrap()).to_string();
         assert_eq!(moved("10.9.0.0/16", "10.1.7.5"), "10.9.7.5");
         assert_eq!(moved("10.9.0.128/25", "10.1.7.5"), "10.9.0.133");

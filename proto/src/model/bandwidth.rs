@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_calendar_is_read_written_back_and_looked_up_to_the_minute() {
+    fn bandwidth_schedule_round_trips_and_applies_to_the_minute() {
         let office = parse("08:00-18:00=5, else=unlimited");
         assert_eq!(office.to_string(), "08:00-18:00=5, else=unlimited");
         for (hour, minute, kbit) in [(7, 59, None), (8, 0, Some(5000)), (17, 59, Some(5000)), (18, 0, None)] {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_what_would_be_right() {
+    fn invalid_bandwidth_schedule_is_rejected_with_hint() {
         for (text, word) in [
             ("", "number of Mbit/s"),
             ("0", "pause"),

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_or_an_address_is_taken_as_people_write_it_and_nothing_else() {
+    fn host_and_port_are_normalized_and_invalid_forms_rejected() {
         for (text, shown) in [
             (" Hub.Example.NET:7443 ", "hub.example.net:7443"),
             ("hub.example.net.:1", "hub.example.net.:1"),

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_a_guest_says_is_made_to_fit() {
+    fn guest_reported_network_is_truncated_and_invalid_entries_dropped() {
         let addresses = (1..200).flat_map(|host| [host, host]).map(|host| format!("10.1.0.{host}/24").parse().unwrap());
         let ips = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
         let fixed = Addresses {

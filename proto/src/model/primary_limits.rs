@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_is_read_as_people_write_it() {
+    fn quota_parses_size_units_and_rejects_invalid_sizes() {
         for (text, bytes) in [
             ("14M", Some(14 << 20)),
             (" 1.5 TiB", Some(3 << 39)),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_read_as_people_write_them() {
+    fn network_list_parses_common_separators_and_rejects_invalid_lists() {
         let read = |text: &str| text.parse::<Networks>().map(|networks| networks.0.map(Vec::from_iter));
         for text in ["br1,br0", "br0, br1,", "br0  br1"] {
             assert_eq!(read(text).unwrap().unwrap(), ["br0", "br1"], "{text}");

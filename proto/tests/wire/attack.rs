@@ -96,7 +96,7 @@ async fn both_report(attacker: &Attacker, victim: &Endpoint, here: [&str; 3], th
 }
 
 #[tokio::test]
-async fn both_ends_of_a_refused_connection_report_why_and_what_helps() {
+async fn both_ends_of_rejected_connection_report_cause_and_remedy() {
     let (mut r, mut p, q) = (Cluster::found("r", 60), Cluster::found("p", 61), Cluster::found("q", 62));
     let (r1, p1, gone) = (r.member("r1", 1), p.member("p1", 1), p.member("p2", 2));
     p.remove(2, 9);
@@ -160,7 +160,7 @@ async fn both_ends_of_a_refused_connection_report_why_and_what_helps() {
 }
 
 #[tokio::test]
-async fn an_agent_whose_certificate_is_refused_after_its_own_handshake_reads_why() {
+async fn client_rejected_after_its_handshake_completes_receives_the_reason() {
     let (r, _p, r1, _p1) = scene(65);
     r1.serve();
     let foreign = Cluster::found("q", 67).unlisted("q1", 1);
@@ -173,7 +173,7 @@ async fn an_agent_whose_certificate_is_refused_after_its_own_handshake_reads_why
 }
 
 #[tokio::test]
-async fn nobody_gets_in_without_a_certificate_that_counts() {
+async fn connection_without_trusted_certificate_or_supported_alpn_is_rejected() {
     let (_r, _p, r1, p1) = scene(40);
     let (outside, clock) = outside(41);
     let key = NodeKey::generate(&*outside.random).unwrap();
@@ -204,7 +204,7 @@ async fn nobody_gets_in_without_a_certificate_that_counts() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_by_the_clock_of_who_is_asked() {
+async fn certificate_expiry_is_checked_against_server_clock() {
     let (_r, _p, r1, p1) = scene(43);
     let key = p1.control.identity().key().clone();
     let attacker = Attacker::new(Some((&p1.leaf, &key)), Alpn::Broker.name());
@@ -218,7 +218,7 @@ async fn an_expired_certificate_is_refused_by_the_clock_of_who_is_asked() {
 }
 
 #[tokio::test]
-async fn another_clusters_ca_cannot_make_a_node_of_this_one() {
+async fn certificate_signed_by_another_sites_ca_is_rejected() {
     let (r, p, r1, p1) = scene(45);
     let q = Cluster::found("q", 47);
     r.tell(&r1, &[&p, &q]);
@@ -267,7 +267,7 @@ impl ClientSessionStore for Counting {
 }
 
 #[tokio::test]
-async fn a_removed_node_that_would_resume_its_session_is_refused() {
+async fn removed_host_cannot_reconnect_by_tls_session_resumption() {
     let (r, mut p, r1, p1) = scene(48);
     r1.serve();
     let key = p1.control.identity().key().clone();
@@ -293,7 +293,7 @@ async fn a_removed_node_that_would_resume_its_session_is_refused() {
 }
 
 #[tokio::test]
-async fn bad_frames_cost_the_connection_and_nothing_else() {
+async fn malformed_frame_closes_only_its_connection() {
     let (r, _p, r1, p1) = scene(50);
     r1.serve();
     let target = r1.target(&r.cap, Alpn::Broker);
@@ -321,7 +321,7 @@ async fn bad_frames_cost_the_connection_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn garbage_at_the_socket_does_no_harm() {
+async fn endpoint_keeps_serving_after_random_udp_packets() {
     let (r, _p, r1, p1) = scene(52);
     r1.serve();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -346,7 +346,7 @@ async fn garbage_at_the_socket_does_no_harm() {
 }
 
 #[tokio::test]
-async fn strangers_can_hold_a_few_connections_and_members_still_get_in() {
+async fn anonymous_connections_are_limited_and_do_not_block_paired_hosts() {
     let (r, _p, r1, p1) = scene(54);
     let (outside, clock) = outside(55);
     // r1 takes connections and keeps them.

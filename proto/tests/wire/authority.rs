@@ -72,7 +72,7 @@ const TABLE: &str = "
 ";
 
 #[test]
-fn every_verb_is_for_exactly_those_parties() {
+fn every_operation_is_allowed_for_exactly_the_listed_callers() {
     let rows: Vec<Vec<&str>> =
         TABLE.lines().map(|line| line.split_whitespace().collect()).filter(|row: &Vec<_>| !row.is_empty()).collect();
     let named: Vec<&str> = rows.iter().map(|row| row[0]).collect();
@@ -94,7 +94,7 @@ fn verbs<T: DeserializeOwned>(name: &str, of: impl Fn(&T) -> Verb) -> BTreeSet<V
 
 /// The golden bytes have every variant of every message.
 #[test]
-fn every_message_has_a_verb_of_its_own_protocol() {
+fn every_request_maps_to_an_operation_of_its_own_protocol() {
     let of = |alpn| Verb::ALL.iter().copied().filter(|verb| verb.alpn() == alpn).collect::<BTreeSet<_>>();
     assert_eq!(verbs("control_request", Verb::of_control as fn(&ControlRequest) -> Verb), of(Alpn::Control));
     assert_eq!(verbs("broker_request", Verb::of_broker as fn(&BrokerRequest) -> Verb), of(Alpn::Broker));

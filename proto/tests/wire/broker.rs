@@ -122,7 +122,7 @@ fn request_of(request: &BrokerRequest) -> Option<RequestId> {
 const LONG: Duration = Duration::from_secs(9);
 
 #[tokio::test]
-async fn the_owner_is_followed_and_asked_first_from_then_on() {
+async fn client_follows_redirect_to_leader_and_contacts_it_first_afterwards() {
     let scene = scene(80, 3);
     let owner = scene.addresses[2];
     for at in 0..2 {
@@ -140,7 +140,7 @@ async fn the_owner_is_followed_and_asked_first_from_then_on() {
 }
 
 #[tokio::test]
-async fn one_request_keeps_its_request_id_however_often_it_is_sent_and_the_next_has_a_higher_one() {
+async fn retries_reuse_request_id_and_next_request_increments_it() {
     let scene = scene(82, 1);
     let busy = Refusal::new(Class::Unreachable, "no_quorum", "no quorum just now");
     let script = vec![Act::Answer(BrokerAnswer::Refused(busy)), Act::Cut, Act::Cut, placed(9)];
@@ -156,7 +156,7 @@ async fn one_request_keeps_its_request_id_however_often_it_is_sent_and_the_next_
 }
 
 #[tokio::test]
-async fn a_session_that_was_forgotten_is_replaced_where_nothing_can_have_been_applied() {
+async fn expired_session_is_replaced_only_if_request_cannot_have_been_applied() {
     let too_old = || Act::Answer(BrokerAnswer::Refused(Refusal::new(Class::Refused, Code::TooOld.word(), "forgotten")));
     let first = scene(97, 1);
     play(&first.agents[0], 0, &first.received, vec![placed(3), too_old(), placed(4)]);
@@ -175,7 +175,7 @@ async fn a_session_that_was_forgotten_is_replaced_where_nothing_can_have_been_ap
 }
 
 #[tokio::test]
-async fn an_agent_that_is_down_or_silent_costs_a_try_and_no_more() {
+async fn client_skips_down_and_unresponsive_agents() {
     let mut scene = scene(84, 3);
     drop(scene.agents.remove(0));
     play(&scene.agents[1], 2, &scene.received, vec![placed(3)]);
@@ -184,7 +184,7 @@ async fn an_agent_that_is_down_or_silent_costs_a_try_and_no_more() {
 }
 
 #[tokio::test]
-async fn a_lasting_refusal_ends_the_call_and_a_passing_one_is_told_at_the_deadline() {
+async fn permanent_error_fails_immediately_and_transient_error_is_retried_until_deadline() {
     let scene = scene(86, 1);
     let refusal = Refusal::new(Class::Refused, "not_authorized", "p-broker-cap.contoso.com is not authorized");
     play(&scene.agents[0], 0, &scene.received, vec![Act::Answer(BrokerAnswer::Refused(refusal.clone()))]);
@@ -202,7 +202,7 @@ async fn a_lasting_refusal_ends_the_call_and_a_passing_one_is_told_at_the_deadli
 }
 
 #[tokio::test]
-async fn a_last_attempt_that_runs_out_of_time_does_not_hide_the_reason() {
+async fn timeout_of_last_attempt_does_not_hide_earlier_error() {
     let scene = scene(188, 1);
     let passing = Refusal::new(Class::Unreachable, "no_quorum", "no quorum just now");
     play(&scene.agents[0], 0, &scene.received, vec![Act::Answer(BrokerAnswer::Refused(passing)), Act::Hang]);
@@ -211,7 +211,7 @@ async fn a_last_attempt_that_runs_out_of_time_does_not_hide_the_reason() {
 }
 
 #[tokio::test]
-async fn an_older_epoch_or_position_is_not_taken() {
+async fn replica_location_with_stale_epoch_or_position_is_ignored() {
     let scene = scene(90, 2);
     let old = Act::Answer(BrokerAnswer::Located(location(5, 20)));
     play(&scene.agents[0], 0, &scene.received, vec![old]);
@@ -228,7 +228,7 @@ async fn an_older_epoch_or_position_is_not_taken() {
 }
 
 #[tokio::test]
-async fn the_newest_of_all_answers_is_taken_whoever_is_silent() {
+async fn locate_newest_returns_highest_epoch_despite_unresponsive_agent() {
     let scene = scene(95, 3);
     let located = |epoch| vec![Act::Answer(BrokerAnswer::Located(location(epoch, 1)))];
     for (who, script) in [located(5), vec![Act::Hang], located(9)].into_iter().enumerate() {
@@ -240,7 +240,7 @@ async fn the_newest_of_all_answers_is_taken_whoever_is_silent() {
 }
 
 #[tokio::test]
-async fn a_probe_refreshes_the_agents_and_keeps_the_first_ones() {
+async fn probe_adds_reported_agent_addresses_and_keeps_initial_ones() {
     let scene = scene(92, 1);
     let fresh: SocketAddr = "10.9.8.7:7443".parse().unwrap();
     let ready = BrokerAnswer::Ready { cap: scene.client.cap().clone(), agents: vec![fresh], authorized: Ok(()) };

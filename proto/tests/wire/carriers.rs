@@ -71,7 +71,7 @@ async fn carries(from: &Link, to: &Link) {
 }
 
 #[tokio::test]
-async fn each_role_has_one_stream_that_carries_connections_both_ways() {
+async fn one_tcp_stream_per_role_carries_connections_in_both_directions() {
     let sites = Sites::new();
     let (Sites { hub, branch, .. }, port) = (&sites, sites.listen());
     for (from, to, alpn) in [(&branch.control, &hub.control, Alpn::Control), (&branch.data, &hub.data, Alpn::Data)] {
@@ -86,7 +86,7 @@ async fn each_role_has_one_stream_that_carries_connections_both_ways() {
 }
 
 #[tokio::test]
-async fn a_stream_whose_other_end_is_silent_is_not_reused() {
+async fn tcp_stream_without_recent_traffic_is_not_reused() {
     let sites = Sites::new();
     let port = sites.listen();
     let first = sites.branch.control.stream_to(port).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_stream_whose_other_end_is_silent_is_not_reused() {
 }
 
 #[tokio::test]
-async fn a_closed_port_a_port_in_use_and_another_program_are_each_named() {
+async fn closed_port_port_in_use_and_foreign_server_give_distinct_errors() {
     let Sites { hub, branch, .. } = Sites::new();
     let closed = free_port();
     assert_eq!(branch.control.stream_to(closed).await, Err(DialError::Silent(closed)));
@@ -116,7 +116,7 @@ async fn a_closed_port_a_port_in_use_and_another_program_are_each_named() {
 }
 
 #[tokio::test]
-async fn a_node_that_listens_on_all_of_ipv4_dials_ipv6_and_is_called_back() {
+async fn host_bound_to_ipv4_wildcard_connects_over_ipv6_in_both_directions() {
     if UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_err() {
         return println!("skipped: this machine has no IPv6");
     }
@@ -133,7 +133,7 @@ async fn a_node_that_listens_on_all_of_ipv4_dials_ipv6_and_is_called_back() {
 }
 
 #[tokio::test]
-async fn a_node_with_several_addresses_calls_back_from_the_one_that_was_called() {
+async fn multihomed_host_connects_back_from_the_address_that_was_dialled() {
     let sites = Sites::new();
     let hub = bound(&sites.hub, "0.0.0.0:0");
     let second = SocketAddr::from(([127, 0, 0, 2], hub.local_address().unwrap().port()));

@@ -48,7 +48,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_bytes_are_a_value_or_an_error(mut bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn decoding_arbitrary_bytes_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         try_all(&bytes);
         if let Some(first) = bytes.first_mut() {
             *first = FORMAT;
@@ -57,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn left_over_and_missing_bytes_are_refused(extra in proptest::collection::vec(any::<u8>(), 1..20), text in ".{0,60}") {
+    fn trailing_bytes_and_truncated_messages_are_rejected(extra in proptest::collection::vec(any::<u8>(), 1..20), text in ".{0,60}") {
         let whole = codec::encode(&text).unwrap();
         let longer = [whole.clone(), extra.clone()].concat();
         prop_assert_eq!(codec::decode::<String>(&longer), Err(CodecError::LeftOver(extra.len())));
@@ -67,7 +67,7 @@ proptest! {
     }
 
     #[test]
-    fn names_from_the_wire_are_checked_like_names_from_a_person(text in "\\PC{0,80}") {
+    fn decoded_names_are_validated_like_parsed_names(text in "\\PC{0,80}") {
         let bytes = codec::encode(&text).unwrap();
         prop_assert_eq!(codec::decode::<Fqdn>(&bytes).ok(), text.parse::<Fqdn>().ok());
         prop_assert_eq!(codec::decode::<NodeName>(&bytes).ok(), text.parse::<NodeName>().ok());
@@ -81,7 +81,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn one_changed_byte_of_a_real_message_is_a_value_or_an_error(at in 0_usize..10_000, to in any::<u8>()) {
+    fn decoding_message_with_one_corrupted_byte_never_panics(at in 0_usize..10_000, to in any::<u8>()) {
         for (_, bytes) in crate::golden::all() {
             let mut bytes = bytes;
             let at = at % bytes.len();
@@ -92,7 +92,7 @@ proptest! {
 }
 
 #[test]
-fn a_name_that_could_leave_its_folder_does_not_come_in_by_the_wire() {
+fn decoding_rejects_names_that_allow_path_traversal() {
     for bad in ["../x", "a/b", "a\0b", "", "..", ".hidden"] {
         let bytes = codec::encode(bad).unwrap();
         assert!(codec::decode::<StorageName>(&bytes).is_err(), "{bad:?}");
@@ -101,7 +101,7 @@ fn a_name_that_could_leave_its_folder_does_not_come_in_by_the_wire() {
 }
 
 #[test]
-fn the_largest_member_list_fits_a_control_frame() {
+fn largest_member_list_fits_in_control_frame() {
     let member = |at: usize| Member {
         id: landfall_proto::id::MemberId::from_number(u64::MAX - at as u64),
         node: format!("{at:0>63}").parse().unwrap(),
@@ -135,7 +135,7 @@ fn the_largest_member_list_fits_a_control_frame() {
 
 /// Runs in a child whose memory is limited, see below.
 #[test]
-#[ignore = "run by `hostile_lengths_allocate_next_to_nothing` in a process of its own"]
+#[ignore = "run by `huge_length_prefixes_are_decoded_within_memory_limit` in a process of its own"]
 fn hostile_lengths() {
     for claim in [1_u64 << 16, 1 << 20, 1 << 26, 1 << 31, 1 << 40, u64::MAX] {
         for prefix in 0..40_usize {
@@ -157,7 +157,7 @@ fn hostile_lengths() {
 }
 
 #[test]
-fn hostile_lengths_allocate_next_to_nothing() {
+fn huge_length_prefixes_are_decoded_within_memory_limit() {
     let child = Command::new("sh")
         .args(["-c", "ulimit -v 262144 && exec \"$0\" --exact codec::hostile_lengths --ignored --test-threads 1"])
         .arg(std::env::current_exe().unwrap())

@@ -538,7 +538,7 @@ fn failover_steps() -> Vec<FailoverStep> {
 }
 
 #[test]
-fn failovers() {
+fn failover_types_match_golden_bytes() {
     check_all("failover_step", &failover_steps());
     let promotion = |kind, order, state| Promotion {
         id: promotion_id(),
@@ -576,7 +576,7 @@ fn failovers() {
 }
 
 #[test]
-fn commands_and_outcomes() {
+fn commands_and_outcomes_match_golden_bytes() {
     let proposal = |command| Proposal {
         request: Some(request()),
         at: UnixMillis(1_795_305_600_000),
@@ -617,7 +617,7 @@ fn commands_and_outcomes() {
 }
 
 #[test]
-fn nouns_of_the_committed_state() {
+fn committed_state_types_match_golden_bytes() {
     // What a cluster speaks is a field since level 2.
     check("member_list", &[list(), MemberList { level: Since(Level(2)), ..list() }]);
     check("peer", &[peer()]);
@@ -628,7 +628,7 @@ fn nouns_of_the_committed_state() {
 }
 
 #[test]
-fn broker_messages() {
+fn broker_messages_match_golden_bytes() {
     let requests = [
         BrokerRequest::Probe,
         BrokerRequest::Place(Box::new(place())),
@@ -652,7 +652,7 @@ fn broker_messages() {
 }
 
 #[test]
-fn control_requests() {
+fn control_requests_match_golden_bytes() {
     let term = Term::from_number(17);
     let requests = [
         ControlRequest::Propose { request: Some(request()), command: Box::new(Command::Probe) },
@@ -716,7 +716,7 @@ fn control_requests() {
 }
 
 #[test]
-fn control_answers() {
+fn control_answers_match_golden_bytes() {
     let term = Term::from_number(17);
     let answers = [
         ControlAnswer::Applied { answer: Ok(Outcome::Done), position: at(4) },
@@ -787,7 +787,7 @@ fn answers_of_level_3() -> Vec<ControlAnswer> {
 }
 
 #[test]
-fn an_older_agent_gets_figures_without_what_level_3_has_added() {
+fn statistics_for_older_agent_omit_level_3_fields() {
     let with = |consistency, reading| SenderFigures {
         acknowledged: Some(Point { consistency, ..point() }),
         reading: Since(reading),
@@ -811,7 +811,7 @@ fn an_older_agent_gets_figures_without_what_level_3_has_added() {
 }
 
 #[test]
-fn an_older_agent_gets_figures_without_what_level_4_has_added() {
+fn statistics_for_older_agent_omit_level_4_fields() {
     let new = Figures { read_back_at: Since(Some(UnixMillis(9))), ..Figures::default() };
     assert_eq!(codec::decode::<Figures>(&codec::encode_answer(&new, Level(3)).unwrap()).unwrap(), Figures::default());
     check("figures", &[new]);
@@ -849,7 +849,7 @@ fn staging_faults() -> StagingFaults {
 }
 
 #[test]
-fn an_answer_with_every_fault_that_it_may_hold_fits_its_frame() {
+fn probe_answer_with_maximum_number_of_errors_fits_in_frame() {
     let why = "ü".repeat(300);
     let storage = (0..300).map(|at| (format!("{at:0>63}").parse().unwrap(), why.clone()));
     let replicas = (0..300).map(|at| (VmId(uuid::Uuid::from_u128(at)), why.clone()));
@@ -925,7 +925,7 @@ fn figures() -> Figures {
 }
 
 #[test]
-fn data_greetings() {
+fn data_handshake_messages_match_golden_bytes() {
     let sending = Hello::Send {
         vm: vm(),
         epoch: epoch(4),
@@ -973,7 +973,7 @@ fn data_greetings() {
 }
 
 #[test]
-fn data_messages() {
+fn data_messages_match_golden_bytes() {
     let change_set = ChangeSet {
         base: Some(tip()),
         tip: tip(),
@@ -1009,7 +1009,7 @@ fn data_messages() {
 }
 
 #[test]
-fn copy_messages() {
+fn copy_messages_match_golden_bytes() {
     let runs = CopyRequest::Runs { form: Form, file: "head.qcow2".into(), offset: 1 << 33 };
     let reading = CopyRequest::Read { file: "head.qcow2".into(), offset: 9, length: 10 };
     let digests = CopyRequest::Digests { file: "head.qcow2".into(), offset: 1 << 16, count: 3 };
@@ -1027,7 +1027,7 @@ fn copy_messages() {
 }
 
 #[test]
-fn pass_messages() {
+fn pass_messages_match_golden_bytes() {
     let change_set = ChangeSet {
         base: None,
         tip: tip(),
@@ -1056,14 +1056,14 @@ fn pass_messages() {
 }
 
 #[test]
-fn leaf_messages() {
+fn leaf_messages_match_golden_bytes() {
     let request = LeafRequest { point: tip(), disk: disk().target, offset: 1 << 30, length: 65_536 };
     check("leaf_request", &[request]);
     check_all("leaf_answer", &[LeafAnswer::Leaf((0..=255).collect()), LeafAnswer::Refused(refusal())]);
 }
 
 #[test]
-fn join_messages() {
+fn join_messages_match_golden_bytes() {
     let joining = Ask::Member {
         node: node("r3"),
         fqdn: Some("r3.contoso.com".parse().unwrap()),

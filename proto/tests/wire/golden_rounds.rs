@@ -19,7 +19,7 @@ fn disks() -> Vec<(DiskSpec, Root)> {
 }
 
 #[test]
-fn what_both_sites_commit() {
+fn failback_steps_match_golden_bytes() {
     let contents = [HomeContent::Old, HomeContent::Logged(round()), HomeContent::Written(round()), HomeContent::Torn];
     check_all("home_content", &contents);
     let at_home = [
@@ -38,7 +38,7 @@ fn what_both_sites_commit() {
 }
 
 #[test]
-fn what_home_and_the_holder_say() {
+fn failback_round_messages_match_golden_bytes() {
     let known = || vec![KnownLeaf { leaf: 7, entry: vec![1, 2, 3] }];
     let requests = [
         RoundRequest::Open(Some(point_name())),
@@ -87,7 +87,7 @@ pub fn choices() -> RunChoices {
 }
 
 #[test]
-fn recoveries() {
+fn restore_requests_and_steps_match_golden_bytes() {
     use RestoreRequest::{Finished, KeepNewest, Pin, Plan, Postpone, Release, Relist};
     let (point, until) = (point_name(), UnixMillis(5));
     check_all(

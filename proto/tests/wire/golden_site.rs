@@ -439,7 +439,7 @@ pub fn answers() -> Vec<ControlAnswer> {
 }
 
 #[test]
-fn sites_and_their_runs() {
+fn site_changes_and_messages_match_golden_bytes() {
     use RunStep::{
         Booted, Booting, Cancelled, Done, Failed, Finishing, LeftOut, Prepared, Protecting, Released, Starting,
         Stopped, Stopping, Waiting, Writing,
@@ -479,7 +479,7 @@ fn listing() -> RewindAnswer {
 }
 
 #[test]
-fn going_back_in_time() {
+fn rewind_messages_match_golden_bytes() {
     use RewindRequest::{Create, Find, List, Make, Plan};
     let (at, roots) = (UnixMillis(31), Vec::from_iter(disks().into_iter().map(|disk| (disk, point_name().root))));
     let (list, labelled) = (List(Window { from: at, to: UnixMillis(32), rows: 120 }), RewindRequest::Label(label()));

@@ -21,7 +21,7 @@ async fn connected(stranger: &Agent, r1: &Agent, r: &Cluster) -> (Link, Link) {
 }
 
 #[tokio::test]
-async fn a_proof_holds_for_its_secret_ticket_and_connection_only() {
+async fn join_proof_is_bound_to_its_secret_ticket_and_connection() {
     let mut r = Cluster::found("r", 60);
     let r1 = r.member("r1", 1);
     r.tell(&r1, &[]);
@@ -41,7 +41,7 @@ async fn a_proof_holds_for_its_secret_ticket_and_connection_only() {
 }
 
 #[tokio::test]
-async fn a_joiner_believes_only_the_cluster_that_its_token_names() {
+async fn joining_host_trusts_only_the_site_named_in_its_token() {
     let mut r = Cluster::found("r", 62);
     let r1 = r.member("r1", 1);
     r.tell(&r1, &[]);
@@ -55,7 +55,7 @@ async fn a_joiner_believes_only_the_cluster_that_its_token_names() {
 }
 
 #[tokio::test]
-async fn a_member_pairs_as_a_stranger_since_its_ca_is_not_known_there() {
+async fn pairing_connection_is_anonymous_and_survives_trust_changes() {
     let (mut r, mut p) = (Cluster::found("r", 64), Cluster::found("p", 65));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
     r.tell(&r1, &[]);

@@ -20,7 +20,7 @@ use landfall_proto::trust::{Caller, Distrust};
 use crate::cast::{Agent, Cluster, label, outside, serve, soon, until};
 
 #[tokio::test]
-async fn members_and_peers_are_let_in_as_who_they_are_and_only_where_they_belong() {
+async fn members_and_peers_are_identified_and_limited_to_their_protocols() {
     let (mut r, mut p) = (Cluster::found("r", 1), Cluster::found("p", 2));
     let (r1, r2, p1) = (r.member("r1", 1), r.member("r2", 5), p.member("p1", 1));
     for (cluster, agent, peer) in [(&r, &r1, &p), (&r, &r2, &p), (&p, &p1, &r)] {
@@ -43,7 +43,7 @@ async fn members_and_peers_are_let_in_as_who_they_are_and_only_where_they_belong
 }
 
 #[tokio::test]
-async fn a_node_is_dialled_by_its_key_and_another_one_at_its_address_is_not_it() {
+async fn dial_fails_if_host_at_address_has_unexpected_key() {
     let mut r = Cluster::found("r", 3);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);
@@ -56,7 +56,7 @@ async fn a_node_is_dialled_by_its_key_and_another_one_at_its_address_is_not_it()
 }
 
 #[tokio::test]
-async fn a_newer_member_is_let_in_before_the_list_has_it_and_is_listed_without_a_new_connection() {
+async fn new_member_is_accepted_before_member_list_update_and_keeps_its_connection() {
     let mut r = Cluster::found("r", 4);
     let r1 = r.member("r1", 1);
     let r9 = r.unlisted("r9", 9);
@@ -72,7 +72,7 @@ async fn a_newer_member_is_let_in_before_the_list_has_it_and_is_listed_without_a
 }
 
 #[tokio::test]
-async fn a_removed_member_loses_its_open_connections_and_cannot_return() {
+async fn removed_member_is_disconnected_and_cannot_reconnect() {
     let mut r = Cluster::found("r", 5);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);
@@ -109,7 +109,7 @@ async fn a_removed_member_loses_its_open_connections_and_cannot_return() {
 }
 
 #[tokio::test]
-async fn an_unpaired_cluster_is_out_at_once() {
+async fn unpairing_a_site_closes_its_connections() {
     let (mut r, mut p) = (Cluster::found("r", 6), Cluster::found("p", 7));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
     r.tell(&r1, &[&p]);
@@ -122,7 +122,7 @@ async fn an_unpaired_cluster_is_out_at_once() {
 }
 
 #[tokio::test]
-async fn close_picks_by_caller_and_nobody_else() {
+async fn closing_by_caller_leaves_other_connections_open() {
     let mut r = Cluster::found("r", 8);
     let (r1, r2, r3) = (r.member("r1", 1), r.member("r2", 5), r.member("r3", 6));
     for agent in [&r1, &r2, &r3] {
@@ -139,7 +139,7 @@ async fn close_picks_by_caller_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn gossip_keeps_the_newest_connection_of_a_node_and_others_a_few() {
+async fn oldest_connection_is_replaced_at_per_host_protocol_limit() {
     let mut r = Cluster::found("r", 9);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);
@@ -158,7 +158,7 @@ async fn gossip_keeps_the_newest_connection_of_a_node_and_others_a_few() {
 }
 
 #[tokio::test]
-async fn an_agent_begins_to_listen_when_it_gets_its_certificate() {
+async fn agent_accepts_connections_only_once_it_has_a_certificate() {
     let mut r = Cluster::found("r", 10);
     let r1 = r.member("r1", 1);
     r.tell(&r1, &[]);
@@ -176,7 +176,7 @@ async fn an_agent_begins_to_listen_when_it_gets_its_certificate() {
 }
 
 #[tokio::test]
-async fn many_calls_share_one_connection() {
+async fn concurrent_calls_share_one_connection() {
     let mut r = Cluster::found("r", 11);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);
@@ -193,7 +193,7 @@ async fn many_calls_share_one_connection() {
 }
 
 #[tokio::test]
-async fn an_agent_that_was_killed_and_started_again_is_found_long_before_its_connections_time_out() {
+async fn restarted_agent_is_reached_before_old_connection_times_out() {
     let mut r = Cluster::found("r", 15);
     // The one to be killed lives in a runtime of its own.
     let first_life = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -225,7 +225,7 @@ async fn an_agent_that_was_killed_and_started_again_is_found_long_before_its_con
 }
 
 #[tokio::test]
-async fn an_address_that_moves_to_another_node_during_a_handshake_is_reached_by_another_one() {
+async fn dial_succeeds_if_address_moves_to_another_host_during_handshake() {
     let mut r = Cluster::found("r", 16);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);
@@ -249,7 +249,7 @@ async fn an_address_that_moves_to_another_node_during_a_handshake_is_reached_by_
 }
 
 #[tokio::test]
-async fn a_call_ends_at_its_deadline_and_a_full_request_never_leaves() {
+async fn call_fails_at_deadline_and_oversized_request_is_not_sent() {
     let mut r = Cluster::found("r", 12);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);
@@ -319,7 +319,7 @@ impl quinn::AsyncUdpSocket for FragileSocket {
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_task_is_seen_and_replaced_on_the_same_address() {
+async fn failed_endpoint_is_detected_and_restarts_on_same_address() {
     let mut r = Cluster::found("r", 13);
     let r2 = r.member("r2", 5);
     r.tell(&r2, &[]);
@@ -349,7 +349,7 @@ async fn a_dead_endpoint_task_is_seen_and_replaced_on_the_same_address() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_dropped_or_shut_down_tells_the_other_side_and_frees_its_port() {
+async fn endpoint_drop_or_shutdown_notifies_remote_host_and_frees_port() {
     let mut r = Cluster::found("r", 14);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
     r.tell(&r1, &[]);

@@ -51,7 +51,7 @@ fn believe(agent: &Agent, cluster: &Cluster, line: &CaLine) {
 }
 
 #[tokio::test]
-async fn both_cas_count_while_one_follows_the_other_and_the_old_one_does_not_afterwards() {
+async fn both_cas_are_trusted_during_rotation_and_only_new_ca_afterwards() {
     let mut r = Cluster::found("r", 61);
     let (r1, r2, slow) = (r.member("r1", 1), r.member("r2", 2), r.member("slow", 3));
     [&r1, &r2, &slow].into_iter().for_each(|agent| {
@@ -91,7 +91,7 @@ async fn both_cas_count_while_one_follows_the_other_and_the_old_one_does_not_aft
 }
 
 #[tokio::test]
-async fn a_peer_that_was_away_follows_in_the_handshake() {
+async fn peer_that_missed_ca_rotations_verifies_chain_in_handshake() {
     let (mut r, mut p) = (Cluster::found("r", 63), Cluster::found("p", 64));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
     r.tell(&r1, &[&p]);
@@ -112,7 +112,7 @@ async fn a_peer_that_was_away_follows_in_the_handshake() {
 }
 
 #[tokio::test]
-async fn whoever_is_not_vouched_for_is_not_believed() {
+async fn ca_without_valid_succession_warrant_is_not_trusted() {
     let mut r = Cluster::found("r", 66);
     let (r1, thief) = (r.member("r1", 1), r.member("thief", 2));
     [&r1, &thief].into_iter().for_each(|agent| {
@@ -146,7 +146,7 @@ async fn whoever_is_not_vouched_for_is_not_believed() {
 }
 
 #[tokio::test]
-async fn an_invitation_that_names_an_older_ca_still_leads_to_the_cluster() {
+async fn invitation_with_old_ca_fingerprint_works_after_rotation() {
     let mut r = Cluster::found("r", 69);
     let r1 = r.member("r1", 1);
     r1.serve();
@@ -165,7 +165,7 @@ async fn an_invitation_that_names_an_older_ca_still_leads_to_the_cluster() {
 }
 
 #[test]
-fn a_warrant_says_one_thing_of_one_cluster() {
+fn ca_warrant_is_valid_only_for_its_site_successor_and_purpose() {
     let (r, p) = (Cluster::found("r", 80), Cluster::found("p", 81));
     let next = ca(&r, 82);
     let good = step(&r.authority, &next, 40);
@@ -197,7 +197,7 @@ fn a_warrant_says_one_thing_of_one_cluster() {
 }
 
 #[test]
-fn the_certificates_of_the_longest_cap_are_kept() {
+fn ca_certificates_for_longest_site_name_fit_size_limit() {
     let label = |letter: &str, length| letter.repeat(length);
     let cap = format!("{}.{}.{}.{}", label("a", 63), label("b", 63), label("c", 63), label("d", 61));
     let (outside, clock) = outside(90);

@@ -18,7 +18,7 @@ fn view(own: &Cluster, peers: &[&Cluster]) -> TrustView {
 const NOW: UnixMillis = UnixMillis(TODAY);
 
 #[test]
-fn an_authority_comes_back_from_its_parts_and_issues_what_can_be_read() {
+fn reloaded_ca_issues_parsable_certificates_and_rejects_invalid_input() {
     let (outside, clock) = outside(20);
     let cap = fqdn("r-broker-cap.contoso.com");
     let founded = Authority::found(&cap, &*outside.random, &*clock).unwrap();
@@ -39,7 +39,7 @@ fn an_authority_comes_back_from_its_parts_and_issues_what_can_be_read() {
 }
 
 #[test]
-fn the_same_seed_makes_the_same_cluster() {
+fn same_seed_gives_same_certificate() {
     let make = |seed| {
         let (outside, clock) = outside(seed);
         let cap = fqdn("r-broker-cap.contoso.com");
@@ -53,7 +53,7 @@ fn the_same_seed_makes_the_same_cluster() {
 }
 
 #[tokio::test]
-async fn name_key_and_id_must_all_agree_with_the_list() {
+async fn certificate_name_key_and_id_must_match_member_list() {
     let mut r = Cluster::found("r", 21);
     let (r1, r5) = (r.member("r1", 1), r.member("r5", 5));
     let trusted = view(&r, &[]);
@@ -79,7 +79,7 @@ async fn name_key_and_id_must_all_agree_with_the_list() {
 }
 
 #[tokio::test]
-async fn after_a_recovery_members_of_the_old_life_are_removed_ones() {
+async fn members_dropped_by_cluster_recovery_are_rejected_as_removed() {
     let mut r = Cluster::found("r", 22);
     let (r1, r7) = (r.member("r1", 1), r.member("r7", 7));
     r.list.members.retain(|member| member.id == r1.member().id);
@@ -89,7 +89,7 @@ async fn after_a_recovery_members_of_the_old_life_are_removed_ones() {
 }
 
 #[tokio::test]
-async fn a_ca_vouches_for_its_own_cap_only() {
+async fn ca_is_trusted_only_for_its_own_site() {
     let (r, mut p, q) = (Cluster::found("r", 23), Cluster::found("p", 24), Cluster::found("q", 25));
     let p1 = p.member("p1", 1);
     let key = p1.control.identity().key().clone();
@@ -108,7 +108,7 @@ async fn a_ca_vouches_for_its_own_cap_only() {
 }
 
 #[tokio::test]
-async fn certificates_end_and_begin_and_serve_their_purpose_only() {
+async fn expired_not_yet_valid_or_malformed_certificate_is_rejected() {
     let mut r = Cluster::found("r", 27);
     let r1 = r.member("r1", 1);
     let trusted = view(&r, &[]);
@@ -128,7 +128,7 @@ async fn certificates_end_and_begin_and_serve_their_purpose_only() {
 }
 
 #[test]
-fn a_wild_clock_makes_no_panic() {
+fn extreme_clock_values_do_not_panic_in_certificate_handling() {
     let (outside, clock) = outside(28);
     for wall in [0, 1, u64::MAX] {
         clock.0.store(wall, Ordering::Relaxed);

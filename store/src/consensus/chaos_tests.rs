@@ -107,7 +107,7 @@ async fn put_back(id_at: usize, seed: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_outlives_a_follower_whose_log_goes_back() {
+async fn leader_survives_follower_restored_from_old_backup() {
     for seed in 0..4 {
         put_back(1 + seed as usize % 2, 130 + seed).await;
     }
@@ -130,7 +130,7 @@ async fn try_set(lab: &Lab, id: MemberId, value: u64) -> Option<Revision> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_acknowledged_is_lost_whatever_fails() {
+async fn acknowledged_commits_survive_random_partitions_and_power_loss() {
     for seed in 100..112 {
         chaos(seed).await;
     }
@@ -149,7 +149,7 @@ async fn reopen(folder: &std::path::Path) -> DurableSled {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_disk_lets_go_of_its_store_and_finds_everything_again() {
+async fn node_releases_disk_store_on_shutdown_and_recovers_state_on_restart() {
     let folder = tempfile::tempdir().unwrap();
     let timing = Timing { heartbeat_ms: 20, election_min_ms: 50, election_max_ms: 100 };
     let mut term = None;

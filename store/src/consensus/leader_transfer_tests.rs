@@ -24,7 +24,7 @@ async fn leads(lab: &Lab, id: MemberId) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lead_is_given_at_once_and_back() {
+async fn leadership_transfer_completes_without_waiting_for_lease() {
     let (lab, all) = Lab::with_three_voters(21, true).await;
     let [one, two, three] = all;
     for (from, to) in [(one, three), (three, two), (two, one)] {
@@ -44,7 +44,7 @@ async fn a_lead_is_given_at_once_and_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lead_is_given_while_a_voter_is_away() {
+async fn leadership_transfer_succeeds_while_one_voter_is_unreachable() {
     let (lab, [one, two, three]) = Lab::with_three_voters(22, true).await;
     lab.wait_converged(&[one, two, three]).await;
     lab.isolate(three, true);
@@ -59,7 +59,7 @@ async fn a_lead_is_given_while_a_voter_is_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_lacks_an_entry_or_does_not_vote_is_given_nothing() {
+async fn leadership_transfer_to_lagging_node_or_learner_is_rejected() {
     let (mut lab, [one, two, three]) = Lab::with_three_voters(23, true).await;
     lab.wait_converged(&[one, two, three]).await;
     lab.isolate(two, true);
@@ -85,7 +85,7 @@ async fn a_node_that_lacks_an_entry_or_does_not_vote_is_given_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_the_next_leader_is_gone_another_is_elected_soon() {
+async fn another_leader_is_elected_promptly_if_transfer_target_is_unreachable() {
     let (lab, all) = Lab::with_three_voters(24, true).await;
     let [one, two, three] = all;
     lab.wait_converged(&all).await;
@@ -105,7 +105,7 @@ async fn where_the_next_leader_is_gone_another_is_elected_soon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_about_to_stop_does_not_take_over() {
+async fn stopping_node_does_not_accept_leadership_transfer() {
     let (lab, all) = Lab::with_three_voters(25, true).await;
     lab.wait_converged(&all).await;
     lab.node(all[1]).set_succeeds(false);
@@ -121,7 +121,7 @@ fn late_word(from_term: u64, from: MemberId, to: MemberId) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_word_of_a_lead_that_is_over_releases_nobody() {
+async fn transfer_message_from_former_leader_is_ignored() {
     let (lab, all) = Lab::with_three_voters(26, true).await;
     let [one, two, three] = all;
     lab.wait_converged(&all).await;
@@ -147,7 +147,7 @@ async fn a_late_word_of_a_lead_that_is_over_releases_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_wins_another_term_than_it_was_to_stand_in_waits_for_the_lease_of_the_one_before() {
+async fn transfer_target_elected_in_later_term_waits_for_previous_lease() {
     let (lab, all) = Lab::with_three_voters(29, true).await;
     let [one, two, three] = all;
     lab.wait_converged(&all).await;
@@ -168,7 +168,7 @@ async fn whoever_wins_another_term_than_it_was_to_stand_in_waits_for_the_lease_o
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_hears_nobody_steps_aside_and_is_elected_again() {
+async fn step_down_triggers_election_on_leader_and_is_ignored_on_follower() {
     let (lab, all) = Lab::with_three_voters(27, true).await;
     lab.wait_converged(&all).await;
     // Its messages arrive, and it receives none.
@@ -186,7 +186,7 @@ async fn a_leader_that_hears_nobody_steps_aside_and_is_elected_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_heard_of_a_leader_is_forgotten_when_it_gives_up() {
+async fn time_since_leader_contact_grows_only_on_isolated_follower() {
     let (lab, all) = Lab::with_three_voters(28, true).await;
     lab.wait_converged(&all).await;
     let heard = |id: MemberId| lab.node(id).heard_leader().map(|at| lab.clock.now().since(at));

@@ -55,7 +55,7 @@ async fn half_committed(seed: u64) -> (Lab, [MemberId; 3], JoinHandle<Result<App
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_the_leader_has_not_synced_counts_once_it_has() {
+async fn entry_commits_only_after_leader_has_synced_it() {
     let (lab, all, asked) = half_committed(20).await;
     lab.kv(all[0]).hang(false);
     assert!(asked.await.unwrap().unwrap().answer.is_ok());
@@ -65,7 +65,7 @@ async fn an_entry_that_the_leader_has_not_synced_counts_once_it_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_the_leader_lost_with_the_power_can_be_replaced() {
+async fn unsynced_entry_lost_in_leader_power_failure_can_be_overwritten() {
     let (mut lab, all, asked) = half_committed(21).await;
     let [one, two, three] = all;
     lab.power_off(one).await;
@@ -89,7 +89,7 @@ async fn an_entry_that_the_leader_lost_with_the_power_can_be_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_lost_entries_with_the_power_does_not_go_on_in_its_term() {
+async fn leader_that_lost_entries_in_power_failure_does_not_resume_its_term() {
     let (mut lab, [one, two, three], asked) = half_committed(22).await;
     let term = lab.node(one).status().vote_term;
     lab.power_off(one).await;
@@ -110,7 +110,7 @@ async fn a_leader_that_lost_entries_with_the_power_does_not_go_on_in_its_term() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leaders_sync_and_its_followers_run_at_the_same_time() {
+async fn leader_and_followers_sync_in_parallel() {
     let (lab, all) = Lab::with_three_voters(23, true).await;
     let sync = Duration::from_millis(100);
     all.into_iter().for_each(|id| lab.kv(id).set_latency(sync));
@@ -124,7 +124,7 @@ async fn the_leaders_sync_and_its_followers_run_at_the_same_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_others_follow_is_elected_anew_however_it_was_stopped() {
+async fn restarted_leader_with_followers_needs_a_new_election() {
     let (mut lab, all) = Lab::with_three_voters(24, true).await;
     lab.set(ONE, 8).await;
     let term = lab.node(ONE).status().vote_term;
@@ -139,7 +139,7 @@ async fn a_leader_that_others_follow_is_elected_anew_however_it_was_stopped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_starts_alone_knows_what_it_knew_to_count_before() {
+async fn node_restarted_in_isolation_applies_entries_known_to_be_committed() {
     let (mut lab, all) = Lab::with_three_voters(28, true).await;
     let three = all[2];
     lab.set(ONE, 7).await;
@@ -157,7 +157,7 @@ async fn a_node_that_starts_alone_knows_what_it_knew_to_count_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_alone_goes_on_at_once_whatever_happened() {
+async fn single_node_resumes_leadership_immediately_after_power_loss() {
     let mut lab = Lab::new(25, true);
     lab.start(ONE).await;
     lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
@@ -178,7 +178,7 @@ async fn a_node_that_is_alone_goes_on_at_once_whatever_happened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_counts_once_a_majority_has_it_on_disk() {
+async fn entry_commits_only_after_majority_has_synced_it() {
     let (lab, [one, two, three]) = Lab::with_three_voters(26, true).await;
     [two, three].into_iter().for_each(|id| lab.kv(id).hang(true));
     let proposal =
@@ -202,7 +202,7 @@ async fn votes_for(lab: &Lab, id: MemberId, candidate: MemberId, term: u64) -> b
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_that_lost_its_power_does_not_vote_again_in_the_same_term() {
+async fn voter_does_not_vote_twice_in_one_term_after_power_loss() {
     let (mut lab, [one, two, three]) = Lab::with_three_voters(27, true).await;
     lab.isolate(three, true);
     lab.node(three).set_elections(false);

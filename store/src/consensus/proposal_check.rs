@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_old_member_cannot_read_is_not_committed_but_by_raising_the_level() {
+    fn proposal_above_site_level_is_rejected_unless_it_raises_the_level() {
         let (old, new) = (Level::FIRST, Level(2));
         let list = |level| {
             let (cap, members) = ("r.example.test".parse().unwrap(), Vec::new());

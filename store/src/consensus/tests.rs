@@ -12,7 +12,7 @@ fn transfers(node: &Consensus) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_nodes_elect_propose_and_agree() {
+async fn three_nodes_elect_leader_and_converge_on_same_state() {
     let (lab, all) = Lab::with_three_voters(1, true).await;
     lab.set(ONE, 7).await;
     lab.wait_converged(&all).await;
@@ -32,7 +32,7 @@ async fn three_nodes_elect_propose_and_agree() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_cut_off_confirms_nothing_and_another_takes_over() {
+async fn partitioned_leader_fails_linearizable_reads_and_is_replaced() {
     let (lab, [one, two, three]) = Lab::with_three_voters(2, true).await;
     lab.isolate(one, true);
     assert_eq!(lab.node(one).linearizable().await, Err(ProposeError::NoQuorum));
@@ -47,7 +47,7 @@ async fn a_leader_that_is_cut_off_confirms_nothing_and_another_takes_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_proposal_of_a_deposed_owner_is_refused_though_it_commits() {
+async fn proposal_with_deposed_leaders_term_is_rejected_when_applied() {
     let (lab, all) = Lab::with_three_voters(3, true).await;
     let old = lab.node(ONE).state().term();
     lab.isolate(ONE, true);
@@ -59,7 +59,7 @@ async fn a_proposal_of_a_deposed_owner_is_refused_though_it_commits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_missed_two_thousand_commits_catches_up_by_a_snapshot() {
+async fn node_that_missed_2000_commits_catches_up_from_snapshot() {
     let (lab, all) = Lab::with_three_voters(4, true).await;
     let [_, _, three] = all;
     lab.isolate(three, true);
@@ -82,7 +82,7 @@ async fn a_node_that_missed_two_thousand_commits_catches_up_by_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn everything_acknowledged_is_there_after_all_nodes_lost_power() {
+async fn acknowledged_commits_survive_power_loss_on_all_nodes() {
     let (mut lab, all) = Lab::with_three_voters(5, true).await;
     for id in all {
         lab.kv(id).set_latency(Duration::from_millis(5));
@@ -150,14 +150,14 @@ async fn second_leader_within_a_lease(seed: u64, holds: bool) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_returning_voter_never_wins_within_a_lease() {
+async fn reconnected_voter_is_never_elected_during_leader_lease() {
     for seed in 0..12 {
         assert!(!second_leader_within_a_lease(seed, true).await, "two lead within a lease, seed {seed}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_vote_hold_a_returning_voter_wins_within_a_lease() {
+async fn without_vote_hold_reconnected_voter_is_elected_during_leader_lease() {
     let mut won = 0;
     for seed in 0..12 {
         won += u32::from(second_leader_within_a_lease(seed, false).await);
@@ -166,7 +166,7 @@ async fn without_the_vote_hold_a_returning_voter_wins_within_a_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_of_the_dead_leader_and_the_witness_heals_once_the_witness_may_stand() {
+async fn witness_with_newest_log_leads_until_data_node_catches_up() {
     let mut lab = Lab::new(6, true);
     lab.start(ONE).await;
     lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
@@ -201,7 +201,7 @@ async fn an_entry_of_the_dead_leader_and_the_witness_heals_once_the_witness_may_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_sync_failed_says_so_and_votes_no_more() {
+async fn node_with_failed_sync_reports_error_and_stops_voting() {
     let (lab, all) = Lab::with_three_voters(7, true).await;
     let [one, two, three] = all;
     lab.kv(three).fail_sync_after(0);
@@ -215,7 +215,7 @@ async fn a_node_whose_sync_failed_says_so_and_votes_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_consensus_that_has_failed_counts_as_dead_and_one_that_was_stopped_does_not() {
+async fn died_resolves_after_storage_failure_but_not_after_shutdown() {
     let (lab, [one, two, three]) = Lab::with_three_voters(7, true).await;
     lab.kv(three).fail_sync_after(0);
     lab.set(one, 5).await;
@@ -227,7 +227,7 @@ async fn a_consensus_that_has_failed_counts_as_dead_and_one_that_was_stopped_doe
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_takes_no_entries_is_not_asked_without_a_pause() {
+async fn leader_does_not_retry_failed_follower_in_busy_loop() {
     let (lab, [one, _, three]) = Lab::with_three_voters(7, true).await;
     lab.kv(three).fail_sync_after(0);
     lab.set(one, 5).await;
@@ -241,7 +241,7 @@ async fn a_node_that_takes_no_entries_is_not_asked_without_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn voters_change_and_members_leave() {
+async fn voters_can_be_changed_and_members_removed() {
     let (mut lab, [one, two, three]) = Lab::with_three_voters(8, true).await;
     let four = lab.admit("r4", false).await;
     lab.wait_until("learner", |lab| lab.node(one).status().followers.get(&four).is_some_and(|f| f.lag == 0)).await;
@@ -257,7 +257,7 @@ async fn voters_change_and_members_leave() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_third_voter_makes_up_for_a_loss_only_once_the_old_two_have_agreed() {
+async fn third_voter_adds_fault_tolerance_only_after_membership_change_commits() {
     let (lab, [one, two, three]) = Lab::with_three_voters(31, true).await;
     lab.node(one).change_voters(BTreeSet::from([one, two])).await.unwrap();
     assert_eq!(lab.node(one).status().tolerates, 0);
@@ -273,7 +273,7 @@ async fn a_third_voter_makes_up_for_a_loss_only_once_the_old_two_have_agreed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_entries_are_cut_into_calls_below_a_frame_and_larger_ones_refused() {
+async fn replication_batches_fit_frame_limit_and_oversized_entry_is_rejected() {
     let (lab, all) = Lab::with_three_voters(9, true).await;
     lab.isolate(all[2], true);
     lab.node(all[2]).set_elections(false);
@@ -293,7 +293,7 @@ async fn large_entries_are_cut_into_calls_below_a_frame_and_larger_ones_refused(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_begins_its_next_life_with_one_node() {
+async fn cluster_recovery_starts_new_incarnation_with_single_node() {
     let (mut lab, [one, two, three]) = Lab::with_three_voters(10, true).await;
     lab.set(one, 6).await;
     lab.wait_converged(&[one, two, three]).await;
@@ -316,7 +316,7 @@ async fn a_cluster_begins_its_next_life_with_one_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_while_the_next_life_is_begun_leaves_either_life_whole() {
+async fn crash_during_cluster_recovery_leaves_old_or_new_incarnation_intact() {
     let (mut lab, [one, two, three]) = Lab::with_three_voters(12, true).await;
     lab.set(one, 6).await;
     lab.wait_converged(&[one, two, three]).await;
@@ -344,7 +344,7 @@ async fn a_crash_while_the_next_life_is_begun_leaves_either_life_whole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_same_seed_gives_the_same_run() {
+async fn same_seed_gives_same_election_history() {
     let mut traces = BTreeSet::new();
     for _ in 0..3 {
         let (lab, all) = Lab::with_three_voters(11, true).await;

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_follows_changes_in_any_order_and_tells_keys_from_values() {
+    fn digest_is_order_independent_and_distinguishes_keys_from_values() {
         let (mut one, mut other) = (Digest::default(), Digest::default());
         one.add(b"a", b"1");
         one.add(b"b", b"2");

@@ -91,7 +91,7 @@ fn damages(random: &mut ChaCha12Rng, bytes: &[u8]) -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn whatever_file_is_damaged_all_that_was_acknowledged_is_there() {
+async fn acknowledged_data_survives_corruption_of_any_single_file() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -117,7 +117,7 @@ async fn whatever_file_is_damaged_all_that_was_acknowledged_is_there() {
 }
 
 #[tokio::test]
-async fn where_the_journal_is_damaged_too_the_store_stays_closed_and_as_it_is() {
+async fn store_with_corrupt_database_and_journal_fails_to_open_and_is_unmodified() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -159,7 +159,7 @@ fn by_an_older_version(path: &Path, write: impl FnOnce(&sled::Db)) {
 }
 
 #[tokio::test]
-async fn what_an_older_version_has_written_is_there() {
+async fn writes_survive_alternating_between_old_and_new_versions() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -190,7 +190,7 @@ async fn what_an_older_version_has_written_is_there() {
 }
 
 #[tokio::test]
-async fn a_newer_journal_is_refused_untouched() {
+async fn journal_of_newer_format_is_rejected_and_left_unmodified() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
@@ -205,7 +205,7 @@ async fn a_newer_journal_is_refused_untouched() {
 }
 
 #[tokio::test]
-async fn a_long_journal_is_replaced_and_still_has_everything() {
+async fn journal_compaction_limits_size_and_keeps_all_data() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_names_the_field_the_value_and_what_would_be_right() {
+    fn invalid_setting_error_reports_field_value_and_valid_values() {
         let bad = [
             ("replication_enabled", "maybe", "true or false"),
             ("monitoring_interval", "30m", "1h"),
@@ -195,21 +195,21 @@ mod tests {
     }
 
     #[test]
-    fn kerberos_is_refused_with_what_replaces_it() {
+    fn kerberos_is_rejected_with_hint_to_use_certificates() {
         let refusal = set(&[("authentication", "kerberos")]).unwrap_err();
         assert_eq!((refusal.class, refusal.code.as_str()), (Class::Refused, "not_supported"));
         assert!(refusal.to_string().contains("certificates"), "{refusal}");
     }
 
     #[test]
-    fn an_unknown_key_suggests_the_nearest() {
+    fn unknown_setting_error_suggests_closest_key() {
         let refusal = set(&[("replication_enable", "true")]).unwrap_err();
         assert_eq!(refusal.code, "unknown_setting");
         assert!(refusal.remedy.unwrap().contains("replication_enabled"));
     }
 
     #[test]
-    fn any_server_needs_a_storage_location() {
+    fn allowing_any_server_requires_default_storage_location() {
         assert_eq!(set(&[("allowed_from_any_server", "true")]).unwrap_err().code, "incomplete");
         let both = [("allowed_from_any_server", "true"), ("default_storage_location", "default")];
         let values = set(&both).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_kept_in_one_form_and_defaults_not_at_all() {
+    fn values_are_stored_normalized_and_defaults_are_omitted() {
         let values = set(&[("monitoring_interval", "7200s"), ("node_down_after", "5s")]).unwrap();
         assert_eq!(values, Values::from([("monitoring_interval".to_owned(), "2h".to_owned())]));
         assert_eq!(effective(&values, "node_down_after").as_deref(), Some("5s"));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_setting_needs_the_level_that_knows_it() {
+    fn changing_newer_setting_requires_its_format_level() {
         let set = |keys: &[&str]| {
             let changes = keys.iter().map(|key| ((*key).to_owned(), None)).collect();
             level_of(&Command::Set { changes, expect: None, by: "root".to_owned() })
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn json_shows_types() {
+    fn settings_are_shown_as_typed_json_values() {
         let shown = show(&Values::new());
         assert_eq!(shown["replication_enabled"], Shown::Flag(false));
         assert_eq!(shown["maximum_active_transfers"], Shown::Count(3));

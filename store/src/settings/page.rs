@@ -64,7 +64,7 @@ mod tests {
     const WRITE: &str = "LANDFALL_WRITE_DOCS";
 
     #[test]
-    fn the_settings_page_is_current() {
+    fn settings_documentation_matches_declarations() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/settings.md");
         if std::env::var_os(WRITE).is_some() {
             std::fs::write(path, page()).unwrap();

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_those_of_the_declarations() {
+    fn resolved_defaults_match_declared_defaults() {
         let settings = Settings::default();
         assert!(!settings.replication_enabled);
         assert_eq!(settings.monitoring_interval, Duration::from_secs(12 * 3600));

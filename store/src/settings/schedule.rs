@@ -69,7 +69,7 @@ mod tests {
     use crate::settings::Zone;
 
     #[test]
-    fn a_schedule_is_read_as_people_write_it() {
+    fn schedule_parses_common_spellings_and_rejects_invalid_ones() {
         let read = |text| Schedule::parse(text).map(|schedule| schedule.to_string());
         for text in ["sun 03:00", "Sunday, 3:00", " SUN\t03:00 "] {
             assert_eq!(read(text).as_deref(), Some("sun 03:00"), "{text}");
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn its_last_time_is_that_of_the_clusters_zone() {
+    fn last_scheduled_time_uses_site_time_zone() {
         let at = |text: &str| UnixMillis(text.parse::<Timestamp>().unwrap().as_millisecond().cast_unsigned());
         let of = |text, zone| Zoned { windows: Schedule::parse(text).unwrap(), zone: Zone::find(zone).unwrap() };
         // A Saturday.
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn each_of_its_times_comes_once_when_the_clocks_change() {
+    fn scheduled_time_occurs_exactly_once_across_dst_changes() {
         // Three days before Berlin's clocks go forward, and back.
         for begin in ["2027-03-25T12:00:00Z", "2027-10-28T12:00:00Z"] {
             let begin = begin.parse::<Timestamp>().unwrap().as_millisecond().cast_unsigned();

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_and_written_back() {
+    fn durations_parse_and_format_canonically() {
         for (text, canonical) in
             [("90s", "90s"), ("120s", "2m"), ("24h", "24h"), ("48h", "2d"), ("7d", "7d"), ("0s", "0s")]
         {

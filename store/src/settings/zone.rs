@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn business_hours_stay_business_hours_when_clocks_change() {
+    fn local_time_follows_daylight_saving_time() {
         let (winter, summer) = (noon(1, 15), noon(7, 15));
         for (zone, in_winter, in_summer) in [
             ("UTC", (12, 0), (12, 0)),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_day_of_the_week_is_that_of_the_zone() {
+    fn bandwidth_schedule_uses_local_weekday_and_time() {
         let office = Bandwidth::parse("mon-fri 08:00-18:00=5, else=unlimited").unwrap();
         let office = Zoned { windows: office, zone: Zone::find("America/New_York").unwrap() };
         // A Friday in July: 18:00 there is 22:00 UTC.
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_checked_where_it_is_asked_for_and_only_its_letters_where_it_is_applied() {
+    fn time_zone_is_looked_up_on_request_but_only_syntax_checked_on_apply() {
         let ask = |name: &str| named([(TIME_ZONE.to_owned(), Some(name.to_owned()))].into());
         assert_eq!(ask("europe/berlin").unwrap()[TIME_ZONE].as_deref(), Some("Europe/Berlin"));
         for (wrong, right) in

@@ -62,7 +62,7 @@ fn trusted(state: &State) -> Vec<Fingerprint> {
 }
 
 #[test]
-fn a_rotation_ends_once_every_member_and_every_peer_has_followed() {
+fn ca_rotation_completes_once_all_members_and_peers_use_new_ca() {
     let (mut bench, first, [r1, r2, r3]) = ready();
     let next = ca('r', 2);
     bench.ok(Command::Pair { peer: Box::new(peer('p', 5)), ticket: None });
@@ -89,7 +89,7 @@ fn a_rotation_ends_once_every_member_and_every_peer_has_followed() {
 }
 
 #[test]
-fn stragglers_are_given_up_by_an_operator_or_after_the_life_of_a_certificate() {
+fn ca_rotation_skips_stragglers_if_forced_or_after_certificate_lifetime() {
     for by_operator in [true, false] {
         let (mut bench, first, [r1, r2, _]) = ready();
         let next = ca('r', 2);
@@ -107,7 +107,7 @@ fn stragglers_are_given_up_by_an_operator_or_after_the_life_of_a_certificate() {
 }
 
 #[test]
-fn a_member_that_is_removed_keeps_no_rotation_from_ending() {
+fn removed_member_does_not_block_ca_rotation() {
     let (mut bench, first, [r1, r2, r3]) = ready();
     let next = ca('r', 2);
     bench.ok(rotate(&first, &next, bench.state.applied));
@@ -118,7 +118,7 @@ fn a_member_that_is_removed_keeps_no_rotation_from_ending() {
 }
 
 #[test]
-fn a_successor_that_the_present_ca_has_not_signed_is_refused() {
+fn successor_ca_not_signed_by_current_ca_is_rejected() {
     let (mut bench, first, _) = ready();
     let (next, foreign) = (ca('r', 2), ca('r', 3));
     let at = bench.state.applied;
@@ -183,7 +183,7 @@ fn q() -> (Bench, Vec<Authority>) {
 }
 
 #[test]
-fn a_peer_follows_by_the_word_of_the_ca_that_it_has_pinned() {
+fn peer_accepts_successor_ca_signed_by_pinned_ca() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
     q.ok(rotate(&cas[0], &cas[1], q.state.applied));
@@ -202,7 +202,7 @@ fn a_peer_follows_by_the_word_of_the_ca_that_it_has_pinned() {
 }
 
 #[test]
-fn a_peer_that_was_away_follows_a_bounded_chain() {
+fn peer_catches_up_on_missed_ca_rotations_only_within_chain_limit() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
     for pair in cas.windows(2).take(CHAIN_MAX) {
@@ -220,7 +220,7 @@ fn a_peer_that_was_away_follows_a_bounded_chain() {
 }
 
 #[test]
-fn a_forged_or_rival_successor_of_a_peer_is_refused() {
+fn forged_or_conflicting_successor_ca_of_peer_is_rejected() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
     let told = |first: &Authority, after: Vec<Succession>, rotating, index| {
@@ -248,7 +248,7 @@ fn a_forged_or_rival_successor_of_a_peer_is_refused() {
 }
 
 #[test]
-fn in_its_next_life_a_cluster_goes_on_with_the_ca_that_the_survivor_can_issue_by() {
+fn cluster_recovery_keeps_new_ca_only_if_survivor_has_renewed() {
     for had_it in [true, false] {
         let (mut q, cas) = q();
         let mut p = paired(&cas[0]);
@@ -276,7 +276,7 @@ fn in_its_next_life_a_cluster_goes_on_with_the_ca_that_the_survivor_can_issue_by
 }
 
 #[test]
-fn pairing_again_does_not_put_another_ca_in_the_place_of_a_pinned_one() {
+fn pairing_again_cannot_replace_pinned_ca() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
     let known = p.state.peers.get(&cap('q')).unwrap().clone();

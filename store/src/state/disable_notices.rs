@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_cluster_is_to_be_told_until_it_was_or_the_vm_is_enabled_there_again() {
+    fn disable_notice_is_pending_until_delivered_reenabled_or_unpaired() {
         let (mut bench, _) = Bench::ready();
         bench.enable(1);
         bench.enable(2);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_in_a_snapshot() {
+    fn pending_disable_notice_survives_snapshot() {
         let (mut bench, _) = Bench::ready();
         bench.enable(1);
         bench.ok(Command::Disable(vm(1).id));

@@ -29,7 +29,7 @@ fn identity(site: &Bench, point: u64, target: &str) -> Option<DiskId> {
 }
 
 #[test]
-fn a_disk_follows_its_image_to_another_name_and_its_name_to_a_copy() {
+fn disk_keeps_identity_when_renamed_or_its_image_is_copied() {
     let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
     site.ok(announces(4, &[seen("vda", "b", false), seen("vdb", "a", false)]));
     assert_eq!(identity(&site, 4, "vda"), identity(&site, 3, "vdb"));
@@ -41,7 +41,7 @@ fn a_disk_follows_its_image_to_another_name_and_its_name_to_a_copy() {
 }
 
 #[test]
-fn a_disk_ends_with_its_detach_and_when_another_takes_its_name() {
+fn detached_or_replaced_disk_gets_new_identity() {
     let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
     site.ok(announces(3, &[seen("vda", "a", true)]));
     site.ok(announces(5, &[seen("vda", "archive", false), seen("vdb", "b", false)]));
@@ -51,7 +51,7 @@ fn a_disk_ends_with_its_detach_and_when_another_takes_its_name() {
 }
 
 #[test]
-fn an_excluded_disk_stays_the_same_only_while_its_image_stays_attached() {
+fn excluded_disk_keeps_identity_only_while_its_image_stays_attached() {
     let is_same_after = |excluded: &[Option<&str>], included: &str| {
         let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
         for (point, image) in (2..).zip(excluded) {
@@ -69,14 +69,14 @@ fn an_excluded_disk_stays_the_same_only_while_its_image_stays_attached() {
 }
 
 #[test]
-fn a_disk_that_is_rewritten_in_its_image_stays_the_same_and_needs_no_commit() {
+fn disk_rewritten_in_place_keeps_identity_without_a_commit() {
     let site = site_with(&[seen("vda", "a", true)]);
     assert!(!site.state.are_new_disks(it(), 9, &[seen("vda", "a", false)]));
     assert!(site.state.are_new_disks(it(), 9, &[seen("vda", "b", true)]));
 }
 
 #[test]
-fn the_disks_of_a_change_set_that_was_given_up_leave_no_trace() {
+fn aborted_change_set_does_not_change_disk_identity() {
     let mut site = site_with(&[seen("vda", "a", true)]);
     site.ok(announces(5, &[seen("vda", "b", false)]));
     site.ok(announces(5, &[seen("vda", "a", true)]));
@@ -84,7 +84,7 @@ fn the_disks_of_a_change_set_that_was_given_up_leave_no_trace() {
 }
 
 #[test]
-fn past_the_limit_the_oldest_points_have_no_known_disk() {
+fn disk_history_over_limit_forgets_disks_of_oldest_points() {
     let mut site = site_with(&[seen("vda", "a", true)]);
     for point in 2..limits::DISK_CHANGES as u64 + 10 {
         site.ok(announces(point, &[seen("vda", &point.to_string(), false)]));

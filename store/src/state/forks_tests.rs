@@ -38,7 +38,7 @@ fn restart(site: &Bench, to: MemberId) -> Command {
 }
 
 #[test]
-fn a_run_forks_once_and_its_cancel_forks_back() {
+fn failover_forks_point_history_once_and_cancel_forks_back() {
     let (mut site, _) = failed_over();
     assert!(!site.state.makes_own_points(it()));
     assert_eq!(site.refused(fork(&site, Some(9), 4, 8)), "run_moved_on");
@@ -58,7 +58,7 @@ fn a_run_forks_once_and_its_cancel_forks_back() {
 }
 
 #[test]
-fn the_copy_of_a_lost_host_counts_no_more_and_home_sees_the_same_failover() {
+fn restart_after_host_loss_drops_its_copy_and_keeps_failover_id() {
     let (mut site, [lost, second, _]) = failed_over();
     site.ok(fork(&site, Some(1), 4, 8));
     let epoch = site.replica(VM).epoch;
@@ -76,14 +76,14 @@ fn the_copy_of_a_lost_host_counts_no_more_and_home_sees_the_same_failover() {
 }
 
 #[test]
-fn a_host_that_dies_before_the_fork_leaves_the_point_that_was_chosen() {
+fn restart_before_fork_uses_original_failover_point() {
     let (mut site, [_, second, _]) = failed_over();
     site.ok(restart(&site, second));
     assert_eq!(site.state.runs_from(it()), Some(point(4)));
 }
 
 #[test]
-fn a_host_that_hands_its_vm_over_keeps_its_copy() {
+fn planned_restart_on_another_host_keeps_old_hosts_copy_in_sync() {
     let (mut site, [first, second, _]) = failed_over();
     let plan = stay(StayStep::PlanRestart { id: id(2), to: second });
     assert_eq!(site.refused(plan.clone()), "site_run");
@@ -96,7 +96,7 @@ fn a_host_that_hands_its_vm_over_keeps_its_copy() {
 }
 
 #[test]
-fn an_older_copy_serves_only_after_a_loss_and_is_the_only_one_then() {
+fn outdated_copy_is_used_only_after_host_loss_and_becomes_sole_copy() {
     let (mut site, [_, _, third]) = failed_over();
     site.ok(fork(&site, Some(1), 4, 8));
     assert_eq!(site.refused(stay(StayStep::PlanRestart { id: id(2), to: third })), "not_in_sync");
@@ -117,7 +117,7 @@ fn change(site: &Bench, change: StayChange) -> Command {
 }
 
 #[test]
-fn the_options_of_a_failed_over_vm_outlast_its_host_and_end_with_its_cancel() {
+fn failed_over_vm_options_survive_host_loss_and_are_reset_by_cancel() {
     let (mut site, [_, second, _]) = upgraded();
     let before = site.replica(VM).clone();
     site.ok(Command::Adjust {
@@ -145,14 +145,14 @@ fn the_options_of_a_failed_over_vm_outlast_its_host_and_end_with_its_cancel() {
 }
 
 #[test]
-fn a_recovery_on_the_host_that_has_lost_a_run_keeps_its_own_points_in_reach() {
+fn cluster_recovery_keeps_history_fork_of_failed_over_vm() {
     let (mut site, [host, _, _]) = upgraded();
     site.recover(site.state.clone(), host, &[]);
     assert!(site.state.has_forked(it()), "a restart would take the point from before the outage");
 }
 
 #[test]
-fn a_timed_pause_ends_also_behind_a_failover_that_is_cancelled_later() {
+fn timed_pause_expires_during_failover_that_is_later_cancelled() {
     let (mut site, hosts) = Bench::ready();
     site.state.level = Level(7);
     let epoch = site.acknowledged(VM, hosts[0], &[]);
@@ -166,7 +166,7 @@ fn a_timed_pause_ends_also_behind_a_failover_that_is_cancelled_later() {
 }
 
 #[test]
-fn a_restart_that_was_called_off_hands_nothing_over() {
+fn cancelled_planned_restart_rejects_handover() {
     let (mut site, [_, second, _]) = upgraded();
     site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));
     site.ok(stay(StayStep::RecallRestart(id(2))));
@@ -174,7 +174,7 @@ fn a_restart_that_was_called_off_hands_nothing_over() {
 }
 
 #[test]
-fn only_a_vm_that_was_handed_over_is_given_back_and_only_once() {
+fn vm_handover_can_be_rolled_back_only_once_and_only_after_it_happened() {
     let (mut site, [first, second, _]) = upgraded();
     let give_back = |site: &Bench| change(site, StayChange::GiveBack(Box::new(Refusal::not_found("firmware", "OVMF"))));
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");
@@ -187,7 +187,7 @@ fn only_a_vm_that_was_handed_over_is_given_back_and_only_once() {
 }
 
 #[test]
-fn a_lost_run_outlasts_a_recovery_until_its_host_has_ended_it() {
+fn lost_run_record_survives_cluster_recovery_until_its_host_confirms_stop() {
     let (mut site, [lost, second, _]) = upgraded();
     let host = site.state.members.get(&lost).unwrap().node.clone();
     site.ok(restart(&site, second));
@@ -199,7 +199,7 @@ fn a_lost_run_outlasts_a_recovery_until_its_host_has_ended_it() {
 }
 
 #[test]
-fn a_recovery_alone_loses_no_run() {
+fn cluster_recovery_marks_run_as_lost_only_after_operator_decision() {
     let (mut site, [left_behind, second, _]) = upgraded();
     let host = site.state.members.get(&left_behind).unwrap().node.clone();
     site.recover(site.state.clone(), second, &[it()]);

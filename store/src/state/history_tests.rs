@@ -92,7 +92,7 @@ fn recovered() -> Vec<Bench> {
 }
 
 #[test]
-fn a_suspect_site_neither_stops_nor_takes_a_recovered_vm() {
+fn suspect_site_cannot_stop_or_take_over_recovered_vm() {
     let abandon = FailoverStep::Abandon { id: id(1), decided_there: true };
     let give_up = FailoverStep::Resolve { id: id(2), keep: Side::There };
     for mut bench in recovered() {
@@ -120,7 +120,7 @@ fn a_suspect_site_neither_stops_nor_takes_a_recovered_vm() {
 }
 
 #[test]
-fn a_branch_that_a_suspect_site_never_drops_holds_the_vm_only_until_it_is_chosen() {
+fn branch_at_suspect_site_locks_vm_only_until_operator_resolves_it() {
     let mut bench = recovered().remove(0);
     reverse(&mut bench, 1);
     bench.ok(rival(2, Some(id(1))));
@@ -132,7 +132,7 @@ fn a_branch_that_a_suspect_site_never_drops_holds_the_vm_only_until_it_is_chosen
 }
 
 #[test]
-fn a_primary_goes_back_to_an_older_point_and_keeps_its_right_and_its_lineage() {
+fn rewind_of_primary_keeps_run_right_and_lineage() {
     let mut bench = by_run(RunOptions::default());
     reverse(&mut bench, 1);
     bench.ok(history(HistoryStep::Test { id: id(9), point: POINT, node: R1 }));
@@ -157,7 +157,7 @@ fn a_primary_goes_back_to_an_older_point_and_keeps_its_right_and_its_lineage() {
 }
 
 #[test]
-fn a_reversal_that_the_other_site_never_answers_keeps_no_point_out_of_reach() {
+fn unanswered_reverse_replication_does_not_block_rewind() {
     let mut bench = by_run(RunOptions::default());
     bench.ok(step(FailoverStep::Complete { id: id(1) }));
     bench.ok(step(FailoverStep::Reverse { id: id(1) }));
@@ -170,7 +170,7 @@ fn a_reversal_that_the_other_site_never_answers_keeps_no_point_out_of_reach() {
 }
 
 #[test]
-fn a_run_takes_a_vm_back_once_and_not_after_its_cancel() {
+fn site_failover_rewinds_vm_only_once_and_not_after_cancel() {
     let go_back = |run, number| {
         let Command::Site(_, change) = rewind(number) else { unreachable!() };
         let SiteChange::History(_, _, HistoryStep::Rewind(rewind)) = *change else { unreachable!() };
@@ -195,7 +195,7 @@ fn a_run_takes_a_vm_back_once_and_not_after_its_cancel() {
 }
 
 #[test]
-fn a_point_is_dated_once_and_only_by_its_holder() {
+fn point_arrival_time_is_recorded_once_and_only_by_replica_host() {
     let mut bench = replica();
     let (epoch, other) = (bench.replica(VM).epoch, PointName { root: Root([1; 32]), ..POINT });
     let dated = |holder, point, at, drop| {

@@ -129,7 +129,7 @@ fn begin(goal: Goal) -> Command {
 }
 
 #[test]
-fn an_import_restores_the_marks_plan_addresses_and_lineage() {
+fn import_restores_kept_points_labels_boot_plan_addresses_and_lineage() {
     let lost = lost_site();
     let record = record_of(&lost);
     let site = site_after_import(&record, None);
@@ -152,7 +152,7 @@ fn an_import_restores_the_marks_plan_addresses_and_lineage() {
 }
 
 #[test]
-fn a_held_point_is_still_held_after_an_import_but_raises_no_warning() {
+fn import_keeps_retention_hold_without_raising_warning() {
     let lost = site_with_hold(4);
     let site = site_after_import(&record_of(&lost), None);
     let now = UnixMillis(site.at);
@@ -163,7 +163,7 @@ fn a_held_point_is_still_held_after_an_import_but_raises_no_warning() {
 }
 
 #[test]
-fn an_import_over_a_removed_replica_keeps_both_holds_and_restarts_the_learning() {
+fn import_over_removed_replica_merges_holds_and_resets_change_baseline() {
     let mut site = site_with_hold(3);
     let measure = |since| {
         change(SiteChange::Changes(Form, it(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
@@ -180,7 +180,7 @@ fn an_import_over_a_removed_replica_keeps_both_holds_and_restarts_the_learning()
 }
 
 #[test]
-fn an_import_continues_a_running_failover_under_its_id() {
+fn import_resumes_running_failover_with_same_id() {
     let record = failed_over_record();
     let site = site_after_import(&record, Some(Resumption::Running));
     assert_eq!(site.state.running(it()).map(|run| (run.id, run.point)), Some((id(1), Some(point(4)))));
@@ -193,7 +193,7 @@ fn an_import_continues_a_running_failover_under_its_id() {
 }
 
 #[test]
-fn imported_points_and_journals_keep_their_expiry_although_keep_days_is_zero() {
+fn imported_points_and_journals_keep_expiry_when_keep_days_is_zero() {
     let site = site_after_import(&record_of(&lost_site()), None);
     let state = &site.state;
     assert_eq!((state.resolved_settings().keep_days, state.rewind_span()), (0, None));
@@ -206,7 +206,7 @@ fn imported_points_and_journals_keep_their_expiry_although_keep_days_is_zero() {
 }
 
 #[test]
-fn the_retention_that_a_record_asks_for_is_limited_to_366_days() {
+fn imported_retention_is_capped_at_366_days() {
     let mut record = record_of(&site_with_hold(4));
     record.points.held[0].until = UnixMillis(u64::MAX);
     record.points.expiry.insert(3, UnixMillis(u64::MAX));
@@ -221,7 +221,7 @@ fn the_retention_that_a_record_asks_for_is_limited_to_366_days() {
 }
 
 #[test]
-fn the_home_site_cannot_remove_a_replica_until_its_imported_points_expire() {
+fn home_site_cannot_remove_replica_until_imported_points_expire() {
     let mut record = record_of(&lost_site());
     record.points = PointsRecord { expiry: record.points.expiry, ..PointsRecord::default() };
     let mut site = site_after_import(&record, None);
@@ -234,7 +234,7 @@ fn the_home_site_cannot_remove_a_replica_until_its_imported_points_expire() {
 }
 
 #[test]
-fn an_import_changes_neither_the_settings_nor_another_vm() {
+fn import_does_not_change_settings_or_other_vms() {
     let other = vm(2).id;
     let mut record = record_of(&lost_site());
     assert!(record.settings.contains(&"keep_days=7".to_owned()));
@@ -253,7 +253,7 @@ fn an_import_changes_neither_the_settings_nor_another_vm() {
 }
 
 #[test]
-fn an_import_replaces_an_empty_replica_but_never_a_live_one_or_a_primary() {
+fn import_replaces_empty_replica_but_not_live_replica_or_primary() {
     let command = import(&record_of(&lost_site()), None);
     let (mut empty, [_, second, _]) = Bench::ready();
     empty.state.level = Level(9);
@@ -272,7 +272,7 @@ fn an_import_replaces_an_empty_replica_but_never_a_live_one_or_a_primary() {
 
 /// `Bench` asserts that a refused command leaves the state unchanged.
 #[test]
-fn a_record_that_exceeds_a_limit_or_names_another_vm_is_refused() {
+fn imported_record_that_exceeds_limit_or_names_another_vm_is_rejected() {
     let valid = failed_over_record();
     let refused_field = |edit: &dyn Fn(&mut ReplicaRecord)| {
         let mut record = valid.clone();
@@ -301,7 +301,7 @@ fn a_record_that_exceeds_a_limit_or_names_another_vm_is_refused() {
 }
 
 #[test]
-fn an_import_that_fails_halfway_leaves_no_replica() {
+fn partially_failed_import_leaves_no_replica() {
     let mut site = new_site();
     let other = vm(2).id;
     for adapter in 0..limits::FAILOVER_ADDRESSES {
@@ -312,7 +312,7 @@ fn an_import_that_fails_halfway_leaves_no_replica() {
 }
 
 #[test]
-fn trust_in_the_home_site_covers_new_points_but_not_imported_ones() {
+fn trusting_home_site_covers_new_points_but_not_imported_ones() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     let trusted = Amendment { trusted: Some(true), ..Amendment::default() };
     site.ok(Command::Amend(Form, name(cap('p').as_str()), Box::new(trusted)));
@@ -323,7 +323,7 @@ fn trust_in_the_home_site_covers_new_points_but_not_imported_ones() {
 }
 
 #[test]
-fn trust_in_an_import_covers_its_points_but_not_new_ones() {
+fn trusting_import_covers_imported_points_but_not_new_ones() {
     assert_eq!(new_site().refused(import_step(ImportStep::Trust)), "not_found");
     let mut site = site_after_import(&record_of(&lost_site()), None);
     assert!(!is_definition_trusted(&site.state, site.replica(VM)));
@@ -334,7 +334,7 @@ fn trust_in_an_import_covers_its_points_but_not_new_ones() {
 }
 
 #[test]
-fn an_imported_replica_takes_the_trust_group_of_its_first_authorization() {
+fn imported_replica_takes_trust_group_of_first_authorization() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     let terms = |site: &Bench| (site.replica(VM).trust_group.to_string(), site.replica(VM).stopped.clone());
     site.set(&[("replication_enabled", "true")]);
@@ -347,7 +347,7 @@ fn an_imported_replica_takes_the_trust_group_of_its_first_authorization() {
 }
 
 #[test]
-fn an_imported_failover_stays_off_until_a_site_failover_starts_it() {
+fn imported_failed_over_vm_stays_off_until_site_failover_starts_it() {
     let record = failed_over_record();
     for (from, run) in [(Resumption::Images, id(1)), (Resumption::Point(8, UnixMillis(1)), id(2))] {
         let mut site = site_after_import(&record, Some(from));
@@ -364,7 +364,7 @@ fn an_imported_failover_stays_off_until_a_site_failover_starts_it() {
 }
 
 #[test]
-fn a_vm_that_was_stopped_on_purpose_stays_off_until_it_is_started_by_name() {
+fn imported_vm_stopped_by_operator_stays_off_until_started_explicitly() {
     let mut record = failed_over_record();
     record.failover.as_mut().unwrap().stays_off = true;
     let mut site = site_after_import(&record, Some(Resumption::Images));
@@ -377,14 +377,14 @@ fn a_vm_that_was_stopped_on_purpose_stays_off_until_it_is_started_by_name() {
 }
 
 #[test]
-fn an_unpaired_home_site_allows_a_drill_but_no_move() {
+fn unpaired_home_site_allows_drill_but_not_site_move() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     assert_eq!(site.refused(begin(Goal::Move)), "not_found");
     site.ok(begin(Goal::Drill));
 }
 
 #[test]
-fn an_unknown_lineage_is_confirmed_once_and_only_by_the_home_site() {
+fn unknown_lineage_is_confirmed_once_and_only_by_home_site() {
     let mut record = ReplicaRecord { lineage: LineageRecord::default(), ..failed_over_record() };
     record.failover.as_mut().unwrap().promotion.parent = None;
     let mut site = site_after_import(&record, Some(Resumption::Running));
@@ -398,7 +398,7 @@ fn an_unknown_lineage_is_confirmed_once_and_only_by_the_home_site() {
 }
 
 #[test]
-fn an_unknown_home_is_named_once_and_never_after_this_site() {
+fn unknown_home_site_is_set_only_once_and_never_to_local_site() {
     let record = ReplicaRecord { home: name(UNKNOWN_HOME), ..record_of(&lost_site()) };
     let mut site = site_after_import(&record, None);
     for (home, expected) in [('r', name(UNKNOWN_HOME)), ('p', cap('p')), ('q', cap('p'))] {
@@ -408,7 +408,7 @@ fn an_unknown_home_is_named_once_and_never_after_this_site() {
 }
 
 #[test]
-fn the_record_changes_with_a_kept_point_but_not_with_an_ordinary_cycle() {
+fn replica_record_changes_on_kept_point_but_not_on_ordinary_cycle() {
     let mut site = lost_site();
     let before = record_of(&site);
     site.at += HOUR;
@@ -419,7 +419,7 @@ fn the_record_changes_with_a_kept_point_but_not_with_an_ordinary_cycle() {
 }
 
 #[test]
-fn a_snapshot_stores_an_import_in_table_55_at_level_9() {
+fn snapshot_stores_import_in_table_55_at_level_9() {
     let site = site_after_import(&failed_over_record(), Some(Resumption::Images));
     assert!(site.state.site.rows().any(|row| codec::encode(&row).unwrap().starts_with(&[9, 55])));
     assert_eq!(State::from_archive(&site.state.archive().unwrap()).unwrap().site, site.state.site);

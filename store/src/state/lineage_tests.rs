@@ -48,7 +48,7 @@ fn abandoned(site: &Bench) -> Vec<u64> {
 }
 
 #[test]
-fn a_failover_from_an_older_point_abandons_the_later_ones_and_keeps_the_disks() {
+fn failover_from_older_point_abandons_later_points_and_keeps_disk_identity() {
     let mut site = site();
     fail_over(&mut site, 1, 3);
     assert_eq!(abandoned(&site), Vec::from_iter(4..=12));
@@ -59,7 +59,7 @@ fn a_failover_from_an_older_point_abandons_the_later_ones_and_keeps_the_disks() 
 }
 
 #[test]
-fn a_cancelled_failover_abandons_nothing() {
+fn cancelled_failover_abandons_no_points() {
     let mut site = site();
     fail_over(&mut site, 1, 3);
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
@@ -68,7 +68,7 @@ fn a_cancelled_failover_abandons_nothing() {
 }
 
 #[test]
-fn a_failover_from_an_abandoned_point_makes_that_lineage_the_own_one() {
+fn failover_from_abandoned_point_makes_its_lineage_current() {
     let mut site = site();
     fail_over(&mut site, 1, 3);
     fail_back(&mut site, 1, 7);

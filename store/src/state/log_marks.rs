@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_rises_stays_in_snapshots_and_goes_with_its_member() {
+    fn log_mark_never_decreases_survives_snapshot_and_is_removed_with_member() {
         let mut bench = Bench::founded();
         let (r2, stranger) = (bench.join("r2", 2), MemberId::from_number(77));
         bench.ok(Command::Mark([(R1, mark(3, 40)), (r2, mark(3, 35)), (stranger, mark(3, 40))].into()));
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_life_of_a_cluster_remembers_nothing_of_the_one_before() {
+    fn cluster_recovery_clears_log_marks() {
         let mut bench = Bench::founded();
         bench.ok(Command::Mark([(R1, mark(9, 900))].into()));
         let state = bench.state.clone();

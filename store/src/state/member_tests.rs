@@ -6,7 +6,7 @@ use landfall_proto::model::{Command, Outcome, Ticket, TicketKind};
 use super::fixture::{Bench, HOUR, JOIN, R1, member, node, replaces};
 
 #[test]
-fn a_ticket_admits_one_key_until_it_expires() {
+fn join_ticket_admits_one_key_until_it_expires() {
     let mut bench = Bench::founded();
     bench.ticket(1, JOIN);
     let Outcome::Joined(id) = bench.ok(bench.asks_to_join(1, "r2", 2)) else { panic!() };
@@ -29,7 +29,7 @@ fn a_ticket_admits_one_key_until_it_expires() {
 }
 
 #[test]
-fn a_removed_node_does_not_come_back_with_its_old_ticket() {
+fn removed_host_cannot_rejoin_with_old_ticket() {
     let mut bench = Bench::founded();
     bench.join("r2", 2);
     let r3 = bench.join("r3", 3);
@@ -40,7 +40,7 @@ fn a_removed_node_does_not_come_back_with_its_old_ticket() {
 }
 
 #[test]
-fn a_taken_name_joins_only_in_its_place() {
+fn joining_with_existing_host_name_requires_replacement_ticket() {
     let mut bench = Bench::founded();
     let old = bench.join("r2", 2);
     bench.ticket(11, JOIN);
@@ -56,7 +56,7 @@ fn a_taken_name_joins_only_in_its_place() {
 }
 
 #[test]
-fn the_owner_and_the_last_data_node_stay() {
+fn leader_and_last_data_host_cannot_be_removed() {
     let mut bench = Bench::founded();
     bench.witness("rw", 9);
     assert_eq!(bench.refused(Command::Remove(R1)), "last_node");
@@ -66,7 +66,7 @@ fn the_owner_and_the_last_data_node_stay() {
 }
 
 #[test]
-fn an_address_changes_the_list_only_when_it_differs() {
+fn member_list_changes_only_if_new_address_differs() {
     let mut bench = Bench::founded();
     let same = member(R1, "r1", 1);
     let before = bench.state.members_changed;

@@ -75,7 +75,7 @@ fn stands(bench: &Bench, adapter: &str) -> Option<Addresses> {
 }
 
 #[test]
-fn each_family_is_set_and_cleared_by_itself() {
+fn ipv4_and_ipv6_failover_addresses_are_set_and_cleared_independently() {
     let mut bench = ready();
     let (four, six) =
         (given(&["10.9.0.5/24"], &["10.9.0.1"], &["10.9.0.53"]), given(&["fd00:9::5/64"], &["fe80::1"], &[]));
@@ -96,7 +96,7 @@ fn each_family_is_set_and_cleared_by_itself() {
 }
 
 #[test]
-fn what_hyper_v_refuses_is_refused_with_field_and_remedy() {
+fn invalid_failover_address_or_rule_is_rejected_with_field_and_remedy() {
     let mut bench = ready();
     let four = || given(&["10.9.0.5/24"], &[], &[]);
     let six: Vec<String> = (1..=6).map(|last| format!("10.9.0.{last}")).collect();
@@ -126,7 +126,7 @@ fn what_hyper_v_refuses_is_refused_with_field_and_remedy() {
 }
 
 #[test]
-fn a_primary_has_its_own_and_they_end_with_the_relationship() {
+fn failover_addresses_of_primary_and_replica_are_deleted_when_replication_ends() {
     let mut bench = ready();
     bench.ok(Command::Enable {
         vm: Box::new(spec(2)),
@@ -204,7 +204,7 @@ fn comes(bench: &mut Bench, number: u128) {
 }
 
 #[test]
-fn what_a_vm_had_at_its_home_is_kept_while_it_is_away_and_nothing_where_it_was_a_guest() {
+fn only_home_site_remembers_addresses_of_vm_running_elsewhere() {
     let with = |addresses: &[&str]| {
         let mut vm = spec(1);
         vm.adapters[0].network = given(addresses, &[], &[]);
@@ -240,7 +240,7 @@ fn what_a_vm_had_at_its_home_is_kept_while_it_is_away_and_nothing_where_it_was_a
 }
 
 #[test]
-fn rules_are_a_peers_own_nested_where_they_begin_and_apart_where_they_lead() {
+fn subnet_rules_are_per_peer_and_may_overlap_in_source_but_not_target() {
     let mut bench = ready();
     bench.ok(Command::Pair { peer: Box::new(peer('q', 5)), ticket: None });
     bench.ok(rule('p', "10.1.0.0/16", "10.9.0.0/16"));
@@ -264,7 +264,7 @@ fn rules_are_a_peers_own_nested_where_they_begin_and_apart_where_they_lead() {
 }
 
 #[test]
-fn a_snapshot_has_addresses_and_rules() {
+fn failover_addresses_and_subnet_rules_survive_snapshot() {
     let mut bench = ready();
     bench.ok(set(1, "eth0", given(&["10.9.0.5/24", "fd00::5/64"], &["10.9.0.1"], &[])));
     bench.ok(rule('p', "fd00:1::/48", "fd00:9::/48"));
@@ -273,7 +273,7 @@ fn a_snapshot_has_addresses_and_rules() {
 }
 
 #[test]
-fn a_definition_is_retained_at_the_home_of_its_vm_alone_and_goes_with_it() {
+fn vm_definition_is_retained_only_at_home_site_and_deleted_with_replica() {
     use landfall_proto::model::{HOME_DEFINITION_MAX, HomeDefinition};
     let of = |bytes| HomeDefinition { left_by: PromotionId(1), node: "r1".parse().unwrap(), xml: "x".repeat(bytes) };
     let retain =

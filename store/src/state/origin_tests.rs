@@ -41,7 +41,7 @@ fn old_sites(bench: &Bench) -> Vec<Fqdn> {
 }
 
 #[test]
-fn a_vm_keeps_its_home_and_its_old_copy_through_any_order_of_steps() {
+fn vm_keeps_home_site_and_old_copy_in_any_order_of_steps() {
     let steps = [
         history(HistoryStep::Redirect(cap('s'))),
         step(FailoverStep::Complete { id: id(1) }),
@@ -63,7 +63,7 @@ fn a_vm_keeps_its_home_and_its_old_copy_through_any_order_of_steps() {
 }
 
 #[test]
-fn going_home_ends_the_old_copy_and_leaving_ends_the_spare_replica() {
+fn rehoming_forgets_old_copy_and_disable_notifies_site_of_spare_replica() {
     let mut bench = away();
     bench.ok(history(HistoryStep::Redirect(cap('s'))));
     bench.ok(step(FailoverStep::Reversed { id: id(1) }));
@@ -76,7 +76,7 @@ fn going_home_ends_the_old_copy_and_leaving_ends_the_spare_replica() {
 }
 
 #[test]
-fn a_second_failover_inherits_home_and_its_old_copy_only_from_the_vms_own_site() {
+fn second_failover_inherits_home_and_old_copy_only_from_vms_primary_site() {
     let mut bench = bench();
     bench.acknowledged(VM, R1, &[]);
     let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
@@ -93,7 +93,7 @@ fn a_second_failover_inherits_home_and_its_old_copy_only_from_the_vms_own_site()
 }
 
 #[test]
-fn a_third_site_bars_a_vm_only_from_the_trust_group_of_its_destination() {
+fn third_site_can_lock_vm_only_if_in_trust_group_of_its_replica_site() {
     let mut bench = bench();
     bench.enable(VM);
     let rival = Rival {
@@ -116,7 +116,7 @@ fn a_third_site_bars_a_vm_only_from_the_trust_group_of_its_destination() {
 }
 
 #[test]
-fn an_old_copy_stays_known_although_the_vms_site_does_not_name_it() {
+fn known_old_copy_is_kept_when_primary_site_omits_it() {
     let mut bench = bench();
     bench.state.level = Level(6);
     bench.acknowledged(VM, R1, &[]);
@@ -129,7 +129,7 @@ fn an_old_copy_stays_known_although_the_vms_site_does_not_name_it() {
 }
 
 #[test]
-fn a_branch_is_claimed_only_from_the_same_trust_group_and_not_against_a_choice() {
+fn branch_can_be_claimed_only_within_trust_group_and_before_resolution() {
     let mut bench = bench();
     bench.state.level = Level(6);
     bench.enable(VM);
@@ -151,7 +151,7 @@ fn a_branch_is_claimed_only_from_the_same_trust_group_and_not_against_a_choice()
 }
 
 #[test]
-fn a_home_with_another_ca_was_founded_again() {
+fn home_site_paired_with_different_ca_is_detected_as_reinstalled() {
     let mut bench = away();
     bench.ok(Command::Unpair(cap('p')));
     let mut same = bench.clone();
@@ -162,7 +162,7 @@ fn a_home_with_another_ca_was_founded_again() {
 }
 
 #[test]
-fn a_vms_order_outlasts_its_replication() {
+fn boot_order_survives_disabling_and_enabling_replication() {
     let (mut bench, boot) = (bench(), Boot { order: 1, port: Some(22) });
     bench.enable(VM);
     bench.ok(site(SiteChange::Boot(it(), boot)));

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn each_side_is_paused_by_itself_and_a_second_pause_changes_nothing() {
+    fn pause_is_idempotent_on_primary_and_on_replica() {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.place(1, r1);
         enable(&mut bench, None).unwrap();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_ends_by_itself_only_at_the_latest_end_that_was_given() {
+    fn overlapping_pauses_expire_at_latest_end_time() {
         let (mut bench, _) = Bench::ready();
         bench.state.level = feature::TIMED_PAUSES;
         enable(&mut bench, None).unwrap();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_placed_again_stays_paused() {
+    fn replica_stays_paused_when_placed_again() {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.place(1, r1);
         bench.ok(Command::Pause(vm(1).id));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_copy_begins_within_seven_days_or_by_resume() {
+    fn initial_replication_can_be_delayed_up_to_7_days_and_resume_starts_it() {
         let (mut bench, _) = Bench::ready();
         bench.at += HOUR;
         for (start, word) in [(bench.at - HOUR / 2, "past"), (bench.at + 7 * 24 * HOUR + 1, "seven days")] {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_is_asked_for_at_its_position() {
+    fn resync_request_records_its_log_position() {
         let (mut bench, _) = Bench::ready();
         enable(&mut bench, None).unwrap();
         bench.ok(Command::Resync(vm(2).id));

@@ -7,7 +7,7 @@ use landfall_proto::model::{Command, MemberList, TicketKind};
 use super::fixture::{Bench, HOUR, cap, entry, founding, member, name, peer};
 
 #[test]
-fn one_ca_has_one_name_and_one_name_one_ca() {
+fn pairing_rejects_duplicate_ca_or_site_name() {
     let mut bench = Bench::founded();
     let pair = |peer| Command::Pair { peer: Box::new(peer), ticket: None };
     bench.ok(pair(peer('p', 5)));
@@ -26,7 +26,7 @@ fn one_ca_has_one_name_and_one_name_one_ca() {
 }
 
 #[test]
-fn a_pairing_code_pairs_one_key() {
+fn pairing_code_works_for_one_key_until_it_expires() {
     let mut bench = Bench::founded();
     bench.ticket(1, TicketKind::Pair);
     let pair =
@@ -39,7 +39,7 @@ fn a_pairing_code_pairs_one_key() {
 }
 
 #[test]
-fn a_code_that_authorizes_does_so_once_and_leaves_entries_as_they_are() {
+fn authorizing_pairing_code_authorizes_once_and_keeps_existing_entries() {
     let mut bench = Bench::founded();
     let pair = |id, letter| Command::Pair { peer: Box::new(peer(letter, 1)), ticket: Some((id, Fingerprint([5; 32]))) };
     bench.ticket(1, TicketKind::Pair);
@@ -60,7 +60,7 @@ fn a_code_that_authorizes_does_so_once_and_leaves_entries_as_they_are() {
 }
 
 #[test]
-fn a_member_list_never_goes_back() {
+fn stale_peer_member_list_is_rejected() {
     let mut bench = Bench::founded();
     bench.ok(Command::Pair { peer: Box::new(peer('p', 5)), ticket: None });
     let list = |position, names: &[&str]| {
@@ -86,7 +86,7 @@ fn a_member_list_never_goes_back() {
 }
 
 #[test]
-fn an_exact_entry_goes_before_a_wildcard_and_a_longer_before_a_shorter() {
+fn most_specific_authorization_entry_wins() {
     let (mut bench, _) = Bench::ready();
     bench.ok(Command::Deauthorize(name("p-broker-cap.contoso.com")));
     let group = |bench: &Bench| bench.state.permit(&cap('p')).map(|permit| permit.trust_group.as_str().to_owned());
@@ -103,7 +103,7 @@ fn an_exact_entry_goes_before_a_wildcard_and_a_longer_before_a_shorter() {
 }
 
 #[test]
-fn while_any_server_is_allowed_the_table_takes_no_entries() {
+fn authorization_entries_cannot_be_added_while_any_server_is_allowed() {
     let (mut bench, _) = Bench::ready();
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
     assert_eq!(bench.state.permit(&cap('q')).unwrap_err().code, "unauthorized_primary");

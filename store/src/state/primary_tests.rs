@@ -7,7 +7,7 @@ use landfall_proto::model::{Command, DiskSpec, Outcome, Stop};
 use super::fixture::{Bench, cap, peer, vm};
 
 #[test]
-fn the_sender_changes_by_release_or_when_it_is_down() {
+fn sending_host_changes_only_after_release_or_when_down() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     bench.enable(1);
     let Outcome::SenderEpoch(first) = bench.ok(bench.claims(1, r1, SenderEpoch::default(), false)) else { panic!() };
@@ -33,7 +33,7 @@ fn the_sender_changes_by_release_or_when_it_is_down() {
 }
 
 #[test]
-fn the_format_of_an_image_is_committed_once_and_ends_with_its_disk() {
+fn disk_format_is_recorded_once_and_removed_with_its_disk() {
     let (mut bench, _) = Bench::ready();
     bench.enable(1);
     let target = |name: &str| -> DiskTarget { name.parse().unwrap() };
@@ -60,7 +60,7 @@ fn the_format_of_an_image_is_committed_once_and_ends_with_its_disk() {
 }
 
 #[test]
-fn a_vm_is_enabled_towards_one_paired_cluster() {
+fn vm_replicates_to_exactly_one_paired_site_with_valid_options() {
     let (mut bench, [r1, ..]) = Bench::ready();
     let enable = |number, to, recovery_points| Command::Enable {
         vm: Box::new(vm(number)),

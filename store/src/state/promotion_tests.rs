@@ -37,7 +37,7 @@ fn replicated() -> (Bench, [MemberId; 3], Epoch) {
 }
 
 #[test]
-fn a_failover_needs_a_replica_that_is_complete_and_at_rest() {
+fn failover_requires_complete_replica_that_is_not_moving_or_seeding() {
     let (mut bench, [_, r2, r3]) = Bench::ready();
     assert_eq!(bench.refused(promote(Epoch::default(), 1)), "not_found");
     let epoch = bench.place(VM, r2);
@@ -56,7 +56,7 @@ fn a_failover_needs_a_replica_that_is_complete_and_at_rest() {
 }
 
 #[test]
-fn a_failed_over_replica_stays_where_it_is() {
+fn failed_over_replica_cannot_be_moved_changed_or_removed() {
     let (mut bench, [_, r2, r3], epoch) = replicated();
     bench.ok(promote(epoch, 1));
     let id = vm(VM).id;
@@ -75,7 +75,7 @@ fn a_failed_over_replica_stays_where_it_is() {
 }
 
 #[test]
-fn a_failover_whose_node_is_gone_for_good_is_given_up_however_far_it_is() {
+fn failover_on_permanently_lost_host_can_be_abandoned_in_any_state() {
     let steps = |id| {
         let (complete, withdraw) = (FailoverStep::Complete { id }, FailoverStep::Withdraw { id });
         let abandon = FailoverStep::Abandon { id, decided_there: true };
@@ -98,7 +98,7 @@ fn a_failover_whose_node_is_gone_for_good_is_given_up_however_far_it_is() {
 }
 
 #[test]
-fn a_failover_is_taken_back_until_it_is_complete() {
+fn failover_can_be_cancelled_until_completed() {
     let (mut bench, _, epoch) = replicated();
     bench.ok(promote(epoch, 1));
     assert_eq!(bench.refused(step(FailoverStep::Withdrawn { id: id(1) })), "not_withdrawing");
@@ -116,7 +116,7 @@ fn a_failover_is_taken_back_until_it_is_complete() {
 }
 
 #[test]
-fn there_is_one_test_at_a_time_and_it_moves_nothing() {
+fn test_failover_blocks_second_test_and_replica_move() {
     let (mut bench, [_, _, r3], epoch) = replicated();
     let test = |number| step(FailoverStep::Test { epoch, id: id(number), point: POINT });
     bench.ok(test(1));
@@ -135,7 +135,7 @@ fn there_is_one_test_at_a_time_and_it_moves_nothing() {
 }
 
 #[test]
-fn failovers_survive_a_snapshot() {
+fn failover_state_survives_snapshot() {
     let (mut bench, _, epoch) = replicated();
     bench.ok(step(FailoverStep::Test { epoch, id: id(1), point: POINT }));
     let from = cap('p');
@@ -148,7 +148,7 @@ fn failovers_survive_a_snapshot() {
 }
 
 #[test]
-fn a_disabled_vm_cannot_slip_away_while_it_departs() {
+fn replication_cannot_be_disabled_during_planned_failover() {
     let mut sites = Sites::new();
     sites.p.ok(step(FailoverStep::Depart { id: id(1) }));
     assert_eq!(sites.p.refused(Command::Disable(vm(VM).id)), "failing_over");
@@ -158,7 +158,7 @@ fn a_disabled_vm_cannot_slip_away_while_it_departs() {
 }
 
 #[test]
-fn where_no_node_has_the_vm_any_more_its_replication_is_ended_whatever_was_under_way() {
+fn replication_can_be_disabled_mid_failover_once_vms_host_is_removed() {
     let (mut p, [_, p2, _]) = Bench::ready();
     p.enable(VM);
     p.ok(p.claims(VM, p2, Default::default(), false));
@@ -281,7 +281,7 @@ proptest! {
 
     /// Messages are lost, doubled and reordered, and an operator changes his mind at any time.
     #[test]
-    fn at_most_one_cluster_has_the_right_to_run(
+    fn at_most_one_site_may_run_vm_despite_lost_or_reordered_messages(
         moves in prop::collection::vec((0u8..21, any::<usize>(), any::<bool>()), 1..200)
     ) {
         let mut sites = Sites::new();
@@ -309,7 +309,7 @@ proptest! {
 }
 
 #[test]
-fn a_cancel_that_races_the_hand_over_leaves_the_vm_on_one_side() {
+fn cancel_racing_with_handover_leaves_vm_at_exactly_one_site() {
     for taken_first in [true, false] {
         let mut sites = Sites::new();
         sites.p.ok(step(FailoverStep::Depart { id: id(1) }));

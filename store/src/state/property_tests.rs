@@ -211,7 +211,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn invariants_hold_and_a_log_has_one_meaning(moves in moves(), cut in any::<prop::sample::Index>()) {
+    fn random_commands_keep_invariants_and_replay_deterministically(moves in moves(), cut in any::<prop::sample::Index>()) {
         let mut world = World::new();
         for step in moves {
             world.step(step);
@@ -238,7 +238,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_snapshots_are_errors(flip in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>()) {
+    fn corrupt_snapshot_never_panics_and_truncation_never_yields_original_state(flip in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>()) {
         let (bench, _) = Bench::ready();
         let mut bytes = bench.state.archive().unwrap();
         prop_assert!(State::from_archive(&bytes[..cut.index(bytes.len())]).map_or(true, |state| state != bench.state));

@@ -26,7 +26,7 @@ fn created(outcome: &Outcome) -> bool {
 }
 
 #[test]
-fn a_replica_is_placed_under_the_entry_that_matches() {
+fn new_replica_gets_trust_group_and_storage_of_matching_authorization() {
     let (mut bench, [_, r2, _]) = Bench::ready();
     let epoch = bench.place(1, r2);
     let replica = bench.replica(1);
@@ -36,7 +36,7 @@ fn a_replica_is_placed_under_the_entry_that_matches() {
 }
 
 #[test]
-fn a_placement_is_refused_with_the_field_and_the_remedy() {
+fn invalid_placement_is_rejected_with_field_and_remedy() {
     let (mut bench, [r1, ..]) = Bench::ready();
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
     let refusal = bench.run(bench.asks_to_place(1, 'q', r1)).unwrap_err();
@@ -50,7 +50,7 @@ fn a_placement_is_refused_with_the_field_and_the_remedy() {
 }
 
 #[test]
-fn a_vm_that_no_cluster_could_register_is_refused() {
+fn vm_with_invalid_disks_or_adapters_is_rejected() {
     let (mut bench, [r1, ..]) = Bench::ready();
     let disk = |target: &str, bytes| DiskSpec { target: name(target), bytes };
     let adapter = |mac: &str| Adapter {
@@ -88,7 +88,7 @@ fn a_vm_that_no_cluster_could_register_is_refused() {
 }
 
 #[test]
-fn a_replica_that_is_there_is_only_found() {
+fn placing_existing_replica_moves_it_only_if_empty_and_epoch_matches() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let first = bench.place(1, r1);
     let outcome = bench.ok(again(1, 'p', r2, None));
@@ -106,7 +106,7 @@ fn a_replica_that_is_there_is_only_found() {
 }
 
 #[test]
-fn another_primary_needs_the_same_trust_group() {
+fn changing_primary_site_requires_same_trust_group() {
     let (mut bench, [r1, r2, _]) = Bench::ready();
     bench.place(1, r1);
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
@@ -135,7 +135,7 @@ fn two_primaries() -> (Bench, [MemberId; 3]) {
 }
 
 #[test]
-fn a_replica_stays_with_its_primary_once_every_member_knows_that_rule() {
+fn from_level_2_replica_changes_primary_site_only_by_explicit_takeover() {
     let (mut bench, [r1, r2, _]) = two_primaries();
     let mut older = bench.clone();
     bench.ok(Command::Raise(Form, Level(2)));
@@ -179,7 +179,7 @@ fn a_replica_stays_with_its_primary_once_every_member_knows_that_rule() {
 }
 
 #[test]
-fn removing_an_entry_stops_what_lived_under_it() {
+fn removing_authorization_stops_replicas_that_depend_on_it() {
     let (mut bench, [r1, ..]) = Bench::ready();
     bench.place(1, r1);
     bench.place(2, r1);
@@ -201,7 +201,7 @@ fn removing_an_entry_stops_what_lived_under_it() {
 }
 
 #[test]
-fn every_decision_names_the_epoch_that_it_was_made_on() {
+fn replica_commands_with_stale_epoch_are_rejected() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let old = bench.acknowledged(1, r1, &[r2]);
     bench.ok(Command::Assign { vm: vm(1).id, epoch: old, to: r2 });
@@ -222,7 +222,7 @@ fn every_decision_names_the_epoch_that_it_was_made_on() {
 }
 
 #[test]
-fn a_new_holder_comes_out_of_the_in_sync_set() {
+fn new_replica_host_must_be_in_sync() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.acknowledged(1, r1, &[r2]);
@@ -239,7 +239,7 @@ fn a_new_holder_comes_out_of_the_in_sync_set() {
 }
 
 #[test]
-fn only_a_node_that_was_told_to_copy_joins_the_set_and_only_by_that_entry() {
+fn host_joins_in_sync_set_only_through_current_copy_request() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.place(1, r1);
@@ -273,7 +273,7 @@ fn only_a_node_that_was_told_to_copy_joins_the_set_and_only_by_that_entry() {
 }
 
 #[test]
-fn a_move_to_a_member_of_the_set_is_an_assignment_and_to_another_node_leaves_as_many_as_wanted() {
+fn replica_move_is_immediate_to_in_sync_host_and_otherwise_drops_old_copy() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.acknowledged(1, r1, &[r2]);
@@ -299,7 +299,7 @@ fn a_move_to_a_member_of_the_set_is_an_assignment_and_to_another_node_leaves_as_
 }
 
 #[test]
-fn one_hand_over_is_under_way_at_a_time() {
+fn only_one_replica_move_runs_at_a_time() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let epoch = bench.acknowledged(1, r1, &[]);
     let to = |to| Command::Handover { vm: vm(1).id, epoch, to };
@@ -315,7 +315,7 @@ fn one_hand_over_is_under_way_at_a_time() {
 }
 
 #[test]
-fn a_seeding_node_replaces_the_set_at_its_first_complete_point() {
+fn seeding_host_replaces_in_sync_set_at_first_complete_point() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.acknowledged(1, r1, &[r2]);
@@ -338,7 +338,7 @@ fn a_seeding_node_replaces_the_set_at_its_first_complete_point() {
 }
 
 #[test]
-fn a_member_leaves_with_no_copy_that_nobody_else_has() {
+fn host_with_only_copy_of_replica_cannot_be_removed() {
     let (mut bench, [_, r2, r3]) = Bench::ready();
     bench.acknowledged(1, r2, &[]);
     let refusal = bench.run(Command::Remove(r2)).unwrap_err();
@@ -352,7 +352,7 @@ fn a_member_leaves_with_no_copy_that_nobody_else_has() {
 }
 
 #[test]
-fn what_is_not_acknowledged_goes_on_at_another_node() {
+fn removing_host_reassigns_its_unfinished_replicas_and_transfers() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let placed = bench.place(1, r2);
     let second = bench.place(2, r2);
@@ -384,7 +384,7 @@ fn filled_epoch(bench: &Bench) -> Epoch {
 }
 
 #[test]
-fn what_a_replica_takes_is_what_its_primary_said_until_its_holder_has_measured_it() {
+fn replica_size_uses_primarys_estimate_until_replica_host_measures_it() {
     let (mut bench, [r1, r2, _]) = Bench::ready();
     let allocates = |bytes| {
         let mut command = again(1, 'p', r1, None);

@@ -44,7 +44,7 @@ fn labelled(bench: &Bench, text: &str, time: UnixMillis) -> Vec<u64> {
 }
 
 #[test]
-fn pins_are_bounded_and_evict_no_other_label() {
+fn restore_pins_are_limited_and_evict_no_other_label() {
     let mut bench = replica_site();
     for sequence in 1..=8 {
         bench.ok(label(sequence, sequence > 5));
@@ -57,7 +57,7 @@ fn pins_are_bounded_and_evict_no_other_label() {
 }
 
 #[test]
-fn a_relisting_needs_a_pin_and_abandons_no_point() {
+fn relisting_point_requires_pin_and_abandons_no_points() {
     let mut bench = replica_site();
     assert_eq!(bench.refused(relist(&bench, 2, 5)), "run_moved_on");
     bench.ok(pin(2));
@@ -71,7 +71,7 @@ fn a_relisting_needs_a_pin_and_abandons_no_point() {
 }
 
 #[test]
-fn the_admin_of_the_replica_site_releases_a_pin() {
+fn replica_site_admin_can_release_restore_pin() {
     let mut bench = replica_site();
     bench.ok(pin(2));
     bench.ok(pin(3));
@@ -86,7 +86,7 @@ fn keep(sequence: u64, until: UnixMillis) -> Command {
 }
 
 #[test]
-fn the_last_point_before_a_restore_outlasts_its_other_labels() {
+fn last_point_before_restore_is_kept_after_its_other_labels_expire() {
     let mut bench = replica_site();
     bench.ok(label(5, false));
     bench.ok(pin(5));
@@ -98,7 +98,7 @@ fn the_last_point_before_a_restore_outlasts_its_other_labels() {
 }
 
 #[test]
-fn full_slots_neither_refuse_a_restore_nor_lose_a_point() {
+fn restore_at_undo_label_limit_succeeds_and_keeps_existing_labels() {
     let mut bench = replica_site();
     for sequence in 1..=5 {
         bench.ok(keep(sequence, LATER));

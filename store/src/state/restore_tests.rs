@@ -15,7 +15,7 @@ fn begin(goal: Goal, token: u128, number: u128, progress: &Progress) -> Command 
 }
 
 #[test]
-fn a_restore_is_cancelled_until_its_first_write_and_nothing_half_written_runs_or_is_sent() {
+fn restore_is_cancellable_until_first_write_and_locks_half_restored_vm() {
     use RunStep::{Released, Starting, Stopped, Stopping, Waiting};
     let ((mut bench, [sender, other, _]), id) = (Bench::ready(), vm(1).id);
     bench.state.level = Level(5);
@@ -52,7 +52,7 @@ fn a_restore_is_cancelled_until_its_first_write_and_nothing_half_written_runs_or
 }
 
 #[test]
-fn labels_have_their_own_bound_which_leaves_room_for_restores_and_displaces_none() {
+fn user_labels_and_undo_labels_have_separate_limits_and_are_never_evicted() {
     let ((mut bench, [holder, ..]), id) = (Bench::ready(), vm(1).id);
     bench.state.level = Level(5);
     bench.acknowledged(1, holder, &[]);
@@ -75,7 +75,7 @@ fn labels_have_their_own_bound_which_leaves_room_for_restores_and_displaces_none
 }
 
 #[test]
-fn the_bar_on_half_written_images_outlasts_the_loss_of_their_node_and_the_end_of_the_replication() {
+fn half_restored_vm_stays_locked_after_host_loss_and_disable() {
     let ((mut bench, [survivor, sender, _]), id) = (Bench::ready(), vm(1).id);
     bench.state.level = Level(6);
     bench.enable(1);

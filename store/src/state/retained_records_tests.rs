@@ -24,7 +24,7 @@ fn end_replica(home: &mut Bench) {
 }
 
 #[test]
-fn a_home_knows_its_vm_and_its_images_after_the_replica_has_ended() {
+fn home_site_remembers_departed_vm_after_replica_is_removed() {
     let mut home = home();
     end_replica(&mut home);
     assert!(home.state.awaits_unreplicated(it()) && home.state.homes.contains(&it()));
@@ -34,7 +34,7 @@ fn a_home_knows_its_vm_and_its_images_after_the_replica_has_ended() {
 }
 
 #[test]
-fn images_are_given_up_only_once_no_failback_can_complete_them() {
+fn departed_vms_images_are_released_only_after_replica_is_removed() {
     let unbar = || Command::Site(Form, Box::new(SiteChange::Unbar(Form, it())));
     let mut home = home();
     assert_eq!(home.refused(unbar()), "vm_is_replica");

@@ -49,7 +49,7 @@ pub(super) fn replica() -> Bench {
 }
 
 #[test]
-fn only_a_final_failover_is_reversed_and_then_it_is_not_taken_back() {
+fn reverse_replication_requires_completed_failover_and_cannot_be_cancelled() {
     let mut r = replica();
     assert_eq!(r.refused(step(FailoverStep::Reverse { id: id(1) })), "no_failover");
     let epoch = r.replica(VM).epoch;
@@ -76,7 +76,7 @@ fn only_a_final_failover_is_reversed_and_then_it_is_not_taken_back() {
 }
 
 #[test]
-fn a_cluster_keeps_a_replica_only_of_what_it_has_given_away() {
+fn former_primary_accepts_reverse_replication_only_after_releasing_vm() {
     let mut p = primary();
     let blockers = |p: &Bench, number, parent| -> Vec<String> {
         p.state.return_blockers(it(), id(number), parent, &cap('p')).into_iter().map(|blocker| blocker.code).collect()
@@ -106,7 +106,7 @@ fn a_cluster_keeps_a_replica_only_of_what_it_has_given_away() {
 }
 
 #[test]
-fn no_failover_starts_from_imported_disks_that_a_restore_left_half_written() {
+fn half_restored_disks_reused_as_replica_are_not_startable_until_next_point() {
     let mut p = primary();
     p.state.level = landfall_proto::feature::TORN_IMPORTS;
     p.ok(step(FailoverStep::Depart { id: id(1) }));
@@ -121,7 +121,7 @@ fn no_failover_starts_from_imported_disks_that_a_restore_left_half_written() {
 }
 
 #[test]
-fn a_replica_that_is_placed_anew_descends_from_the_promotion_that_its_primary_runs_under() {
+fn replica_placed_again_takes_lineage_from_its_primary() {
     let mut r = replica();
     let placed = |r: &Bench, lineage: Option<PromotionId>| {
         let mut command = r.asks_to_place(VM, 'p', R1);
@@ -149,7 +149,7 @@ fn a_replica_that_is_placed_anew_descends_from_the_promotion_that_its_primary_ru
 }
 
 #[test]
-fn a_final_failover_is_detached_and_no_replica_is_placed_beside_it() {
+fn only_completed_failover_can_be_detached_and_detached_vm_rejects_replica() {
     let mut r = replica();
     let epoch = r.replica(VM).epoch;
     r.ok(step(FailoverStep::Promote {
@@ -180,7 +180,7 @@ fn a_final_failover_is_detached_and_no_replica_is_placed_beside_it() {
 }
 
 #[test]
-fn a_sibling_is_a_rival_and_a_late_word_of_an_earlier_one_is_not() {
+fn split_brain_blocks_failover_until_resolved_and_stale_branch_is_rejected() {
     let mut p = primary();
     assert_eq!(p.refused(rival(5, Some(id(4)))), "other_promotion");
     p.ok(rival(5, None));

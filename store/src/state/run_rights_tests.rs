@@ -75,7 +75,7 @@ fn take(bench: &mut Bench, number: u128, order: u64) {
 }
 
 #[test]
-fn the_next_life_has_one_member_and_is_above_everything_of_the_last() {
+fn cluster_recovery_keeps_one_member_and_advances_all_terms_and_epochs() {
     let (mut bench, [_, r2, r3]) = replica_side();
     bench.place(8, R1);
     bench.acknowledged(9, R1, &[]);
@@ -111,7 +111,7 @@ fn the_next_life_has_one_member_and_is_above_everything_of_the_last() {
 }
 
 #[test]
-fn a_member_that_cannot_own_the_cap_does_not_recover_the_cluster() {
+fn witness_or_non_member_cannot_recover_cluster() {
     let (mut bench, _) = Bench::ready();
     let witness = bench.witness("rw", 9);
     for (member, code) in [(witness, "witness"), (MemberId::from_number(40_000), "not_a_member")] {
@@ -123,7 +123,7 @@ fn a_member_that_cannot_own_the_cap_does_not_recover_the_cluster() {
 }
 
 #[test]
-fn nothing_is_started_taken_or_declined_until_the_right_is_known() {
+fn recovered_site_rejects_failover_steps_until_run_right_is_known() {
     let (mut r, [_, r2, _]) = replica_side();
     let state = r.state.clone();
     r.recover(state, r2, &[the_vm()]);
@@ -159,7 +159,7 @@ fn nothing_is_started_taken_or_declined_until_the_right_is_known() {
 }
 
 #[test]
-fn a_release_of_an_earlier_life_is_never_taken_once_its_cluster_has_asked() {
+fn handover_from_old_incarnation_is_declined_once_recovered_site_has_queried() {
     let (mut r, _) = replica_side();
     let epoch = r.replica(VM).epoch;
     assert_eq!(asked(&mut r, 'p', Position::new(1, 0), false), Right::NotTaken);
@@ -169,7 +169,7 @@ fn a_release_of_an_earlier_life_is_never_taken_once_its_cluster_has_asked() {
 }
 
 #[test]
-fn a_release_that_was_declined_is_never_taken_though_the_cluster_forgets_that_it_declined() {
+fn declined_handover_stays_declined_after_recovery_loses_that_commit() {
     let (mut p, (mut r, [_, r2, _])) = (primary_side(), replica_side());
     p.ok(step(FailoverStep::Depart { id: id(1) }));
     p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
@@ -189,7 +189,7 @@ fn a_release_that_was_declined_is_never_taken_though_the_cluster_forgets_that_it
 }
 
 #[test]
-fn a_primary_whose_release_was_lost_learns_that_the_vm_has_gone() {
+fn recovered_primary_that_lost_handover_commit_learns_vm_has_moved() {
     let (mut p, (mut r, _)) = (primary_side(), replica_side());
     let before = p.state.clone();
     p.ok(step(FailoverStep::Depart { id: id(1) }));
@@ -206,7 +206,7 @@ fn a_primary_whose_release_was_lost_learns_that_the_vm_has_gone() {
 }
 
 #[test]
-fn an_operator_decides_about_an_open_hand_over() {
+fn operator_resolves_handover_left_open_by_cluster_recovery() {
     let released = Right::Released { id: id(1), order: Position::new(0, 50), point: POINT };
     let recovered = || {
         let (mut r, [_, r2, _]) = replica_side();
@@ -232,7 +232,7 @@ fn an_operator_decides_about_an_open_hand_over() {
 }
 
 #[test]
-fn what_ran_at_a_lost_node_is_not_started_elsewhere_unless_somebody_says_so() {
+fn vm_on_lost_host_starts_elsewhere_only_after_operator_decision() {
     let lost = || {
         let (mut r, [_, _, r3]) = replica_side();
         take(&mut r, 1, 50);
@@ -255,7 +255,7 @@ fn what_ran_at_a_lost_node_is_not_started_elsewhere_unless_somebody_says_so() {
 }
 
 #[test]
-fn a_decision_that_the_other_cluster_contradicts_makes_two_branches() {
+fn operator_decision_contradicted_by_other_site_creates_two_branches() {
     let (mut p, (mut r, _)) = (primary_side(), replica_side());
     let before = p.state.clone();
     take(&mut r, 1, 50);
@@ -398,7 +398,7 @@ proptest! {
 
     /// Messages are lost, doubled and reordered, either cluster loses its last commits and is recovered, at any time.
     #[test]
-    fn at_most_one_cluster_has_the_right_to_run_though_commits_are_lost(
+    fn at_most_one_site_may_run_vm_despite_lost_commits(
         moves in prop::collection::vec((0u8..28, any::<usize>(), any::<bool>()), 1..200)
     ) {
         let mut sites = Sites::new();

@@ -38,7 +38,7 @@ fn start(run: u64, step: FailoverStep) -> Command {
 }
 
 #[test]
-fn a_failover_ends_a_drill_and_nothing_starts_once_it_is_cancelled() {
+fn site_failover_ends_drill_and_starts_no_vm_after_cancel() {
     let (mut bench, [holder, ..]) = Bench::ready();
     bench.state.level = Level(4);
     let epoch = bench.acknowledged(1, holder, &[]);
@@ -62,7 +62,7 @@ fn a_failover_ends_a_drill_and_nothing_starts_once_it_is_cancelled() {
 }
 
 #[test]
-fn only_this_site_removes_a_replica_with_kept_points_and_a_snapshot_has_them() {
+fn kept_points_survive_snapshot_and_block_replica_removal_by_primary_site() {
     let (mut bench, [holder, ..]) = Bench::ready();
     bench.state.level = Level(4);
     let (vm, epoch) = (vm(1).id, bench.acknowledged(1, holder, &[]));

@@ -115,7 +115,7 @@ fn has_rows(bench: &Bench) -> bool {
 }
 
 #[test]
-fn a_peer_places_one_small_selftest_vm_at_a_time() {
+fn peer_can_place_only_one_small_selftest_vm_at_a_time() {
     let (mut bench, _) = replica_site();
     bench.ok(place(selftest(1), 'p'));
     bench.at += 30 * 60_000;
@@ -140,7 +140,7 @@ fn a_peer_places_one_small_selftest_vm_at_a_time() {
 }
 
 #[test]
-fn below_level_9_the_prefix_means_nothing() {
+fn selftest_id_prefix_has_no_effect_below_level_9() {
     let (mut bench, _) = Bench::ready();
     bench.state.level = Level(8);
     bench.ok(place(selftest(1), 'p'));
@@ -149,7 +149,7 @@ fn below_level_9_the_prefix_means_nothing() {
 }
 
 #[test]
-fn a_real_run_aborts_the_failback_of_a_selftest_at_any_step() {
+fn real_site_run_aborts_selftest_failback_at_any_step() {
     for goal in [Goal::Failover, Goal::Drill, Goal::Move, Goal::Failback] {
         for reached in [RunStep::Waiting, RunStep::Stopping, RunStep::Released] {
             let mut bench = failed_over();
@@ -164,7 +164,7 @@ fn a_real_run_aborts_the_failback_of_a_selftest_at_any_step() {
 }
 
 #[test]
-fn a_real_restore_or_move_aborts_the_restore_of_a_selftest() {
+fn real_restore_or_move_aborts_selftest_restore() {
     for goal in [Goal::Restore, Goal::Move] {
         let mut bench = home_site();
         bench.ok(begin(1, Goal::Restore, true, &[selftest(1)]));
@@ -174,7 +174,7 @@ fn a_real_restore_or_move_aborts_the_restore_of_a_selftest() {
 }
 
 #[test]
-fn a_selftest_is_refused_during_any_other_run_and_cannot_share_one() {
+fn selftest_is_rejected_during_another_run_or_together_with_real_vms() {
     let mut bench = failed_over();
     assert_eq!(bench.refused(begin(1, Goal::Failover, true, &[vm(1), selftest(1)])), codes::INVALID_VALUE);
     bench.ok(begin(1, Goal::Drill, true, &[vm(1)]));
@@ -190,7 +190,7 @@ fn a_selftest_is_refused_during_any_other_run_and_cannot_share_one() {
 }
 
 #[test]
-fn many_selftests_do_not_prune_a_real_run() {
+fn many_selftests_do_not_prune_real_run_from_history() {
     let mut bench = failed_over();
     bench.ok(begin(1, Goal::Drill, true, &[vm(1)]));
     bench.ok(site(SiteChange::End(1)));
@@ -203,7 +203,7 @@ fn many_selftests_do_not_prune_a_real_run() {
 }
 
 #[test]
-fn the_home_site_removes_its_selftest_vm_in_every_phase() {
+fn home_site_can_remove_its_selftest_vm_in_every_phase() {
     let (mut retained, epoch) = replica_site();
     retained.set(&[("rewind", "8h")]);
     retained.ok(site(SiteChange::Arrived { vm: selftest_id(1), epoch, point: POINT, keep: true, drop: Vec::new() }));
@@ -223,7 +223,7 @@ fn the_home_site_removes_its_selftest_vm_in_every_phase() {
 }
 
 #[test]
-fn disabling_a_selftest_vm_at_home_works_in_every_phase_and_queues_a_notice() {
+fn disabling_selftest_vm_at_home_works_in_every_phase_and_queues_notice() {
     let mut restoring = home_site();
     restoring.ok(begin(1, Goal::Restore, true, &[selftest(1)]));
     restoring.ok(advance(1, RunStep::Released));
@@ -248,7 +248,7 @@ fn disabling_a_selftest_vm_at_home_works_in_every_phase_and_queues_a_notice() {
 }
 
 #[test]
-fn a_selftest_vm_that_the_replica_site_has_ended_cannot_be_placed_again() {
+fn selftest_vm_disabled_by_replica_site_cannot_be_placed_again() {
     let mut bench = failed_over();
     bench.ok(Command::Disable(selftest_id(1)));
     assert!(!has_rows(&bench));

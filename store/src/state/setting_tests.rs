@@ -7,7 +7,7 @@ use super::fixture::Bench;
 use crate::limits;
 
 #[test]
-fn settings_change_together_at_the_revision_that_was_seen() {
+fn settings_change_atomically_and_only_at_expected_revision() {
     let mut bench = Bench::founded();
     let Outcome::Set(first) = bench.set(&[("monitoring_interval", "6h")]) else { panic!() };
     assert_eq!(bench.set(&[("monitoring_interval", "360m")]), Outcome::Set(first), "the same value is no change");
@@ -27,7 +27,7 @@ fn settings_change_together_at_the_revision_that_was_seen() {
 }
 
 #[test]
-fn the_history_of_settings_is_bounded_and_says_where_it_begins() {
+fn settings_history_is_bounded_and_tracks_last_pruned_revision() {
     let mut bench = Bench::founded();
     for number in 0..limits::SETTINGS_HISTORY as u64 + 10 {
         bench.set(&[("maximum_active_transfers", &(1 + number % 1000).to_string())]);

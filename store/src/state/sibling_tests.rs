@@ -205,7 +205,7 @@ proptest! {
 
     /// Whatever operators want and however messages travel.
     #[test]
-    fn reversals_and_branches_give_the_right_to_one_cluster_at_most_and_the_vm_to_somebody(
+    fn random_reversals_and_branches_never_let_both_sites_run_vm_or_orphan_it(
         moves in prop::collection::vec((0u8..29, any::<usize>(), any::<bool>()), 1..300)
     ) {
         let mut pair = Pair::new();
@@ -240,7 +240,7 @@ proptest! {
 }
 
 #[test]
-fn a_late_word_of_a_branch_that_was_taken_back_leaves_nobody_without_the_right() {
+fn late_notice_of_cancelled_failover_leaves_primary_allowed_to_run_vm() {
     let mut pair = Pair::new();
     pair.order(1, 4);
     pair.ask(1);
@@ -265,7 +265,7 @@ fn a_late_word_of_a_branch_that_was_taken_back_leaves_nobody_without_the_right()
 }
 
 #[test]
-fn the_whole_cycle_comes_back_to_where_it_began() {
+fn repeated_failover_and_reversal_swap_site_roles_each_time() {
     let mut pair = Pair::new();
     for round in 0..3 {
         for at in [0, 1] {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_location_changes_once_every_copy_has_arrived_and_no_host_is_copying() {
+    fn storage_location_changes_once_all_copies_have_moved_and_no_host_is_copying() {
         let (mut bench, [r1, r2, r3]) = moving();
         assert_eq!(apply(&mut bench, StorageStep::Arrived(r1, name("large"))), ("default".into(), true));
         let epoch = bench.replica(1).epoch;
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_replica_of_the_vm_gets_the_location_of_the_move_until_that_is_withdrawn() {
+    fn recreated_replica_uses_moved_storage_location_until_request_is_withdrawn() {
         let (mut bench, [r1, r2, _]) = moving();
         apply(&mut bench, StorageStep::Arrived(r1, name("large")));
         apply(&mut bench, StorageStep::Arrived(r2, name("large")));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_arrives_after_a_cancellation_is_sent_back() {
+    fn copy_that_finishes_moving_after_cancel_is_moved_back() {
         let (mut bench, [r1, ..]) = moving();
         assert_eq!(apply(&mut bench, StorageStep::Request(name("default"))), ("default".into(), false));
         assert_eq!(apply(&mut bench, StorageStep::Arrived(r1, name("large"))), ("default".into(), true));

@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exactly_the_rows_that_are_new_or_gone_or_changed_have_changed(
+        fn changed_since_returns_exactly_the_added_removed_and_replaced_rows(
             first in prop::collection::btree_map(0u8..12, 0u8..3, 0..12),
             edits in prop::collection::vec((0u8..12, prop::option::of(0u8..3)), 0..8),
         ) {

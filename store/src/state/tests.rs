@@ -8,7 +8,7 @@ use super::*;
 use crate::limits;
 
 #[test]
-fn a_cluster_is_founded_once() {
+fn cluster_initialization_is_idempotent_and_rejects_different_id() {
     let mut bench = Bench::founded();
     let same = founding();
     assert_eq!(bench.ok(Command::Found(Box::new(same.clone()))), Outcome::Done);
@@ -18,7 +18,7 @@ fn a_cluster_is_founded_once() {
 }
 
 #[test]
-fn nothing_is_done_before_founding_or_under_an_older_term() {
+fn commands_before_initialization_or_with_stale_term_are_rejected() {
     let proposal = |term, command| Proposal { request: None, at: UnixMillis(1), term, command };
     let mut state = State::default();
     for command in [Command::Probe, Command::Claim(R1), Command::RevokeTicket(1)] {
@@ -34,7 +34,7 @@ fn nothing_is_done_before_founding_or_under_an_older_term() {
 }
 
 #[test]
-fn neither_a_witness_nor_a_stranger_claims_the_cap() {
+fn witness_or_non_member_cannot_claim_leadership() {
     let mut bench = Bench::founded();
     let witness = bench.witness("rw", 9);
     assert_eq!(bench.refused(Command::Claim(witness)), "witness");
@@ -43,7 +43,7 @@ fn neither_a_witness_nor_a_stranger_claims_the_cap() {
 }
 
 #[test]
-fn the_same_request_is_applied_once_and_a_forgotten_one_is_refused() {
+fn duplicate_request_is_applied_once_and_expired_request_is_rejected() {
     let mut bench = Bench::founded();
     let request = |sequence| Some(RequestId { session: 5, sequence });
     let change = |value: u32| Command::Set {
@@ -70,7 +70,7 @@ fn the_same_request_is_applied_once_and_a_forgotten_one_is_refused() {
 }
 
 #[test]
-fn requests_of_one_session_may_overtake_one_another() {
+fn requests_of_one_session_may_arrive_out_of_order() {
     let mut bench = Bench::founded();
     let request = |sequence| Some(RequestId { session: 5, sequence });
     for sequence in [2, 1, 4, 3] {
@@ -81,7 +81,7 @@ fn requests_of_one_session_may_overtake_one_another() {
 }
 
 #[test]
-fn a_stale_term_is_not_the_answer_of_the_request() {
+fn stale_term_error_is_not_cached_as_request_result() {
     let mut bench = Bench::founded();
     let request = Some(RequestId { session: 5, sequence: 1 });
     let stale = Proposal { request, at: UnixMillis(1), term: None, command: Command::Probe };
@@ -94,7 +94,7 @@ fn a_stale_term_is_not_the_answer_of_the_request() {
 }
 
 #[test]
-fn the_longest_unused_session_goes_first() {
+fn least_recently_used_session_is_evicted_first() {
     let mut bench = Bench::founded();
     for session in 0..limits::SESSIONS as u128 {
         bench.propose(Some(RequestId { session, sequence: 1 }), Command::Probe).unwrap();
@@ -106,7 +106,7 @@ fn the_longest_unused_session_goes_first() {
 }
 
 #[test]
-fn every_table_has_a_bound() {
+fn ticket_authorization_and_member_tables_enforce_size_limits() {
     let mut bench = Bench::founded();
     for id in 0..limits::TICKETS as u64 {
         bench.ticket(id, TicketKind::Pair);

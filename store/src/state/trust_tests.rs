@@ -22,7 +22,7 @@ fn is_trusted(bench: &Bench, letter: char) -> bool {
 }
 
 #[test]
-fn trust_changes_nothing_else_of_an_entry_and_goes_with_it() {
+fn trust_flag_leaves_authorization_unchanged_and_is_removed_with_it() {
     let (mut bench, _) = Bench::ready();
     let before = bench.state.permit(&cap('p')).unwrap();
     assert!(!is_trusted(&bench, 'p'));
@@ -38,7 +38,7 @@ fn trust_changes_nothing_else_of_an_entry_and_goes_with_it() {
 }
 
 #[test]
-fn one_primary_under_a_wildcard_keeps_its_group_and_has_its_own_trust() {
+fn primary_matched_by_wildcard_keeps_trust_group_and_has_own_trust_flag() {
     let (mut bench, _) = Bench::ready();
     bench.ok(Command::Deauthorize(name(P)));
     bench.ok(Command::Authorize(entry("*.contoso.com", "domain")));
@@ -51,7 +51,7 @@ fn one_primary_under_a_wildcard_keeps_its_group_and_has_its_own_trust() {
 }
 
 #[test]
-fn while_any_server_is_allowed_nobody_is_trusted_until_an_entry_says_so() {
+fn allowing_any_server_trusts_no_site_without_explicit_entry() {
     let (mut bench, _) = Bench::ready();
     bench.ok(Command::Deauthorize(name(P)));
     bench.set(&[("allowed_from_any_server", "true"), ("default_storage_location", "big")]);
@@ -65,7 +65,7 @@ fn while_any_server_is_allowed_nobody_is_trusted_until_an_entry_says_so() {
 }
 
 #[test]
-fn limits_stay_until_they_are_lifted_by_name_and_a_new_entry_has_those_of_its_wildcard() {
+fn primary_limits_persist_until_lifted_and_are_inherited_from_wildcard() {
     let (mut bench, _) = Bench::ready();
     let limits = Allowance { quota: Quota(Some(1 << 30)), networks: "br1".parse().unwrap() };
     let quota = |quota| Amendment { quota: Some(quota), ..Amendment::default() };

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_warning_displaces_no_hold() {
+    fn later_warning_does_not_evict_existing_hold() {
         let mut bench = with_replica();
         for sequence in [3, 3, 4, 5] {
             warn(&mut bench, sequence);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_warning_keeps_its_hold_also_in_the_record_for_an_import() {
+    fn acknowledged_warning_keeps_its_hold_in_state_and_replica_record() {
         let mut bench = with_replica();
         warn(&mut bench, 3);
         step(&mut bench, ChangeStep::Acknowledge);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_outlasts_the_removal_of_its_replica() {
+    fn retention_hold_survives_replica_removal() {
         let mut bench = with_replica();
         warn(&mut bench, 3);
         bench.ok(Command::RemoveReplica { vm: vm(1).id, primary: None });
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_of_a_removed_vm_is_deleted_once_its_holds_have_ended() {
+    fn change_history_of_removed_vm_is_deleted_once_its_holds_expire() {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.ok(Command::Raise(Form, Level::OWN));
         [1, 2].into_iter().for_each(|number| _ = bench.acknowledged(number, r1, &[]));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_keeps_the_largest_window_of_each_recent_day() {
+    fn change_history_keeps_daily_maximum_for_recent_days() {
         let mut history = ChangeHistory::default();
         for day in 0..100 {
             history.measure(day, 7);
