@@ -18,7 +18,7 @@ use rustls::client::{ClientSessionMemoryCache, ClientSessionStore, Resumption};
 use rustls::pki_types::ServerName;
 
 use crate::attacker::{self, Forged};
-use crate::cast::{Agent, Cluster, DAY, LIMIT, TODAY, outside, soon, until};
+use crate::fixture::{Agent, Cluster, DAY, LIMIT, TODAY, outside, soon, until};
 
 /// A leaf that `authority` signs with whatever names, `usable` with the right extended key usages.
 pub fn forge(

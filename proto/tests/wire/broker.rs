@@ -13,7 +13,7 @@ use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Location};
 use landfall_proto::model::{Frequency, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 
-use crate::cast::{Agent, Cluster, soon};
+use crate::fixture::{Agent, Cluster, soon};
 
 type Received = Arc<Mutex<Vec<(usize, BrokerRequest)>>>;
 

@@ -6,7 +6,7 @@ use landfall_proto::id::Fingerprint;
 use landfall_proto::invitation::{is_proven, proof};
 use landfall_proto::trust::{Caller, Distrust};
 
-use crate::cast::{Agent, Cluster, fqdn, label, soon};
+use crate::fixture::{Agent, Cluster, fqdn, label, soon};
 
 const TICKET: u64 = 4711;
 const SECRET: [u8; 32] = [5; 32];

@@ -3,16 +3,16 @@
 
 mod attack;
 mod attacker;
-mod authority;
 mod broker;
-mod carriers;
-mod cast;
+mod ca_rotation;
 mod codec;
+mod fixture;
 mod golden;
 mod golden_import;
 mod golden_rounds;
 mod golden_site;
 mod join;
 mod network;
-mod succession;
+mod permissions;
+mod transports;
 mod trust;

@@ -17,7 +17,7 @@ use landfall_proto::seam::{Net, Outside};
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Caller, Distrust};
 
-use crate::cast::{Agent, Cluster, label, outside, serve, soon, until};
+use crate::fixture::{Agent, Cluster, label, outside, serve, soon, until};
 
 #[tokio::test]
 async fn members_and_peers_are_identified_and_limited_to_their_protocols() {

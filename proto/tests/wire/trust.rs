@@ -9,7 +9,7 @@ use landfall_proto::seam::Clock;
 use landfall_proto::trust::{Caller, Distrust, Side, TrustView};
 
 use crate::attack::forge;
-use crate::cast::{Cluster, DAY, TODAY, fqdn, label, outside};
+use crate::fixture::{Cluster, DAY, TODAY, fqdn, label, outside};
 
 fn view(own: &Cluster, peers: &[&Cluster]) -> TrustView {
     TrustView { own: Some(own.trust()), peers: peers.iter().map(|peer| peer.trust()).collect() }

@@ -426,9 +426,9 @@ impl Consensus {
 #[cfg(test)]
 mod chaos_tests;
 #[cfg(test)]
-mod leader_transfer_tests;
+mod durability_tests;
 #[cfg(test)]
-mod parallel_tests;
+mod leader_transfer_tests;
 #[cfg(test)]
 mod test_cluster;
 #[cfg(test)]

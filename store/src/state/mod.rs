@@ -439,7 +439,7 @@ mod run_rights_tests;
 #[cfg(test)]
 mod setting_tests;
 #[cfg(test)]
-mod sibling_tests;
+mod split_brain_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

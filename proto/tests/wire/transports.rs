@@ -9,7 +9,7 @@ use landfall_proto::limits::STREAM_FRESH;
 use landfall_proto::refusal::Refusal;
 use tokio::io::AsyncWriteExt;
 
-use crate::cast::{Agent, Cluster, soon};
+use crate::fixture::{Agent, Cluster, soon};
 
 /// A node of a hub and one of a branch, paired.
 struct Sites {

@@ -10,7 +10,7 @@ use landfall_proto::succession::{self, CHAIN_MAX, Unfit};
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, TrustView};
 
-use crate::cast::{Agent, Cluster, TODAY, outside, soon, until};
+use crate::fixture::{Agent, Cluster, TODAY, outside, soon, until};
 
 const NOW: UnixMillis = UnixMillis(TODAY);
 
