@@ -158,7 +158,7 @@ mod tests {
         Raise(Form<2>, Level),
     }
 
-    /// The first release's idea of a [`Disk`].
+    /// [`Disk`] as the first release defined it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct OldDisk {
         bytes: u64,

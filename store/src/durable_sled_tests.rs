@@ -1,4 +1,4 @@
-//! The store on a real disk: killed, failing, opened by the wrong node.
+//! The store on a real disk: process kills, sync failures, and opening by the wrong node.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
 
-/// Held while a child is started, shared while a test counts on a closed store's locks being free: between its fork and
-/// its exec a child has a copy of every open file, and with it of every lock.
+/// Locked exclusively to spawn a child, and shared by tests that need a closed store's file locks to be free. Between
+/// fork and exec, a child holds a copy of every open file and its lock.
 pub(super) static FORKS: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
 
 pub(super) fn node(name: &str) -> NodeName {
@@ -118,10 +118,10 @@ async fn concurrent_commits_share_a_sync() {
     assert!(syncs.load(Ordering::SeqCst) < 32, "64 commits in {} syncs", syncs.load(Ordering::SeqCst));
 }
 
-/// Names the folder to the child process of the next test.
+/// The environment variable that passes the store's directory to the child process.
 const CHILD: &str = "LANDFALL_TEST_STORE_CHILD";
 
-/// The child: commits numbers for ever and prints each one once it is durable.
+/// Runs as the child process of the next test. Commits numbers forever and prints each once it is durable.
 #[tokio::test]
 async fn commit_until_killed() {
     let Ok(folder) = std::env::var(CHILD) else { return };
@@ -159,10 +159,10 @@ async fn acknowledged_commits_survive_process_kill() {
             .spawn()
             .unwrap();
         drop(forking);
-        // Killed after so many acknowledgements, so that no run depends on the machine's speed.
+        // Kill after a fixed number of acknowledgements, so that the test does not depend on the machine's speed.
         let wanted = acknowledged.len() + 10 + round * 17;
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-            // The first line of the test harness has no end of its own.
+            // The test harness prints no newline before the first output.
             if let Some((_, number)) = line.unwrap().split_once("durable ") {
                 acknowledged.insert(number.trim().parse::<u64>().unwrap());
             }

@@ -1,4 +1,4 @@
-//! The feed against a state that moves faster than its watchers.
+//! The settings feed, including watchers that fall behind.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ struct Source {
 }
 
 impl Source {
-    /// A state that takes settings, though no cluster was founded around it.
+    /// Creates an initialized state without consensus.
     fn new() -> Self {
         let mut state = State::default();
         let found = crate::state::fixture::founding();
@@ -89,7 +89,7 @@ async fn watcher_starts_after_given_revision_and_waits_if_it_is_in_the_future() 
         assert_eq!(changed(&mut watcher).await.revision, *revision);
     }
     assert!(is_quiet(&mut watcher).await);
-    // This node is behind the one that the watcher came from.
+    // The watcher comes from a node that is ahead of this one.
     let ahead = Revision(Position::new(0, source.index + 2));
     let mut watcher = source.feed().watch(ahead);
     source.count(100);
@@ -117,7 +117,6 @@ async fn slow_watcher_gets_resync_notice_and_then_new_changes() {
     assert_eq!(late.next().await, Ok(Notice::Resync { from: next }));
 }
 
-/// Nobody reads, and every change is made all the same; a late reader gets one resync, and goes on.
 #[tokio::test(start_paused = true)]
 async fn stalled_watchers_do_not_block_setting_changes() {
     let mut source = Source::new();

@@ -247,7 +247,7 @@ impl Files for MemoryFiles {
 mod tests {
     use super::*;
 
-    fn both(test: impl Fn(&dyn Files)) {
+    fn on_disk_and_in_memory(test: impl Fn(&dyn Files)) {
         let folder = tempfile::tempdir().unwrap();
         test(&DiskFiles::open(&folder.path().join("a/b")).unwrap());
         test(&MemoryFiles::new());
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn written_files_can_be_read_listed_and_removed() {
-        both(|files| {
+        on_disk_and_in_memory(|files| {
             assert_eq!(files.read("node.key").unwrap(), None);
             files.write("node.key", b"one", SECRET).unwrap();
             files.write("node.key", b"two", SECRET).unwrap();
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn file_names_that_allow_path_traversal_are_rejected() {
-        both(|files| {
+        on_disk_and_in_memory(|files| {
             for bad in ["", "..", "../x", "/etc/passwd", "a/../../x", "a/", "./a"] {
                 assert!(files.write(bad, b"", PUBLIC).is_err(), "{bad:?}");
                 assert!(files.read(bad).is_err(), "{bad:?}");
@@ -279,7 +279,7 @@ mod tests {
         });
     }
 
-    /// Overwrites or cuts the file itself, as a failing disk does.
+    /// Overwrites or truncates the file in place, like a failing disk.
     fn damage(path: &Path, content: &[u8]) {
         fs::write(path, content).unwrap();
     }
@@ -307,7 +307,7 @@ mod tests {
         damage(&path, b"gone");
         assert_eq!(files.read("node.key").unwrap().unwrap(), b"0123456789", "the copy was made anew");
 
-        // As another version replaces a file, which knows no copies; twice, so that a number may be used again.
+        // Replace the file like a version that keeps no backups. Do it twice, so that an inode number may be reused.
         for other in [&b"other"[..], b"another"] {
             fs::write(folder.path().join("new"), other).unwrap();
             fs::rename(folder.path().join("new"), &path).unwrap();

@@ -132,8 +132,8 @@ mod tests {
 
     const PACKET: u64 = 1250;
 
-    /// A sender that would keep 2 MB in flight, before a line with an endless queue. Times are milliseconds.
-    struct Line {
+    /// Simulates a sender with a 2 MB window on a link with an unbounded queue. Times are in milliseconds.
+    struct SimulatedLink {
         limit: QueueLimit,
         zero: Instant,
         now: u64,
@@ -141,33 +141,33 @@ mod tests {
         round_trip: f64,
         free_at: f64,
         /// When each packet was sent, and when its acknowledgement arrives.
-        flying: VecDeque<(u64, f64)>,
+        in_flight: VecDeque<(u64, f64)>,
     }
 
-    impl Line {
+    impl SimulatedLink {
         fn new(megabits: f64, round_trip: f64) -> Self {
-            let (zero, flying) = (Instant::now(), VecDeque::new());
-            Self { limit: QueueLimit::new(zero), zero, now: 0, megabits, round_trip, free_at: 0.0, flying }
+            let (zero, in_flight) = (Instant::now(), VecDeque::new());
+            Self { limit: QueueLimit::new(zero), zero, now: 0, megabits, round_trip, free_at: 0.0, in_flight }
         }
 
-        /// The share of the line that was used in the next `millis`, and the longest queue.
+        /// Runs for `millis`. Returns the link utilization and the longest queueing delay.
         fn run(&mut self, millis: u64) -> (f64, f64) {
             let (each, zero) = (PACKET as f64 * 8e-3 / self.megabits, self.zero);
             let (mut packets, mut queue) = (0.0, 0.0_f64);
             let at = |millis| zero + Duration::from_millis(millis);
             for now in self.now..self.now + millis {
-                let before = self.flying.len();
-                while let Some(&(sent, _)) = self.flying.front().filter(|(_, arrives)| *arrives <= now as f64) {
-                    self.flying.pop_front();
+                let before = self.in_flight.len();
+                while let Some(&(sent, _)) = self.in_flight.front().filter(|(_, arrives)| *arrives <= now as f64) {
+                    self.in_flight.pop_front();
                     self.limit.on_ack(at(now), at(sent), PACKET);
                     packets += 1.0;
                 }
-                if self.flying.len() < before {
+                if self.in_flight.len() < before {
                     self.limit.on_end_acks(at(now), before as u64 * PACKET);
                 }
-                while (self.flying.len() as u64) < self.limit.window().min(2_000_000) / PACKET {
+                while (self.in_flight.len() as u64) < self.limit.window().min(2_000_000) / PACKET {
                     self.free_at = self.free_at.max(now as f64) + each;
-                    self.flying.push_back((now, self.free_at + self.round_trip));
+                    self.in_flight.push_back((now, self.free_at + self.round_trip));
                 }
                 queue = queue.max(self.free_at - now as f64);
             }
@@ -179,9 +179,9 @@ mod tests {
     #[test]
     fn slow_link_stays_saturated_with_low_queueing_delay() {
         for (megabits, round_trip) in [(2.0, 10.0), (5.0, 30.0), (20.0, 150.0)] {
-            let mut line = Line::new(megabits, round_trip);
-            line.run(20_000);
-            let (share, queue) = line.run(120_000);
+            let mut link = SimulatedLink::new(megabits, round_trip);
+            link.run(20_000);
+            let (share, queue) = link.run(120_000);
             assert!(share > 0.97 && queue < 160.0, "{megabits} Mbit/s: {share} of the line, {queue} ms");
         }
     }
@@ -189,35 +189,35 @@ mod tests {
     #[test]
     fn link_is_saturated_again_after_bandwidth_or_rtt_increases() {
         for (megabits, round_trip) in [(50.0, 30.0), (5.0, 300.0)] {
-            let mut line = Line::new(5.0, 30.0);
-            line.run(15_000);
-            (line.megabits, line.round_trip) = (megabits, round_trip);
-            line.run(25_000);
-            let (share, _) = line.run(10_000);
+            let mut link = SimulatedLink::new(5.0, 30.0);
+            link.run(15_000);
+            (link.megabits, link.round_trip) = (megabits, round_trip);
+            link.run(25_000);
+            let (share, _) = link.run(10_000);
             assert!(share > 0.9, "{megabits} Mbit/s, {round_trip} ms: {share} of the line");
         }
     }
 
     #[test]
     fn process_stalls_do_not_limit_congestion_window() {
-        let mut line = Line::new(1000.0, 0.2);
+        let mut link = SimulatedLink::new(1000.0, 0.2);
         for pause in [50, 120, 300, 1000, 120, 120] {
-            line.run(150);
-            line.now += pause;
+            link.run(150);
+            link.now += pause;
         }
-        line.run(150);
-        assert_eq!(line.limit.window(), u64::MAX);
+        link.run(150);
+        assert_eq!(link.limit.window(), u64::MAX);
     }
 
     #[test]
     fn periods_without_acks_keep_base_rtt_and_window_limit() {
-        let mut line = Line::new(10.0, 40.0);
-        line.run(5000);
-        let round_trip = line.limit.base_rtt();
+        let mut link = SimulatedLink::new(10.0, 40.0);
+        link.run(5000);
+        let round_trip = link.limit.base_rtt();
         for periods in 1..=2 {
-            line.limit.on_end_acks(line.zero + 2 * periods * BASE_RTT_PERIOD, 0);
+            link.limit.on_end_acks(link.zero + 2 * periods * BASE_RTT_PERIOD, 0);
         }
-        assert_eq!(line.limit.base_rtt(), round_trip);
-        assert_eq!(Some(line.limit.window()), line.limit.limit);
+        assert_eq!(link.limit.base_rtt(), round_trip);
+        assert_eq!(Some(link.limit.window()), link.limit.limit);
     }
 }

@@ -300,7 +300,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn refused<T: FromStr<Err = Refusal> + fmt::Debug>(text: &str, word: &str) {
+    fn assert_rejected<T: FromStr<Err = Refusal> + fmt::Debug>(text: &str, word: &str) {
         let refusal = text.parse::<T>().unwrap_err();
         let told = refusal.to_string();
         assert!(told.contains(text) && told.contains(word) && refusal.remedy.is_some(), "{text}: {told}");
@@ -341,7 +341,7 @@ mod tests {
             ("0.1.2.3/8", "0.0.0.0/8"),
             ("::ffff:10.0.0.1/120", "written as IPv6"),
         ] {
-            refused::<HostAddress>(text, word);
+            assert_rejected::<HostAddress>(text, word);
         }
     }
 
@@ -359,7 +359,7 @@ mod tests {
             ("ff00::/8", "hosts can have"),
             ("fd00:1::1/48", "fd00:1::/48"),
         ] {
-            refused::<Subnet>(text, word);
+            assert_rejected::<Subnet>(text, word);
         }
         assert!(subnet("10.1.0.0/16").overlaps(&subnet("10.1.5.0/24")));
         assert!(!subnet("10.1.0.0/16").overlaps(&subnet("10.2.0.0/16")));

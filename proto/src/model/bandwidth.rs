@@ -269,7 +269,7 @@ mod tests {
     use super::*;
     use crate::id::UnixMillis;
 
-    /// Minute `minute` of day `day` of a week, Monday 0.
+    /// Returns the last millisecond of the given minute. Day 0 is Monday.
     fn at(day: u64, hour: u64, minute: u64) -> UnixMillis {
         // Day 4 of 1970 was a Monday.
         UnixMillis((((4 + 7 * 2900 + day) * 24 + hour) * 60 + minute) * 60_000 + 59_999)
@@ -300,7 +300,7 @@ mod tests {
             assert_eq!(week.at(at(day, hour, 0)).kbit(), Some(kbit), "day {day}, {hour} h");
         }
         assert_eq!(parse(&week.to_string()), week);
-        // Over the end of the week: Sunday night is a part of Monday.
+        // A window that starts on Sunday night extends into Monday.
         let night = parse("sat-sun 20:00-04:00=1");
         assert_eq!((night.at(at(0, 3, 59)).kbit(), night.at(at(0, 4, 0)).kbit()), (Some(1000), None));
         assert_eq!(parse("fri-mon=1").at(at(6, 12, 0)).kbit(), Some(1000));

@@ -1,4 +1,4 @@
-//! Callers that must not get in, and bytes that must do no harm.
+//! Rejection of untrusted callers and malformed input.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ use rustls::pki_types::ServerName;
 use crate::attacker::{self, Forged};
 use crate::fixture::{Agent, Cluster, DAY, LIMIT, TODAY, outside, soon, until};
 
-/// A leaf that `authority` signs with whatever names, `usable` with the right extended key usages.
+/// Returns a leaf certificate with arbitrary names. If `usable`, it has the correct extended key usages.
 pub fn forge(
     authority: &Authority,
     issuer: &Fqdn,
@@ -50,7 +50,8 @@ impl Attacker {
         soon(self.quinn.connect_with(config, victim.local_address().unwrap(), "landfall").unwrap()).await
     }
 
-    /// How the victim ends it: in TLS 1.3 a client learns only after its own handshake that it was refused.
+    /// Returns the error that closes the connection. In TLS 1.3, a client learns of a rejection only after its own
+    /// handshake has completed.
     async fn end(&self, victim: &Endpoint) -> ConnectionError {
         match self.dial(victim).await {
             Ok(connection) => soon(connection.closed()).await,
@@ -58,7 +59,7 @@ impl Attacker {
         }
     }
 
-    async fn is_turned_away_by_tls(&self, victim: &Endpoint, alert: u8) {
+    async fn assert_tls_alert(&self, victim: &Endpoint, alert: u8) {
         let end = self.end(victim).await;
         let code = match &end {
             ConnectionError::ConnectionClosed(close) => close.error_code,
@@ -69,23 +70,23 @@ impl Attacker {
     }
 }
 
-/// A cluster of r1 (listed) and a peer P; the attackers' victim is r1.
-fn scene(seed: u64) -> (Cluster, Cluster, Agent, Agent) {
+/// Creates the paired sites R and P with one host each. The tests connect to r1.
+fn paired_sites(seed: u64) -> (Cluster, Cluster, Agent, Agent) {
     let (mut r, mut p) = (Cluster::found("r", seed), Cluster::found("p", seed + 1));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
-    r.tell(&r1, &[&p]);
-    p.tell(&p1, &[&r]);
+    r.update_trust(&r1, &[&p]);
+    p.update_trust(&p1, &[&r]);
     (r, p, r1, p1)
 }
 
-/// The refusal that the node that dialled reports.
-async fn refusal_there(attacker: &Attacker, victim: &Endpoint) -> Refusal {
+/// Returns the error that the connecting host reports.
+async fn client_refusal(attacker: &Attacker, victim: &Endpoint) -> Refusal {
     DialError::of(victim.local_address().unwrap(), &attacker.end(victim).await).into()
 }
 
-/// Whether both ends of a refused connection say what is wrong, with which field, and what helps there.
-async fn both_report(attacker: &Attacker, victim: &Endpoint, here: [&str; 3], there: [&str; 3]) {
-    let refused = refusal_there(attacker, victim).await;
+/// Asserts the field, message and remedy that the server (`here`) and the client (`there`) report.
+async fn assert_both_ends_report(attacker: &Attacker, victim: &Endpoint, here: [&str; 3], there: [&str; 3]) {
+    let refused = client_refusal(attacker, victim).await;
     let event = soon(victim.turned_away()).await.why;
     for (refusal, [field, message, remedy]) in [(event, here), (refused, there)] {
         assert_eq!(refusal.field.as_deref(), Some(field).filter(|field| !field.is_empty()), "{refusal}");
@@ -100,7 +101,7 @@ async fn both_ends_of_rejected_connection_report_cause_and_remedy() {
     let (mut r, mut p, q) = (Cluster::found("r", 60), Cluster::found("p", 61), Cluster::found("q", 62));
     let (r1, p1, gone) = (r.member("r1", 1), p.member("p1", 1), p.member("p2", 2));
     p.remove(2, 9);
-    r.tell(&r1, &[&p, &q]);
+    r.update_trust(&r1, &[&p, &q]);
     let (outside, clock) = outside(63);
     let (victim, broker) = (&r1.control, Alpn::Broker.name());
     let key = NodeKey::generate(&*outside.random).unwrap();
@@ -108,22 +109,22 @@ async fn both_ends_of_rejected_connection_report_cause_and_remedy() {
 
     let here = ["certificate", "it sent no certificate", "only Landfall agents"];
     let there = ["certificate", "this host has sent none", "`landfall cluster init`"];
-    both_report(&Attacker::new(None, broker), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(None, broker), victim, here, there).await;
 
     let own = key.self_signed(&*clock, &*outside.random).unwrap();
     let here = ["protocol", "belongs to no site may not use landfall-broker/1", "`landfall token create` here"];
     let there = ["protocol", "belongs to no site may not use landfall-broker/1", "`landfall cluster join TOKEN`"];
-    both_report(&Attacker::new(Some((&own, &key)), broker), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(Some((&own, &key)), broker), victim, here, there).await;
 
     let foreign = Cluster::found("p", 64).unlisted("p1", 1);
     let foreign_key = foreign.control.identity().key().clone();
     let here = ["certificate", "no site that this host knows has signed", "`landfall peer invite`"];
     let there = ["certificate", "knows no site that has signed", "`landfall peer invite` there"];
-    both_report(&Attacker::new(Some((&foreign.leaf, &foreign_key)), broker), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(Some((&foreign.leaf, &foreign_key)), broker), victim, here, there).await;
 
     let here = ["certificate", "does not have the key", "`landfall cluster leave --force` there"];
     let there = ["certificate", "does not have the key", "`landfall cluster leave --force` here"];
-    both_report(&Attacker::new(Some((&p1.leaf, &key)), broker), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(Some((&p1.leaf, &key)), broker), victim, here, there).await;
 
     let names = [p1.member().fqdn.as_str(), p.cap.as_str()];
     let forged = forge(&q.authority, &q.cap, &names, "1", &p1_key, true);
@@ -133,15 +134,15 @@ async fn both_ends_of_rejected_connection_report_cause_and_remedy() {
         "`landfall peer remove q-broker-cap.contoso.com`",
     ];
     let there = ["certificate", "names a site whose CA has not signed it", "`landfall cluster leave --force` here"];
-    both_report(&Attacker::new(Some((&forged, &p1_key)), broker), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(Some((&forged, &p1_key)), broker), victim, here, there).await;
 
     let here = ["protocol", "'landfall-broker/99'", "upgrade the older one"];
     let there = ["protocol", "does not speak the protocol", "upgrade the older one"];
-    both_report(&Attacker::new(Some((&p1.leaf, &p1_key)), "landfall-broker/99"), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(Some((&p1.leaf, &p1_key)), "landfall-broker/99"), victim, here, there).await;
 
-    // The member's id is in parentheses, which is for people.
+    // This message has the member id in parentheses, which `assert_both_ends_report` would reject.
     let removed = Attacker::new(Some((&gone.leaf, &gone_key)), broker);
-    let refused = refusal_there(&removed, victim).await;
+    let refused = client_refusal(&removed, victim).await;
     let event = soon(victim.turned_away()).await;
     assert_eq!(event.who.as_deref(), Some("p2.contoso.com"));
     for refusal in [&event.why, &refused] {
@@ -156,12 +157,12 @@ async fn both_ends_of_rejected_connection_report_cause_and_remedy() {
     r1.clock.0.store(TODAY + 8 * DAY, Ordering::Relaxed);
     let here = ["certificate", "the certificate has expired", "clocks of both hosts"];
     let there = ["certificate", "certificate has expired", "clocks of both hosts"];
-    both_report(&Attacker::new(Some((&p1.leaf, &p1_key)), broker), victim, here, there).await;
+    assert_both_ends_report(&Attacker::new(Some((&p1.leaf, &p1_key)), broker), victim, here, there).await;
 }
 
 #[tokio::test]
 async fn client_rejected_after_its_handshake_completes_receives_the_reason() {
-    let (r, _p, r1, _p1) = scene(65);
+    let (r, _p, r1, _p1) = paired_sites(65);
     r1.serve();
     let foreign = Cluster::found("q", 67).unlisted("q1", 1);
     foreign.trust.set(TrustView { own: None, peers: vec![r.trust()] });
@@ -174,42 +175,42 @@ async fn client_rejected_after_its_handshake_completes_receives_the_reason() {
 
 #[tokio::test]
 async fn connection_without_trusted_certificate_or_supported_alpn_is_rejected() {
-    let (_r, _p, r1, p1) = scene(40);
+    let (_r, _p, r1, p1) = paired_sites(40);
     let (outside, clock) = outside(41);
     let key = NodeKey::generate(&*outside.random).unwrap();
     // certificate_required
-    Attacker::new(None, Alpn::Broker.name()).is_turned_away_by_tls(&r1.control, 116).await;
+    Attacker::new(None, Alpn::Broker.name()).assert_tls_alert(&r1.control, 116).await;
     // unknown_ca
     let foreign = Cluster::found("p", 42).unlisted("p1", 1);
     let foreign_key = foreign.control.identity().key().clone();
     let attacker = Attacker::new(Some((&foreign.leaf, &foreign_key)), Alpn::Broker.name());
-    attacker.is_turned_away_by_tls(&r1.control, 48).await;
+    attacker.assert_tls_alert(&r1.control, 48).await;
     // decrypt_error: p1's certificate, another key
-    Attacker::new(Some((&p1.leaf, &key)), Alpn::Broker.name()).is_turned_away_by_tls(&r1.control, 51).await;
+    Attacker::new(Some((&p1.leaf, &key)), Alpn::Broker.name()).assert_tls_alert(&r1.control, 51).await;
     // no_application_protocol
     let p1_key = p1.control.identity().key().clone();
     for alpn in ["landfall-broker/99", "h3", "landfall-data/1"] {
-        Attacker::new(Some((&p1.leaf, &p1_key)), alpn).is_turned_away_by_tls(&r1.control, 120).await;
+        Attacker::new(Some((&p1.leaf, &p1_key)), alpn).assert_tls_alert(&r1.control, 120).await;
     }
-    // A key that vouches for itself has no business outside of join.
+    // A self-signed certificate is accepted only for the join protocol.
     let own = key.self_signed(&*clock, &*outside.random).unwrap();
     for alpn in [Alpn::Broker, Alpn::Control, Alpn::Raft, Alpn::Gossip] {
         let end = Attacker::new(Some((&own, &key)), alpn.name()).end(&r1.control).await;
         assert_eq!(Close::of(&end).map(|(close, _)| close), Some(Close::NotAllowed), "{alpn}: {end}");
     }
     assert!(r1.control.links().is_empty());
-    // And p1 with its own key does get in: the refusals above are not a dead endpoint's.
+    // Control: p1 is accepted with its own key, so the endpoint works.
     Attacker::new(Some((&p1.leaf, &p1_key)), Alpn::Broker.name()).dial(&r1.control).await.unwrap();
     soon(r1.control.accept()).await.unwrap();
 }
 
 #[tokio::test]
 async fn certificate_expiry_is_checked_against_server_clock() {
-    let (_r, _p, r1, p1) = scene(43);
+    let (_r, _p, r1, p1) = paired_sites(43);
     let key = p1.control.identity().key().clone();
     let attacker = Attacker::new(Some((&p1.leaf, &key)), Alpn::Broker.name());
     r1.clock.0.store(TODAY + 8 * DAY, Ordering::Relaxed);
-    attacker.is_turned_away_by_tls(&r1.control, 45).await;
+    attacker.assert_tls_alert(&r1.control, 45).await;
     r1.clock.0.store(TODAY - DAY, Ordering::Relaxed);
     assert!(!matches!(attacker.end(&r1.control).await, ConnectionError::TimedOut));
     r1.clock.0.store(TODAY, Ordering::Relaxed);
@@ -219,23 +220,23 @@ async fn certificate_expiry_is_checked_against_server_clock() {
 
 #[tokio::test]
 async fn certificate_signed_by_another_sites_ca_is_rejected() {
-    let (r, p, r1, p1) = scene(45);
+    let (r, p, r1, p1) = paired_sites(45);
     let q = Cluster::found("q", 47);
-    r.tell(&r1, &[&p, &q]);
+    r.update_trust(&r1, &[&p, &q]);
     let key = p1.control.identity().key().clone();
     let names = [p1.member().fqdn.as_str(), p.cap.as_str()];
     let forged = forge(&q.authority, &q.cap, &names, "1", &key, true);
-    Attacker::new(Some((&forged, &key)), Alpn::Broker.name()).is_turned_away_by_tls(&r1.control, 46).await;
+    Attacker::new(Some((&forged, &key)), Alpn::Broker.name()).assert_tls_alert(&r1.control, 46).await;
     let names = ["r1.contoso.com", r.cap.as_str()];
     let forged = forge(&p.authority, &p.cap, &names, "1", &key, true);
-    Attacker::new(Some((&forged, &key)), Alpn::Raft.name()).is_turned_away_by_tls(&r1.control, 46).await;
+    Attacker::new(Some((&forged, &key)), Alpn::Raft.name()).assert_tls_alert(&r1.control, 46).await;
 }
 
-/// Counts what a server gives for resumption.
+/// Counts the session tickets that a server issues.
 #[derive(Debug)]
-struct Counting(ClientSessionMemoryCache, AtomicUsize);
+struct TicketCounter(ClientSessionMemoryCache, AtomicUsize);
 
-impl ClientSessionStore for Counting {
+impl ClientSessionStore for TicketCounter {
     fn set_kx_hint(&self, server: ServerName<'static>, group: rustls::NamedGroup) {
         self.0.set_kx_hint(server, group);
     }
@@ -268,22 +269,22 @@ impl ClientSessionStore for Counting {
 
 #[tokio::test]
 async fn removed_host_cannot_reconnect_by_tls_session_resumption() {
-    let (r, mut p, r1, p1) = scene(48);
+    let (r, mut p, r1, p1) = paired_sites(48);
     r1.serve();
     let key = p1.control.identity().key().clone();
     let mut attacker = Attacker::new(Some((&p1.leaf, &key)), Alpn::Broker.name());
-    let store = Arc::new(Counting(ClientSessionMemoryCache::new(8), AtomicUsize::new(0)));
+    let store = Arc::new(TicketCounter(ClientSessionMemoryCache::new(8), AtomicUsize::new(0)));
     attacker.tls.resumption = Resumption::store(store.clone());
     attacker.tls.enable_early_data = true;
     let open = attacker.dial(&r1.control).await.unwrap();
-    // A whole exchange, so that a ticket would have arrived.
+    // Complete a request, so that any session ticket has arrived.
     let (mut send, mut receive) = open.open_bi().await.unwrap();
     let answer: String =
         landfall_proto::frame::exchange(&mut send, &mut receive, &"who am I", 1024, LIMIT).await.unwrap();
     assert_eq!(answer, "peer p1 of p-broker-cap.contoso.com");
     assert_eq!(store.1.load(Ordering::Relaxed), 0, "the server gave a ticket");
     p.remove(1, 9);
-    r.tell(&r1, &[&p]);
+    r.update_trust(&r1, &[&p]);
     let end = soon(open.closed()).await;
     assert_eq!(Close::of(&end).map(|(close, _)| close), Some(Close::Removed), "{end}");
     for _ in 0..20 {
@@ -294,7 +295,7 @@ async fn removed_host_cannot_reconnect_by_tls_session_resumption() {
 
 #[tokio::test]
 async fn malformed_frame_closes_only_its_connection() {
-    let (r, _p, r1, p1) = scene(50);
+    let (r, _p, r1, p1) = paired_sites(50);
     r1.serve();
     let target = r1.target(&r.cap, Alpn::Broker);
     let frames: [(&[u8], &str); 5] = [
@@ -322,7 +323,7 @@ async fn malformed_frame_closes_only_its_connection() {
 
 #[tokio::test]
 async fn endpoint_keeps_serving_after_random_udp_packets() {
-    let (r, _p, r1, p1) = scene(52);
+    let (r, _p, r1, p1) = paired_sites(52);
     r1.serve();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let victim = r1.control.local_address().unwrap();
@@ -330,7 +331,7 @@ async fn endpoint_keeps_serving_after_random_udp_packets() {
     for round in 0_usize..2000 {
         let mut packet = vec![0; 1 + (round * 37) % 1400];
         random.fill(&mut packet);
-        // A share that looks like QUIC: long headers of version 1, of an unknown one, short headers.
+        // Make some packets resemble QUIC: long headers with version 1 or an unknown version, and short headers.
         match round % 4 {
             0 => packet[0] |= 0xc0,
             1 => packet[0] = (packet[0] & 0x3f) | 0x40,
@@ -347,9 +348,9 @@ async fn endpoint_keeps_serving_after_random_udp_packets() {
 
 #[tokio::test]
 async fn anonymous_connections_are_limited_and_do_not_block_paired_hosts() {
-    let (r, _p, r1, p1) = scene(54);
+    let (r, _p, r1, p1) = paired_sites(54);
     let (outside, clock) = outside(55);
-    // r1 takes connections and keeps them.
+    // r1 accepts connections and keeps them open.
     let kept = Arc::new(std::sync::Mutex::new(Vec::new()));
     let (endpoint, keeps) = (r1.control.clone(), Arc::clone(&kept));
     tokio::spawn(async move {

@@ -1,5 +1,5 @@
-//! A bare QUIC client that shows whatever certificate it likes, or none, and believes any server. `tests/hostile` sends the
-//! same one against real agents.
+//! A bare QUIC client that presents any certificate, or none, and trusts every server. `tests/hostile` also uses it
+//! with real agents.
 
 use std::sync::Arc;
 
@@ -12,24 +12,24 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
-/// What a forged certificate says.
+/// The contents of a forged certificate.
 pub struct Forged<'a> {
-    /// Who signs.
+    /// The signing CA.
     pub authority: &'a Authority,
-    /// By which name.
+    /// The issuer name.
     pub issuer: &'a Fqdn,
-    /// The names in it.
+    /// The DNS subject alternative names.
     pub names: &'a [&'a str],
-    /// The member id in it.
+    /// The member id.
     pub member: &'a str,
-    /// Whether it is for servers and clients.
+    /// Whether the extended key usages allow server and client authentication.
     pub usable: bool,
-    /// From and until which year.
+    /// The years in which validity starts and ends.
     pub years: (i32, i32),
 }
 
 impl Forged<'_> {
-    /// The certificate for this key, DER.
+    /// Returns the DER certificate for `key`.
     pub fn leaf(&self, key: &NodeKey) -> Vec<u8> {
         struct Raw(Vec<u8>);
         impl rcgen::PublicKeyData for Raw {
@@ -65,38 +65,38 @@ impl Forged<'_> {
     }
 }
 
-/// The TLS of a client that shows a certificate with whatever key, or nothing.
+/// Returns a TLS configuration that presents the given certificate and key, if any. They need not match.
 pub fn tls(shown: Option<(&[u8], &NodeKey)>, alpn: &str) -> rustls::ClientConfig {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Gullible));
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
     let mut tls = match shown {
         None => builder.with_no_client_auth(),
         Some((leaf, key)) => {
             let der = PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()).into();
             let signing = provider.key_provider.load_private_key(der).unwrap();
             let chain = vec![CertificateDer::from(leaf.to_vec())];
-            builder.with_client_cert_resolver(Arc::new(Shows(Arc::new(CertifiedKey::new(chain, signing)))))
+            builder.with_client_cert_resolver(Arc::new(FixedClientCert(Arc::new(CertifiedKey::new(chain, signing)))))
         }
     };
     tls.alpn_protocols = vec![alpn.into()];
     tls
 }
 
-/// A client's settings with that TLS.
+/// Wraps `tls` in a QUIC client configuration.
 pub fn client(tls: rustls::ClientConfig) -> quinn::ClientConfig {
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
     quinn::ClientConfig::new(Arc::new(crypto))
 }
 
-/// Believes any server: an attacker does not care.
+/// Skips verification of the server certificate.
 #[derive(Debug)]
-struct Gullible;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Gullible {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -132,9 +132,9 @@ impl ServerCertVerifier for Gullible {
 }
 
 #[derive(Debug)]
-struct Shows(Arc<CertifiedKey>);
+struct FixedClientCert(Arc<CertifiedKey>);
 
-impl rustls::client::ResolvesClientCert for Shows {
+impl rustls::client::ResolvesClientCert for FixedClientCert {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }

@@ -1,4 +1,4 @@
-//! A CA takes the place of another one: who is believed meanwhile, and who afterwards.
+//! Which certificates are trusted during and after a CA rotation.
 
 use std::sync::Arc;
 
@@ -20,20 +20,20 @@ fn ca(cluster: &Cluster, seed: u64) -> Authority {
     Authority::found(&cluster.cap, &*outside.random, &*clock).unwrap()
 }
 
-/// `before`'s word that `next` follows it.
+/// Returns the warrant in which `before` names `next` as its successor.
 fn step(before: &Authority, next: &Authority, index: u64) -> Succession {
     let (outside, clock) = outside(5);
     before.warrant(next, Position::new(0, index), &*outside.random, &*clock).unwrap()
 }
 
-/// The line of `cas`, of which the last one follows the one before while `rotating`.
+/// Returns the succession chain of `cas`. If `rotating`, the rotation to the last CA is unfinished.
 fn line(cas: &[&Authority], rotating: bool) -> CaLine {
     let after = cas.windows(2).zip(1..).map(|(pair, index)| step(pair[0], pair[1], 10 * index)).collect();
     let changed = Position::new(0, 10 * cas.len() as u64 + u64::from(!rotating));
     CaLine { first: cas[0].certificate().to_vec(), after, rotating, changed }
 }
 
-/// Gives `agent` a certificate of `authority`, shown with `line` behind it.
+/// Gives `agent` a certificate from `authority`, which it presents together with the chain `line`.
 fn renew(agent: &Agent, authority: &Authority, line: &CaLine) {
     let (member, identity) = (agent.member(), agent.control.identity());
     let key = identity.key();
@@ -44,8 +44,8 @@ fn renew(agent: &Agent, authority: &Authority, line: &CaLine) {
     agent.data.set_identity(identity).unwrap();
 }
 
-/// What `agent` believes from now on: its own cluster by the CAs of `line`.
-fn believe(agent: &Agent, cluster: &Cluster, line: &CaLine) {
+/// Makes `agent` trust the CAs of `line` for its own cluster.
+fn set_trusted_cas(agent: &Agent, cluster: &Cluster, line: &CaLine) {
     let own = Some(ClusterTrust { cas: line.trusted(), ..cluster.trust() });
     agent.trust.set(TrustView { own, peers: agent.trust.view().peers.clone() });
 }
@@ -55,27 +55,27 @@ async fn both_cas_are_trusted_during_rotation_and_only_new_ca_afterwards() {
     let mut r = Cluster::found("r", 61);
     let (r1, r2, slow) = (r.member("r1", 1), r.member("r2", 2), r.member("slow", 3));
     [&r1, &r2, &slow].into_iter().for_each(|agent| {
-        r.tell(agent, &[]);
+        r.update_trust(agent, &[]);
         agent.serve();
     });
     let next = ca(&r, 62);
     let rotating = line(&[&r.authority, &next], true);
-    // r2 is ahead of r1, which has not heard of the new CA: its word is in the handshake, both ways.
-    believe(&r2, &r, &rotating);
+    // r1 does not know the new CA yet. The handshake carries the warrant in both directions.
+    set_trusted_cas(&r2, &r, &rotating);
     renew(&r2, &next, &rotating);
     assert_eq!(soon(r2.who_am_i(&r1, &r.cap, Alpn::Control)).await.unwrap(), "member r2");
     assert_eq!(soon(r1.who_am_i(&r2, &r.cap, Alpn::Raft)).await.unwrap(), "member r1");
-    // It hears of it, and goes on with the same connections.
+    // r1 learns of the new CA and keeps its connections.
     let before = r1.control.links().len();
-    believe(&r1, &r, &rotating);
+    set_trusted_cas(&r1, &r, &rotating);
     r1.control.examine();
     assert_eq!(r1.control.links().len(), before);
     renew(&r1, &next, &rotating);
     assert_eq!(soon(slow.who_am_i(&r1, &r.cap, Alpn::Control)).await.unwrap(), "member slow");
     assert_eq!(soon(slow.who_am_i(&r1, &r.cap, Alpn::Data)).await.unwrap(), "member slow");
-    // The old one is retired: what a certificate of it has opened is closed, and it opens nothing more.
+    // Retiring the old CA closes the connections that use its certificates, and prevents new ones.
     let retired = line(&[&r.authority, &next], false);
-    believe(&r1, &r, &retired);
+    set_trusted_cas(&r1, &r, &retired);
     let of_slow = |agent: &Agent| agent.links_of("slow");
     until("the old certificate's connections are closed", || of_slow(&r1) == 0).await;
     for alpn in [Alpn::Control, Alpn::Data, Alpn::Gossip] {
@@ -83,9 +83,9 @@ async fn both_cas_are_trusted_during_rotation_and_only_new_ca_afterwards() {
         assert!(refused.is_err(), "{alpn}: {refused:?}");
     }
     assert!(soon(r1.who_am_i(&slow, &r.cap, Alpn::Control)).await.is_err(), "nor is it believed as a server");
-    believe(&r2, &r, &retired);
+    set_trusted_cas(&r2, &r, &retired);
     assert_eq!(soon(r2.who_am_i(&r1, &r.cap, Alpn::Control)).await.unwrap(), "member r2");
-    // One that is back with a certificate of the new CA is in again.
+    // The host is accepted again once it has a certificate from the new CA.
     renew(&slow, &next, &retired);
     assert_eq!(soon(slow.who_am_i(&r1, &r.cap, Alpn::Control)).await.unwrap(), "member slow");
 }
@@ -94,20 +94,20 @@ async fn both_cas_are_trusted_during_rotation_and_only_new_ca_afterwards() {
 async fn peer_that_missed_ca_rotations_verifies_chain_in_handshake() {
     let (mut r, mut p) = (Cluster::found("r", 63), Cluster::found("p", 64));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
-    r.tell(&r1, &[&p]);
-    p.tell(&p1, &[&r]);
+    r.update_trust(&r1, &[&p]);
+    p.update_trust(&p1, &[&r]);
     [&r1, &p1].into_iter().for_each(Agent::serve);
     let cas: Vec<Authority> = (0..CHAIN_MAX as u64).map(|number| ca(&r, 70 + number)).collect();
     let all: Vec<&Authority> = std::iter::once(&r.authority).chain(&cas).collect();
     let line = line(&all, false);
     let newest = all[all.len() - 1];
-    believe(&r1, &r, &line);
+    set_trusted_cas(&r1, &r, &line);
     renew(&r1, newest, &line);
     assert_eq!(soon(r1.who_am_i(&p1, &p.cap, Alpn::Control)).await.unwrap(), format!("peer r1 of {}", r.cap));
     assert_eq!(soon(p1.who_am_i(&r1, &r.cap, Alpn::Broker)).await.unwrap(), format!("peer p1 of {}", p.cap));
-    // One that has pinned another one of that name is not led anywhere.
+    // A peer that has pinned a different CA of the same name rejects the chain.
     let impostor = Cluster::found("r", 65);
-    p.tell(&p1, &[&impostor]);
+    p.update_trust(&p1, &[&impostor]);
     assert!(soon(r1.who_am_i(&p1, &p.cap, Alpn::Control)).await.is_err());
 }
 
@@ -116,7 +116,7 @@ async fn ca_without_valid_succession_warrant_is_not_trusted() {
     let mut r = Cluster::found("r", 66);
     let (r1, thief) = (r.member("r1", 1), r.member("thief", 2));
     [&r1, &thief].into_iter().for_each(|agent| {
-        r.tell(agent, &[]);
+        r.update_trust(agent, &[]);
         agent.serve();
     });
     let (next, foreign) = (ca(&r, 67), ca(&r, 68));
@@ -134,14 +134,14 @@ async fn ca_without_valid_succession_warrant_is_not_trusted() {
         let refused = soon(thief.who_am_i(&r1, &r.cap, Alpn::Control)).await;
         assert!(refused.is_err(), "{refused:?}");
     }
-    // Where another CA has followed already, the old one's word leads nowhere any more.
+    // Once a successor is known, the old CA cannot name a different one.
     let late = line(&[&r.authority, &foreign], true);
     renew(&thief, &foreign, &late);
-    believe(&r1, &r, &good);
+    set_trusted_cas(&r1, &r, &good);
     assert!(soon(thief.who_am_i(&r1, &r.cap, Alpn::Control)).await.is_err());
-    believe(&r1, &r, &CaLine::of(r.authority.certificate().to_vec()));
+    set_trusted_cas(&r1, &r, &CaLine::of(r.authority.certificate().to_vec()));
     assert_eq!(soon(thief.who_am_i(&r1, &r.cap, Alpn::Control)).await.unwrap(), "member thief");
-    believe(&r1, &r, &good);
+    set_trusted_cas(&r1, &r, &good);
     until("what that has opened is closed", || r1.links_of("thief") == 0).await;
 }
 
@@ -156,7 +156,7 @@ async fn invitation_with_old_ca_fingerprint_works_after_rotation() {
     let (at, first) = (r1.member().control, r.authority.fingerprint());
     assert!(soon(stranger.control.dial_join(at, &r.cap, first)).await.is_ok());
     assert!(soon(stranger.control.dial_join(at, &r.cap, next.fingerprint())).await.is_err(), "not yet");
-    believe(&r1, &r, &line);
+    set_trusted_cas(&r1, &r, &line);
     renew(&r1, &next, &line);
     for named in [first, next.fingerprint()] {
         assert!(soon(stranger.control.dial_join(at, &r.cap, named)).await.is_ok());
@@ -176,14 +176,14 @@ fn ca_warrant_is_valid_only_for_its_site_successor_and_purpose() {
     assert_eq!(unfit(&Succession { ca: r.authority.certificate().to_vec(), ..good.clone() }), Unfit::OtherCa);
     assert!(matches!(unfit(&Succession { warrant: next.certificate().to_vec(), ..good.clone() }), Unfit::Malformed(_)));
     assert!(matches!(unfit(&Succession { warrant: vec![1, 2, 3], ..good.clone() }), Unfit::Malformed(_)));
-    // Whose a certificate is, is its signature's word: both CAs have the same name.
+    // Both CAs have the same name, so only the signature identifies the issuer.
     let (sample, _) = outside(84);
     let own = landfall_proto::certificate::NodeKey::generate(&*sample.random).unwrap();
     let (r7, seven) = ("r7.contoso.com".parse().unwrap(), landfall_proto::id::MemberId::from_number(7));
     let of_next = next.issue(&r7, seven, own.public_key(), &*sample.random, &*sample.clock).unwrap();
     assert!(landfall_proto::trust::expires_at(&of_next, next.certificate()).is_some());
     assert_eq!(landfall_proto::trust::expires_at(&of_next, r.authority.certificate()), None);
-    // A node's certificate is no warrant, and a warrant no node's certificate.
+    // A host certificate is not valid as a warrant, nor the reverse.
     let (outside, clock) = outside(83);
     let key = landfall_proto::certificate::NodeKey::generate(&*outside.random).unwrap();
     let id = landfall_proto::id::MemberId::from_number(9);

@@ -1,4 +1,4 @@
-//! Hostile bytes: whatever arrives is a value or an error, in bounded memory.
+//! Decoding untrusted bytes returns a value or an error, and uses bounded memory.
 
 use std::fmt::Debug;
 use std::process::Command;
@@ -17,7 +17,7 @@ use proptest::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Decodes `bytes` as `T`. What it takes, it must encode to the same again: there is one encoding of each value.
+/// Decodes `bytes` as `T`. If that succeeds, the value must survive a round trip.
 fn try_as<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
     if let Ok(value) = codec::decode::<T>(bytes) {
         let again = codec::encode(&value).unwrap();
@@ -133,13 +133,13 @@ fn largest_member_list_fits_in_control_frame() {
     assert!(bytes.len() > CONTROL_FRAME_MAX / 2, "{} bytes: the bound can be higher", bytes.len());
 }
 
-/// Runs in a child whose memory is limited, see below.
+/// The next test runs this in a child process with a memory limit.
 #[test]
 #[ignore = "run by `huge_length_prefixes_are_decoded_within_memory_limit` in a process of its own"]
 fn hostile_lengths() {
     for claim in [1_u64 << 16, 1 << 20, 1 << 26, 1 << 31, 1 << 40, u64::MAX] {
         for prefix in 0..40_usize {
-            // Every offset of a length within the first forty bytes, behind every leading variant.
+            // Put the length prefix at each of the first 40 offsets, after each variant tag.
             for variant in 0..16_u8 {
                 let mut bytes = vec![FORMAT, variant];
                 bytes.resize(2 + prefix, 1);
@@ -150,7 +150,7 @@ fn hostile_lengths() {
             }
         }
     }
-    // Many containers that each claim what one may.
+    // Nested containers that each claim a large but permitted length.
     let nested = [&[FORMAT][..], &[252, 0, 0, 1, 0].repeat(13_000)].concat();
     try_all(&nested);
     assert!(codec::decode::<Vec<Vec<String>>>(&nested).is_err());

@@ -28,11 +28,11 @@ pub const TODAY: u64 = 1_795_305_600_000;
 /// A day.
 pub const DAY: u64 = 24 * 3600 * 1000;
 
-/// The machine's monotonic clock, and a wall clock that stands where it was set.
+/// The real monotonic clock, with a wall clock that changes only when it is set.
 #[derive(Debug)]
-pub struct SetClock(pub AtomicU64);
+pub struct ManualClock(pub AtomicU64);
 
-impl Clock for SetClock {
+impl Clock for ManualClock {
     fn now(&self) -> Time {
         MachineClock.now()
     }
@@ -56,8 +56,8 @@ pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-pub fn outside(seed: u64) -> (Outside, Arc<SetClock>) {
-    let clock = Arc::new(SetClock(AtomicU64::new(TODAY)));
+pub fn outside(seed: u64) -> (Outside, Arc<ManualClock>) {
+    let clock = Arc::new(ManualClock(AtomicU64::new(TODAY)));
     let machine = Outside::machine();
     (Outside { clock: clock.clone(), random: Arc::new(SeededRandom::new(seed)), ..machine }, clock)
 }
@@ -97,7 +97,7 @@ impl Cluster {
         }
     }
 
-    /// An agent with a certificate of this cluster, running, not on the list yet.
+    /// Starts an agent that has a certificate of this cluster but is not in the member list.
     pub fn unlisted(&self, node: &str, id: u64) -> Agent {
         let (outside, clock) = outside(self.seed * 1000 + id);
         let node: NodeName = node.parse().unwrap();
@@ -122,7 +122,7 @@ impl Cluster {
         Agent { member: Some(member), leaf, ..agent }
     }
 
-    /// An agent on the list. Other agents hear of it from [`Cluster::tell`].
+    /// Starts an agent and adds it to the member list. [`Cluster::update_trust`] informs other agents.
     pub fn member(&mut self, node: &str, id: u64) -> Agent {
         let agent = self.unlisted(node, id);
         self.list.members.push(agent.member().clone());
@@ -136,8 +136,8 @@ impl Cluster {
         self.list.position = Position::new(0, position);
     }
 
-    /// Gives `agent` of this cluster the present list, and the given peers'.
-    pub fn tell(&self, agent: &Agent, peers: &[&Self]) {
+    /// Gives `agent` the current CAs and member lists of this cluster and of `peers`.
+    pub fn update_trust(&self, agent: &Agent, peers: &[&Self]) {
         let peers = peers.iter().map(|peer| peer.trust()).collect();
         agent.trust.set(TrustView { own: Some(self.trust()), peers });
     }
@@ -146,7 +146,7 @@ impl Cluster {
 /// A running agent's network.
 pub struct Agent {
     pub outside: Outside,
-    pub clock: Arc<SetClock>,
+    pub clock: Arc<ManualClock>,
     pub trust: Trust,
     pub control: Endpoint,
     pub data: Endpoint,
@@ -156,7 +156,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    pub fn start(outside: Outside, clock: Arc<SetClock>, trust: Trust, identity: Identity) -> Self {
+    pub fn start(outside: Outside, clock: Arc<ManualClock>, trust: Trust, identity: Identity) -> Self {
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let control = Endpoint::bind(&outside, Role::Control, any, trust.clone(), identity.clone()).unwrap();
         let data = Endpoint::bind(&outside, Role::Data, any, trust.clone(), identity).unwrap();
@@ -175,26 +175,26 @@ impl Agent {
         self.member.as_ref().expect("a stranger has no member record")
     }
 
-    /// How others dial it.
+    /// Returns the target for dialling this agent.
     pub fn target(&self, cap: &Fqdn, alpn: Alpn) -> Target {
         let member = self.member();
         let address = if alpn == Alpn::Data { member.data } else { member.control };
         Target { cap: cap.clone(), address, key: Some(member.key) }
     }
 
-    /// How many connections it has with the node of that name.
+    /// Returns the number of connections with the host named `node`.
     pub fn links_of(&self, node: &str) -> usize {
         let all = self.control.links().into_iter().chain(self.data.links());
         all.filter(|link| link.caller().member().is_some_and(|member| member.node.as_str() == node)).count()
     }
 
-    /// Answers every request on both endpoints with who asked.
+    /// Answers every request on both endpoints with the caller's identity.
     pub fn serve(&self) {
         serve(self.control.clone());
         serve(self.data.clone());
     }
 
-    /// Asks `other` of cluster `cap` who this agent is to it.
+    /// Returns the identity under which `other`, of cluster `cap`, sees this agent.
     pub async fn who_am_i(&self, other: &Self, cap: &Fqdn, alpn: Alpn) -> Result<String, String> {
         let answer: Result<String, _> = self.calls.call(&other.target(cap, alpn), alpn, &"who am I", LIMIT).await;
         answer.map_err(|error| error.to_string())
@@ -222,7 +222,7 @@ async fn answer(link: Link) {
     }
 }
 
-/// A caller in one word and its name.
+/// Formats a caller's kind and name.
 pub fn label(caller: &Caller) -> String {
     match caller {
         Caller::Member { member } => format!("member {}", member.node),

@@ -1,7 +1,7 @@
-//! Golden bytes: what each message and each stored value looks like, for ever or until the format version rises.
+//! Golden bytes: the encoding of each message and stored value, which is fixed for a given format level.
 //!
-//! `LANDFALL_WRITE_GOLDEN=1 ./test --test wire golden` writes the files anew. A difference in review is a
-//! format change: agents of both versions meet in every upgrade.
+//! `LANDFALL_WRITE_GOLDEN=1 ./test --test wire golden` regenerates the files. Any difference is a format change, and
+//! matters because both versions run together during an upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -58,7 +58,7 @@ fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
-/// A file: each value behind its length, so that a reviewer's diff shows which one changed.
+/// Encodes a golden file. Each value has a length prefix, so that a diff shows which one changed.
 fn file<T: Serialize>(samples: &[T]) -> Vec<u8> {
     samples.iter().flat_map(|sample| landfall_proto::frame::encode(sample, 1 << 20).unwrap()).collect()
 }
@@ -71,7 +71,7 @@ fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, sample
         std::fs::write(&path, &now).unwrap();
     }
     let golden = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    // What old bytes mean comes first: that is what breaks an upgrade.
+    // Check decoding first, because misreading old bytes is what breaks an upgrade.
     let old: Vec<T> = parts(&golden)
         .iter()
         .map(|bytes| codec::decode(bytes).unwrap_or_else(|error| panic!("{name}: old bytes cannot be read: {error}")))
@@ -618,7 +618,7 @@ fn commands_and_outcomes_match_golden_bytes() {
 
 #[test]
 fn committed_state_types_match_golden_bytes() {
-    // What a cluster speaks is a field since level 2.
+    // The site's format level is a field since level 2.
     check("member_list", &[list(), MemberList { level: Since(Level(2)), ..list() }]);
     check("peer", &[peer()]);
     check("found", &[found()]);

@@ -1,4 +1,4 @@
-//! Golden bytes of what concerns a site as a whole.
+//! Golden bytes of site-wide changes and messages.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{

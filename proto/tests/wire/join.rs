@@ -1,4 +1,4 @@
-//! The join protocol's connection: who is shown, who is believed, what a proof is worth.
+//! Authentication in the join protocol: identities, trust and ticket proofs.
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::{DialError, Link};
@@ -11,7 +11,7 @@ use crate::fixture::{Agent, Cluster, fqdn, label, soon};
 const TICKET: u64 = 4711;
 const SECRET: [u8; 32] = [5; 32];
 
-/// A stranger's join connection to r1: the stranger's end, r1's end.
+/// Opens a join connection from `stranger` to r1. Returns the client's end and the server's end.
 async fn connected(stranger: &Agent, r1: &Agent, r: &Cluster) -> (Link, Link) {
     let address = r1.control.local_address().unwrap();
     let near = soon(stranger.control.dial_join(address, &r.cap, r.authority.fingerprint())).await.unwrap();
@@ -24,7 +24,7 @@ async fn connected(stranger: &Agent, r1: &Agent, r: &Cluster) -> (Link, Link) {
 async fn join_proof_is_bound_to_its_secret_ticket_and_connection() {
     let mut r = Cluster::found("r", 60);
     let r1 = r.member("r1", 1);
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     let stranger = Agent::stranger(61);
     let (near, far) = connected(&stranger, &r1, &r).await;
     assert_eq!(*far.caller(), Caller::Stranger { key: stranger.control.identity().key().fingerprint() });
@@ -44,7 +44,7 @@ async fn join_proof_is_bound_to_its_secret_ticket_and_connection() {
 async fn joining_host_trusts_only_the_site_named_in_its_token() {
     let mut r = Cluster::found("r", 62);
     let r1 = r.member("r1", 1);
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     let stranger = Agent::stranger(63);
     let address = r1.control.local_address().unwrap();
     let error = soon(stranger.control.dial_join(address, &r.cap, Fingerprint([0; 32]))).await.unwrap_err();
@@ -58,13 +58,13 @@ async fn joining_host_trusts_only_the_site_named_in_its_token() {
 async fn pairing_connection_is_anonymous_and_survives_trust_changes() {
     let (mut r, mut p) = (Cluster::found("r", 64), Cluster::found("p", 65));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
-    r.tell(&r1, &[]);
-    p.tell(&p1, &[]);
+    r.update_trust(&r1, &[]);
+    p.update_trust(&p1, &[]);
     let (near, far) = connected(&p1, &r1, &r).await;
     assert_eq!(*far.caller(), Caller::Stranger { key: p1.member().key });
-    // Changes of trust leave a join alone, on both sides.
-    r.tell(&r1, &[&p]);
-    p.tell(&p1, &[&r]);
+    // Trust changes do not close a join connection at either end.
+    r.update_trust(&r1, &[&p]);
+    p.update_trust(&p1, &[&r]);
     assert_eq!((r1.control.examine(), p1.control.examine()), (0, 0));
     assert!(!near.is_closed() && !far.is_closed());
 }

@@ -1,4 +1,4 @@
-//! The wire as another agent, or an attacker, sees it: golden bytes, hostile bytes, real sockets on loopback.
+//! Wire protocol tests: golden bytes, malformed input, and real sockets on loopback.
 #![expect(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod attack;

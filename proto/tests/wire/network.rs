@@ -1,4 +1,4 @@
-//! Good callers are let in as who they are; connections follow the lists; the pool behaves.
+//! Caller identification, the effect of member list changes on connections, and the connection pool.
 
 use std::io::IoSliceMut;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ async fn members_and_peers_are_identified_and_limited_to_their_protocols() {
     let (mut r, mut p) = (Cluster::found("r", 1), Cluster::found("p", 2));
     let (r1, r2, p1) = (r.member("r1", 1), r.member("r2", 5), p.member("p1", 1));
     for (cluster, agent, peer) in [(&r, &r1, &p), (&r, &r2, &p), (&p, &p1, &r)] {
-        cluster.tell(agent, &[peer]);
+        cluster.update_trust(agent, &[peer]);
     }
     r1.serve();
     for alpn in [Alpn::Gossip, Alpn::Raft, Alpn::Control, Alpn::Data] {
@@ -46,8 +46,8 @@ async fn members_and_peers_are_identified_and_limited_to_their_protocols() {
 async fn dial_fails_if_host_at_address_has_unexpected_key() {
     let mut r = Cluster::found("r", 3);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     let mut target = r1.target(&r.cap, Alpn::Control);
     target.key = Some(r2.member().key);
     let error = soon(r2.control.dial(&target, Alpn::Control)).await.unwrap_err();
@@ -60,13 +60,13 @@ async fn new_member_is_accepted_before_member_list_update_and_keeps_its_connecti
     let mut r = Cluster::found("r", 4);
     let r1 = r.member("r1", 1);
     let r9 = r.unlisted("r9", 9);
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     let link = soon(r9.control.dial(&r1.target(&r.cap, Alpn::Raft), Alpn::Raft)).await.unwrap();
     let seen = soon(r1.control.accept()).await.unwrap();
     assert_eq!(label(&seen.caller()), "unlisted r9.contoso.com");
     r.list.members.push(r9.member().clone());
     r.list.position = r9.member().id.0;
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     until("it is listed", || label(&seen.caller()) == "member r9").await;
     assert!(!link.is_closed());
 }
@@ -75,15 +75,15 @@ async fn new_member_is_accepted_before_member_list_update_and_keeps_its_connecti
 async fn removed_member_is_disconnected_and_cannot_reconnect() {
     let mut r = Cluster::found("r", 5);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     let target = r1.target(&r.cap, Alpn::Control);
     let inbound = soon(r2.control.dial(&target, Alpn::Control)).await.unwrap();
     let accepted = soon(r1.control.accept()).await.unwrap();
     let outbound = soon(r1.control.dial(&r2.target(&r.cap, Alpn::Raft), Alpn::Raft)).await.unwrap();
     r.remove(5, 12);
     let told = Instant::now();
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     let end = soon(inbound.connection().closed()).await;
     assert!(told.elapsed() < Duration::from_secs(1), "R11: {:?}", told.elapsed());
     let (close, reason) = Close::of(&end).expect("closed with a reason");
@@ -112,11 +112,11 @@ async fn removed_member_is_disconnected_and_cannot_reconnect() {
 async fn unpairing_a_site_closes_its_connections() {
     let (mut r, mut p) = (Cluster::found("r", 6), Cluster::found("p", 7));
     let (r1, p1) = (r.member("r1", 1), p.member("p1", 1));
-    r.tell(&r1, &[&p]);
-    p.tell(&p1, &[&r]);
+    r.update_trust(&r1, &[&p]);
+    p.update_trust(&p1, &[&r]);
     let link = soon(p1.data.dial(&r1.target(&r.cap, Alpn::Data), Alpn::Data)).await.unwrap();
     let _accepted = soon(r1.data.accept()).await.unwrap();
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     let end = soon(link.connection().closed()).await;
     assert_eq!(Close::of(&end).map(|(close, _)| close), Some(Close::Removed), "{end}");
 }
@@ -126,7 +126,7 @@ async fn closing_by_caller_leaves_other_connections_open() {
     let mut r = Cluster::found("r", 8);
     let (r1, r2, r3) = (r.member("r1", 1), r.member("r2", 5), r.member("r3", 6));
     for agent in [&r1, &r2, &r3] {
-        r.tell(agent, &[]);
+        r.update_trust(agent, &[]);
     }
     r1.serve();
     let stays = soon(r2.calls.link(&r1.target(&r.cap, Alpn::Control), Alpn::Control)).await.unwrap();
@@ -142,8 +142,8 @@ async fn closing_by_caller_leaves_other_connections_open() {
 async fn oldest_connection_is_replaced_at_per_host_protocol_limit() {
     let mut r = Cluster::found("r", 9);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     let target = r1.target(&r.cap, Alpn::Gossip);
     let (mut dialled, mut accepted) = (Vec::new(), Vec::new());
     for alpn in [Alpn::Gossip, Alpn::Gossip, Alpn::Raft, Alpn::Raft, Alpn::Raft, Alpn::Raft, Alpn::Raft] {
@@ -161,7 +161,7 @@ async fn oldest_connection_is_replaced_at_per_host_protocol_limit() {
 async fn agent_accepts_connections_only_once_it_has_a_certificate() {
     let mut r = Cluster::found("r", 10);
     let r1 = r.member("r1", 1);
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     let key = Arc::clone(r1.control.identity().key());
     let fresh = Agent::start(r1.outside.clone(), r1.clock.clone(), r1.trust.clone(), Identity::stranger(key.clone()));
     let mut target = r1.target(&r.cap, Alpn::Control);
@@ -179,15 +179,15 @@ async fn agent_accepts_connections_only_once_it_has_a_certificate() {
 async fn concurrent_calls_share_one_connection() {
     let mut r = Cluster::found("r", 11);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     r1.serve();
     let calls: Vec<_> = (0..20).map(|_| r2.who_am_i(&r1, &r.cap, Alpn::Control)).collect();
     for answer in soon(futures_util::future::join_all(calls)).await {
         assert_eq!(answer.as_deref(), Ok("member r2"));
     }
     assert_eq!(r1.control.links().iter().filter(|link| link.direction() == Direction::Inbound).count(), 1);
-    // A connection that the other side has closed in peace is replaced without the caller's noticing.
+    // A connection that the remote host closed cleanly is replaced transparently.
     assert_eq!(r1.control.close(|_| true, Close::Done, "restart"), 1);
     assert_eq!(r2.who_am_i(&r1, &r.cap, Alpn::Control).await.as_deref(), Ok("member r2"));
 }
@@ -195,21 +195,21 @@ async fn concurrent_calls_share_one_connection() {
 #[tokio::test]
 async fn restarted_agent_is_reached_before_old_connection_times_out() {
     let mut r = Cluster::found("r", 15);
-    // The one to be killed lives in a runtime of its own.
-    let first_life = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let entered = first_life.enter();
+    // The agent to be killed has its own runtime.
+    let first_runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let entered = first_runtime.enter();
     let r1 = r.member("r1", 1);
-    r.tell(&r1, &[]);
+    r.update_trust(&r1, &[]);
     r1.serve();
     drop(entered);
     let r2 = r.member("r2", 5);
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     assert_eq!(r2.who_am_i(&r1, &r.cap, Alpn::Control).await.as_deref(), Ok("member r2"));
 
     let target = r1.target(&r.cap, Alpn::Control);
     let (identity, trust, outside) = ((*r1.control.identity()).clone(), r1.trust.clone(), r1.outside.clone());
-    first_life.shutdown_background();
+    first_runtime.shutdown_background();
     drop(r1);
     let mut again = None;
     until("the port is free", || {
@@ -228,14 +228,14 @@ async fn restarted_agent_is_reached_before_old_connection_times_out() {
 async fn dial_succeeds_if_address_moves_to_another_host_during_handshake() {
     let mut r = Cluster::found("r", 16);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     let leaving = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut target = r1.target(&r.cap, Alpn::Control);
     target.address = leaving.local_addr().unwrap();
     let (dialling, to) = (r2.control.clone(), target.clone());
     let dialled = tokio::spawn(async move { dialling.dial(&to, Alpn::Control).await });
-    // An Initial names the connection after its first byte, the version and a length.
+    // In a QUIC Initial packet, the connection id follows the first byte, the version and a length.
     let (mut packet, mut attempts) = ([0; 2048], std::collections::BTreeSet::new());
     while attempts.len() < 2 {
         let length = soon(leaving.recv(&mut packet)).await.unwrap();
@@ -252,9 +252,9 @@ async fn dial_succeeds_if_address_moves_to_another_host_during_handshake() {
 async fn call_fails_at_deadline_and_oversized_request_is_not_sent() {
     let mut r = Cluster::found("r", 12);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
-    // r1 accepts the connection and nobody answers on it.
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
+    // r1 accepts the connection but never answers.
     let deadline = Duration::from_millis(300);
     let target = r1.target(&r.cap, Alpn::Control);
     let answer: Result<String, _> = r2.calls.call(&target, Alpn::Control, &"who am I", deadline).await;
@@ -269,18 +269,18 @@ async fn call_fails_at_deadline_and_oversized_request_is_not_sent() {
     assert!(matches!(answer, Err(CallError::Late(_))), "{answer:?}");
 }
 
-/// Real sockets, one of which can be made to break its reader.
+/// Real sockets with an injectable receive error.
 #[derive(Debug, Default)]
-struct Fragile(Arc<Breakage>);
+struct FaultyNet(Arc<FaultSwitch>);
 
 #[derive(Debug, Default)]
-struct Breakage {
+struct FaultSwitch {
     fails: AtomicBool,
 }
 
-impl Net for Fragile {
+impl Net for FaultyNet {
     fn bind(&self, address: SocketAddr) -> std::io::Result<Arc<dyn quinn::AsyncUdpSocket>> {
-        Ok(Arc::new(FragileSocket(MachineNet.bind(address)?, Arc::clone(&self.0))))
+        Ok(Arc::new(FaultySocket(MachineNet.bind(address)?, Arc::clone(&self.0))))
     }
 
     fn runtime(&self) -> Arc<dyn quinn::Runtime> {
@@ -289,9 +289,9 @@ impl Net for Fragile {
 }
 
 #[derive(Debug)]
-struct FragileSocket(Arc<dyn quinn::AsyncUdpSocket>, Arc<Breakage>);
+struct FaultySocket(Arc<dyn quinn::AsyncUdpSocket>, Arc<FaultSwitch>);
 
-impl quinn::AsyncUdpSocket for FragileSocket {
+impl quinn::AsyncUdpSocket for FaultySocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn quinn::UdpPoller>> {
         Arc::clone(&self.0).create_io_poller()
     }
@@ -322,20 +322,20 @@ impl quinn::AsyncUdpSocket for FragileSocket {
 async fn failed_endpoint_is_detected_and_restarts_on_same_address() {
     let mut r = Cluster::found("r", 13);
     let r2 = r.member("r2", 5);
-    r.tell(&r2, &[]);
-    let breakage = Arc::new(Breakage::default());
+    r.update_trust(&r2, &[]);
+    let fault_switch = Arc::new(FaultSwitch::default());
     let (machine, _) = outside(77);
-    let fragile = Outside { net: Arc::new(Fragile(Arc::clone(&breakage))), ..machine };
+    let faulty = Outside { net: Arc::new(FaultyNet(Arc::clone(&fault_switch))), ..machine };
     let identity = (*r2.control.identity()).clone();
     let any = "127.0.0.1:0".parse().unwrap();
-    let endpoint = Endpoint::bind(&fragile, Role::Control, any, r2.trust.clone(), identity).unwrap();
+    let endpoint = Endpoint::bind(&faulty, Role::Control, any, r2.trust.clone(), identity).unwrap();
     let address = endpoint.local_address().unwrap();
     let mut target = r2.target(&r.cap, Alpn::Control);
     target.address = address;
     for _ in 0..3 {
         let link = soon(r2.control.dial(&target, Alpn::Control)).await.unwrap();
         let accepted = soon(endpoint.accept()).await.unwrap();
-        breakage.fails.store(true, Ordering::Relaxed);
+        fault_switch.fails.store(true, Ordering::Relaxed);
         link.connection().open_uni().await.unwrap().write_all(b"wake").await.unwrap();
         assert_eq!(soon(endpoint.accept()).await.err(), Some(Gone::Lost));
         assert!(endpoint.is_lost());
@@ -352,8 +352,8 @@ async fn failed_endpoint_is_detected_and_restarts_on_same_address() {
 async fn endpoint_drop_or_shutdown_notifies_remote_host_and_frees_port() {
     let mut r = Cluster::found("r", 14);
     let (r1, r2) = (r.member("r1", 1), r.member("r2", 5));
-    r.tell(&r1, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r1, &[]);
+    r.update_trust(&r2, &[]);
     let link = soon(r2.control.dial(&r1.target(&r.cap, Alpn::Raft), Alpn::Raft)).await.unwrap();
     let address = r1.control.local_address().unwrap();
     let accepted = soon(r1.control.accept()).await.unwrap();
@@ -364,8 +364,8 @@ async fn endpoint_drop_or_shutdown_notifies_remote_host_and_frees_port() {
     until("the port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
 
     let r3 = r.member("r3", 6);
-    r.tell(&r3, &[]);
-    r.tell(&r2, &[]);
+    r.update_trust(&r3, &[]);
+    r.update_trust(&r2, &[]);
     let link = soon(r2.control.dial(&r3.target(&r.cap, Alpn::Raft), Alpn::Raft)).await.unwrap();
     let endpoint = r3.control.clone();
     let accepted = soon(endpoint.accept()).await.unwrap();

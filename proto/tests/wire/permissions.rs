@@ -1,4 +1,4 @@
-//! Who may ask what, written down a second time and compared cell by cell.
+//! Compares the permissions of each operation with an independently written table.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 
 use crate::golden;
 
-/// Member, witness, the VM's primary cluster, its keeper, a paired cluster without part in it, one of another VM's,
-/// newcomer, stranger, removed. Whoever changes a right changes it here as well.
+/// Columns: member, witness, the VM's primary site, its replica site, a paired site not involved with the VM, a site of
+/// another VM, joining host, anonymous host, removed host. Update this table whenever a permission changes.
 const TABLE: &str = "
     Gossip           M W . . . . . . .
     Consensus        M W . . . . N . .

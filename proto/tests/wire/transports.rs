@@ -1,4 +1,4 @@
-//! The ways that datagrams take: TCP streams, IPv6 from a node that listens on IPv4, and the address that was called.
+//! Datagram transports: TCP streams, IPv6 from a host that listens on IPv4, and source address selection.
 
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::fixture::{Agent, Cluster, soon};
 
-/// A node of a hub and one of a branch, paired.
+/// One host each of a hub site and a branch site, which are paired.
 struct Sites {
     hub: Agent,
     branch: Agent,
@@ -23,8 +23,8 @@ impl Sites {
     fn new() -> Self {
         let (mut r, mut p) = (Cluster::found("r", 1), Cluster::found("p", 2));
         let (hub, branch) = (r.member("r1", 1), p.member("p1", 1));
-        r.tell(&hub, &[&p]);
-        p.tell(&branch, &[&r]);
+        r.update_trust(&hub, &[&p]);
+        p.update_trust(&branch, &[&r]);
         Self { to_hub: hub.target(&r.cap, Alpn::Control), to_branch: branch.target(&p.cap, Alpn::Control), hub, branch }
     }
 
@@ -35,14 +35,15 @@ impl Sites {
         address
     }
 
-    /// `branch` calls `hub` at `address`, and is called back where it was heard: the branch's end of both connections.
-    async fn there_and_back(&self, branch: &Endpoint, hub: &Endpoint, address: SocketAddr, alpn: Alpn) -> [Link; 2] {
+    /// Connects `branch` to `hub` at `address`, then `hub` back to the observed source address. Returns the branch's
+    /// end of both connections.
+    async fn connect_both_ways(&self, branch: &Endpoint, hub: &Endpoint, address: SocketAddr, alpn: Alpn) -> [Link; 2] {
         let out = branch.dial(&Target { address, ..self.to_hub.clone() }, alpn).await.unwrap();
         let heard = soon(hub.accept()).await.unwrap();
         let back = hub.dial(&Target { address: heard.remote(), ..self.to_branch.clone() }, alpn).await.unwrap();
         let called = soon(branch.accept()).await.unwrap();
-        soon(carries(&out, &heard)).await;
-        soon(carries(&back, &called)).await;
+        soon(assert_transfers_data(&out, &heard)).await;
+        soon(assert_transfers_data(&back, &called)).await;
         assert_eq!([heard.is_over_tcp(), back.is_over_tcp(), called.is_over_tcp()], [out.is_over_tcp(); 3]);
         [out, called]
     }
@@ -52,14 +53,14 @@ fn free_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-/// Another control endpoint of `agent`.
-fn bound(agent: &Agent, address: &str) -> Endpoint {
+/// Binds an additional control endpoint for `agent`.
+fn bind_control(agent: &Agent, address: &str) -> Endpoint {
     let identity = Arc::unwrap_or_clone(agent.control.identity());
     Endpoint::bind(&agent.outside, Role::Control, address.parse().unwrap(), agent.trust.clone(), identity).unwrap()
 }
 
 /// Sends more than a stream's queue holds.
-async fn carries(from: &Link, to: &Link) {
+async fn assert_transfers_data(from: &Link, to: &Link) {
     let sent: Vec<u8> = (0..1_000_000_u32).map(|at| (at % 251) as u8).collect();
     let send = async {
         let (mut send, _) = from.connection().open_bi().await.unwrap();
@@ -77,11 +78,12 @@ async fn one_tcp_stream_per_role_carries_connections_in_both_directions() {
     for (from, to, alpn) in [(&branch.control, &hub.control, Alpn::Control), (&branch.data, &hub.data, Alpn::Data)] {
         let (stream, same) = tokio::try_join!(from.stream_to(port), from.stream_to(port)).unwrap();
         assert_eq!(stream, same);
-        let [out, called] = sites.there_and_back(from, to, stream, alpn).await;
+        let [out, called] = sites.connect_both_ways(from, to, stream, alpn).await;
         assert!(out.is_over_tcp());
         assert_eq!((called.remote(), stream.ip().to_canonical()), (stream, port.ip()));
     }
-    let [over_udp, _] = sites.there_and_back(&branch.control, &hub.control, sites.to_hub.address, Alpn::Control).await;
+    let [over_udp, _] =
+        sites.connect_both_ways(&branch.control, &hub.control, sites.to_hub.address, Alpn::Control).await;
     assert!(!over_udp.is_over_tcp());
 }
 
@@ -121,9 +123,9 @@ async fn host_bound_to_ipv4_wildcard_connects_over_ipv6_in_both_directions() {
         return println!("skipped: this machine has no IPv6");
     }
     let sites = Sites::new();
-    let (hub, branch) = (bound(&sites.hub, "[::1]:0"), bound(&sites.branch, "0.0.0.0:0"));
+    let (hub, branch) = (bind_control(&sites.hub, "[::1]:0"), bind_control(&sites.branch, "0.0.0.0:0"));
     let address = hub.local_address().unwrap();
-    let [_, called] = sites.there_and_back(&branch, &hub, address, Alpn::Control).await;
+    let [_, called] = sites.connect_both_ways(&branch, &hub, address, Alpn::Control).await;
     assert_eq!(called.remote(), address);
 
     let from_one_address = sites.branch.control.dial(&Target { address, ..sites.to_hub }, Alpn::Control).await;
@@ -135,8 +137,8 @@ async fn host_bound_to_ipv4_wildcard_connects_over_ipv6_in_both_directions() {
 #[tokio::test]
 async fn multihomed_host_connects_back_from_the_address_that_was_dialled() {
     let sites = Sites::new();
-    let hub = bound(&sites.hub, "0.0.0.0:0");
+    let hub = bind_control(&sites.hub, "0.0.0.0:0");
     let second = SocketAddr::from(([127, 0, 0, 2], hub.local_address().unwrap().port()));
-    let [_, called] = sites.there_and_back(&sites.branch.control, &hub, second, Alpn::Control).await;
+    let [_, called] = sites.connect_both_ways(&sites.branch.control, &hub, second, Alpn::Control).await;
     assert_eq!(called.remote(), second);
 }

@@ -93,7 +93,7 @@ async fn ca_is_trusted_only_for_its_own_site() {
     let (r, mut p, q) = (Cluster::found("r", 23), Cluster::found("p", 24), Cluster::found("q", 25));
     let p1 = p.member("p1", 1);
     let key = p1.control.identity().key().clone();
-    // Q's own CA signs that Q's node is P's member 1, key, name and all.
+    // Q's CA signs a certificate with the key, name and id of P's member 1.
     let forged = forge(&q.authority, &q.cap, &[p1.member().fqdn.as_str(), p.cap.as_str()], "1", &key, true);
     let distrust = view(&r, &[&p, &q]).classify(&forged, Side::Client, NOW).unwrap_err();
     assert_eq!(distrust, Distrust::WrongCap { pinned: q.cap.clone(), claimed: p.cap.clone() });
@@ -101,7 +101,7 @@ async fn ca_is_trusted_only_for_its_own_site() {
     let impostor = Cluster::found("p", 26);
     let leaf = impostor.unlisted("p1", 1).leaf;
     assert_eq!(view(&r, &[&p, &q]).classify(&leaf, Side::Client, NOW), Err(Distrust::UnknownIssuer));
-    // P was forgotten, and paired again under another CA: what the old one has proven counts no longer.
+    // P is paired again under another CA, which invalidates identities verified by the old one.
     let proven = view(&r, &[&p]).prove(&p1.leaf, &[], Side::Client, NOW).unwrap();
     assert!(matches!(view(&r, &[&impostor]).identify(&proven), Err(Distrust::Retired { .. })));
     assert!(matches!(view(&r, &[]).identify(&proven), Err(Distrust::Unpaired { .. })));

@@ -22,9 +22,9 @@ pub(super) const TIMING: Timing = Timing { heartbeat_ms: Timing::STANDARD.heartb
 
 /// A clock that follows tokio's paused time.
 #[derive(Debug)]
-pub(super) struct LabClock(Instant);
+pub(super) struct PausedClock(Instant);
 
-impl Clock for LabClock {
+impl Clock for PausedClock {
     fn now(&self) -> Time {
         Time(self.0.elapsed())
     }
@@ -34,9 +34,9 @@ impl Clock for LabClock {
 }
 
 #[derive(Debug)]
-struct LabRandom(Mutex<ChaCha8Rng>);
+struct TestRandom(Mutex<ChaCha8Rng>);
 
-impl Random for LabRandom {
+impl Random for TestRandom {
     fn fill(&self, bytes: &mut [u8]) {
         self.0.lock().unwrap().fill_bytes(bytes);
     }
@@ -63,13 +63,13 @@ impl Net {
 }
 
 #[derive(Debug)]
-struct LabWire {
+struct TestWire {
     me: MemberId,
     net: Arc<Net>,
 }
 
 #[async_trait::async_trait]
-impl Wire for LabWire {
+impl Wire for TestWire {
     async fn call(&self, to: MemberId, rpc: Rpc, payload: Vec<u8>, _: Duration) -> Result<Vec<u8>, WireError> {
         self.net.largest_payload.fetch_max(payload.len() as u64, Ordering::SeqCst);
         self.net.calls.fetch_add(1, Ordering::SeqCst);
@@ -86,9 +86,9 @@ impl Wire for LabWire {
 }
 
 /// An in-process test cluster.
-pub(super) struct Lab {
+pub(super) struct TestCluster {
     pub(super) net: Arc<Net>,
-    pub(super) clock: Arc<LabClock>,
+    pub(super) clock: Arc<PausedClock>,
     kvs: BTreeMap<MemberId, MemoryKv>,
     random: ChaCha8Rng,
     honours_vote_hold: bool,
@@ -96,11 +96,11 @@ pub(super) struct Lab {
 
 pub(super) const ONE: MemberId = Found::FOUNDER;
 
-impl Lab {
+impl TestCluster {
     pub(super) fn new(seed: u64, holds: bool) -> Self {
         Self {
             net: Arc::new(Net::default()),
-            clock: Arc::new(LabClock(Instant::now())),
+            clock: Arc::new(PausedClock(Instant::now())),
             kvs: BTreeMap::new(),
             random: ChaCha8Rng::seed_from_u64(seed),
             honours_vote_hold: holds,
@@ -109,29 +109,29 @@ impl Lab {
 
     /// Creates a cluster of three voters, led by the first.
     pub(super) async fn with_three_voters(seed: u64, holds: bool) -> (Self, [MemberId; 3]) {
-        let mut lab = Self::new(seed, holds);
-        lab.start(ONE).await;
-        lab.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
-        lab.wait_until("a first leader", |lab| lab.node(ONE).status().is_leader).await;
-        lab.propose_as(ONE, None, Command::Found(Box::new(founding()))).await.unwrap().unwrap();
-        lab.claim(ONE).await;
-        let two = lab.admit("r2", false).await;
-        let three = lab.admit("r3", false).await;
+        let mut cluster = Self::new(seed, holds);
+        cluster.start(ONE).await;
+        cluster.node(ONE).found(BTreeSet::from([ONE])).await.unwrap();
+        cluster.wait_until("a first leader", |cluster| cluster.node(ONE).status().is_leader).await;
+        cluster.propose_as(ONE, None, Command::Found(Box::new(founding()))).await.unwrap().unwrap();
+        cluster.claim(ONE).await;
+        let two = cluster.admit("r2", false).await;
+        let three = cluster.admit("r3", false).await;
         let all = [ONE, two, three];
-        lab.node(ONE).change_voters(BTreeSet::from(all)).await.unwrap();
-        lab.wait_converged(&all).await;
-        (lab, all)
+        cluster.node(ONE).change_voters(BTreeSet::from(all)).await.unwrap();
+        cluster.wait_converged(&all).await;
+        (cluster, all)
     }
 
     /// Returns the dependencies for starting node `id`.
     pub(super) fn setup(&mut self, id: MemberId) -> ConsensusSetup {
         let kv = self.kvs.entry(id).or_default().clone();
-        let random = LabRandom(Mutex::new(ChaCha8Rng::seed_from_u64(self.random.next_u64())));
+        let random = TestRandom(Mutex::new(ChaCha8Rng::seed_from_u64(self.random.next_u64())));
         ConsensusSetup {
             kv: Arc::new(kv),
             me: id,
             timing: TIMING,
-            wire: Arc::new(LabWire { me: id, net: self.net.clone() }),
+            wire: Arc::new(TestWire { me: id, net: self.net.clone() }),
             clock: self.clock.clone(),
             random: Arc::new(random),
         }
@@ -215,11 +215,11 @@ impl Lab {
     /// Waits until every node in `among` has applied the leader's whole log.
     pub(super) async fn wait_converged(&self, among: &[MemberId]) {
         let leader = self.wait_for_leader(among).await;
-        self.wait_until("agreement", |lab| {
-            let last = lab.node(leader).status().last_log;
+        self.wait_until("agreement", |cluster| {
+            let last = cluster.node(leader).status().last_log;
             among.iter().all(|id| {
-                lab.node(*id).status().applied == last
-                    && lab.node(*id).status().voters.len() == lab.node(leader).status().voters.len()
+                cluster.node(*id).status().applied == last
+                    && cluster.node(*id).status().voters.len() == cluster.node(leader).status().voters.len()
             })
         })
         .await;

@@ -1,5 +1,5 @@
-//! Damaged files, missing files, and files that another version has used: all that was acknowledged is there, or the store
-//! stays closed and its files stay as they are.
+//! Corrupt files, missing files, and files used by another version. The store either opens with all acknowledged data,
+//! or fails to open and leaves its files unmodified.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use rand_chacha::ChaCha12Rng;
 use super::tests::{FORKS, node, put};
 use super::*;
 
-/// More than one segment of sled's log, so that damage hits old ones, the newest, and what was moved between them.
+/// Enough to fill several segments of sled's log, so that corruption hits old, new and relocated data.
 const ROUNDS: u32 = 40;
 const KEYS: u32 = 60;
 /// Places in each file that are damaged one at a time.
@@ -38,7 +38,7 @@ fn files(folder: &Path) -> Tree {
     found
 }
 
-fn put_back(folder: &Path, files: &Tree) {
+fn restore_files(folder: &Path, files: &Tree) {
     fs::remove_dir_all(folder).unwrap();
     for (path, bytes) in files {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -51,8 +51,8 @@ fn open(folder: &Path) -> Result<DurableSled, OpenError> {
     DurableSled::open(folder, &node("r1"))
 }
 
-/// A closed store of several segments, with values that were written often, in two lives or more, and what it has.
-async fn used(folder: &Path) -> Content {
+/// Creates a closed store of several segments by overwriting values across at least two opens. Returns its content.
+async fn populate_store(folder: &Path) -> Content {
     let mut random = ChaCha12Rng::seed_from_u64(5);
     for life in 1..=20 {
         let kv = open(folder).unwrap();
@@ -78,7 +78,7 @@ async fn used(folder: &Path) -> Content {
     panic!("one segment only")
 }
 
-fn damages(random: &mut ChaCha12Rng, bytes: &[u8]) -> Vec<(String, Vec<u8>)> {
+fn corruptions(random: &mut ChaCha12Rng, bytes: &[u8]) -> Vec<(String, Vec<u8>)> {
     let mut damages = vec![("emptied".to_owned(), Vec::new())];
     for _ in 0..PLACES {
         let at = random.random_range(0..bytes.len());
@@ -95,12 +95,12 @@ async fn acknowledged_data_survives_corruption_of_any_single_file() {
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
-    let (wanted, whole) = (used(&path).await, files(&path));
+    let (wanted, whole) = (populate_store(&path).await, files(&path));
     let mut random = ChaCha12Rng::seed_from_u64(6);
     let mut restored = 0;
     for (file, bytes) in whole.iter().filter(|(_, bytes)| !bytes.is_empty()) {
-        for (damage, damaged) in damages(&mut random, bytes) {
-            put_back(&path, &whole);
+        for (damage, damaged) in corruptions(&mut random, bytes) {
+            restore_files(&path, &whole);
             fs::write(file, damaged).unwrap();
             let shown = format!("{} {damage}", file.display());
             let kv = open(&path).unwrap_or_else(|error| panic!("{shown}: {error}"));
@@ -121,14 +121,14 @@ async fn store_with_corrupt_database_and_journal_fails_to_open_and_is_unmodified
     let _no_forks = FORKS.read().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
-    let (wanted, whole) = (used(&path).await, files(&path));
+    let (wanted, whole) = (populate_store(&path).await, files(&path));
     let mut random = ChaCha12Rng::seed_from_u64(7);
     let mut refused = 0;
     for round in 0..3 * PLACES {
-        put_back(&path, &whole);
+        restore_files(&path, &whole);
         for name in ["db", "journal"] {
             let mut bytes = whole[&path.join(name)].clone();
-            // At first nothing of them is left.
+            // The first round corrupts both files completely.
             let (at, length) =
                 if round == 0 { (0, bytes.len()) } else { (random.random_range(0..bytes.len()), DAMAGE) };
             bytes[at..].iter_mut().take(length).for_each(|byte| *byte ^= 0xa5);
@@ -136,7 +136,7 @@ async fn store_with_corrupt_database_and_journal_fails_to_open_and_is_unmodified
         }
         let before = files(&path);
         match open(&path) {
-            // Both had it twice, or what was hit is not used any more.
+            // The corruption hit only redundant or unused data.
             Ok(kv) => assert_eq!(content(&kv), wanted),
             Err(error) => {
                 refused += 1;
@@ -150,8 +150,8 @@ async fn store_with_corrupt_database_and_journal_fails_to_open_and_is_unmodified
     assert!(refused > 0, "a store of which nothing is left was opened");
 }
 
-/// As a version without a journal opens a store, and writes.
-fn by_an_older_version(path: &Path, write: impl FnOnce(&sled::Db)) {
+/// Opens and writes the store like a version that has no journal.
+fn write_as_older_version(path: &Path, write: impl FnOnce(&sled::Db)) {
     let db = sled_files::open(path).unwrap();
     write(&db);
     db.flush().unwrap();
@@ -164,7 +164,7 @@ async fn writes_survive_alternating_between_old_and_new_versions() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("store");
     fs::create_dir(&path).unwrap();
-    by_an_older_version(&path, |db| {
+    write_as_older_version(&path, |db| {
         db.insert(FORMAT_KEY, &FORMAT.to_be_bytes()).unwrap();
         db.insert(NODE_KEY, "r1").unwrap();
         db.insert("k1", "older").unwrap();
@@ -174,9 +174,9 @@ async fn writes_survive_alternating_between_old_and_new_versions() {
     kv.commit(put("k2", "newer")).await.unwrap();
     drop(kv);
 
-    // And back again, twice: each finds what the other one has written.
+    // Downgrade and upgrade twice. Each version must see the other's writes.
     for round in ["1", "2"] {
-        by_an_older_version(&path, |db| {
+        write_as_older_version(&path, |db| {
             assert_eq!(db.get("k2").unwrap().unwrap(), "newer");
             db.insert("k1", round).unwrap();
             db.remove("k3").unwrap();

@@ -135,7 +135,7 @@ mod tests {
         UnixMillis(u64::try_from(noon.timestamp().as_millisecond()).unwrap())
     }
 
-    /// The hour and the minute that clocks show.
+    /// Returns the local hour and minute.
     fn clock(zone: &str, now: UnixMillis) -> (u64, u64) {
         let local = Zone::find(zone).unwrap().local(now).0 / 60_000;
         (local / 60 % 24, local % 60)

@@ -1,4 +1,4 @@
-//! Rotations of a cluster's CA, step by step, and following a peer's.
+//! Rotating a site's CA, and following the rotation of a peer's CA.
 
 use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::certificate::LEAF_LIFE;
@@ -11,13 +11,13 @@ use landfall_proto::succession::CHAIN_MAX;
 use super::State;
 use super::fixture::*;
 
-/// A time at which certificates of the tests are good.
+/// A time at which the test certificates are valid.
 const NOW: u64 = 1_795_305_600_000;
 
 #[derive(Debug)]
-struct Stands;
+struct FixedClock;
 
-impl Clock for Stands {
+impl Clock for FixedClock {
     fn now(&self) -> Time {
         Time::default()
     }
@@ -28,12 +28,12 @@ impl Clock for Stands {
 }
 
 fn ca(letter: char, seed: u64) -> Authority {
-    Authority::found(&cap(letter), &SeededRandom::new(seed), &Stands).unwrap()
+    Authority::found(&cap(letter), &SeededRandom::new(seed), &FixedClock).unwrap()
 }
 
-/// `before`'s word that `next` follows it.
+/// Returns the warrant in which `before` names `next` as its successor.
 fn step(before: &Authority, next: &Authority, at: Position) -> Succession {
-    before.warrant(next, at, &SeededRandom::new(9), &Stands).unwrap()
+    before.warrant(next, at, &SeededRandom::new(9), &FixedClock).unwrap()
 }
 
 fn rotate(before: &Authority, next: &Authority, at: Position) -> Command {
@@ -130,7 +130,7 @@ fn successor_ca_not_signed_by_current_ca_is_rejected() {
     assert_eq!(bench.refused(rotate(&of_p, &next, at)), "ca_not_followed", "another site's word");
     assert_eq!(bench.refused(rotate(&first, &of_p, at)), "ca_not_followed", "another site's CA");
     assert_eq!(bench.refused(rotate(&first, &next, Position::new(1, 9))), "ca_not_followed", "another life's word");
-    // A word that was given before the last rotation, said again.
+    // Replay a warrant from before the last rotation.
     let old = rotate(&first, &next, at);
     bench.ok(old.clone());
     let waiting = bench.state.waits_for().unwrap().0;
@@ -141,8 +141,8 @@ fn successor_ca_not_signed_by_current_ca_is_rejected() {
     assert_eq!(bench.refused(stale), "ca_not_followed", "it is older than the present CA");
 }
 
-/// Rotates R's CA to the end.
-fn through(bench: &mut Bench, before: &Authority, next: &Authority) {
+/// Runs a rotation from `before` to `next` to completion.
+fn complete_rotation(bench: &mut Bench, before: &Authority, next: &Authority) {
     bench.ok(rotate(before, next, bench.state.applied));
     let (members, peers) = bench.state.waits_for().unwrap();
     members.into_iter().for_each(|member| drop(bench.ok(renewed(member, next))));
@@ -150,7 +150,7 @@ fn through(bench: &mut Bench, before: &Authority, next: &Authority) {
     bench.ok(retire(next, false));
 }
 
-/// P, paired with R under R's CA `first`.
+/// Returns a site that is paired with q and has pinned the CA `first`.
 fn paired(first: &Authority) -> Bench {
     let mut p = Bench::founded_with(ca('p', 50).certificate());
     p.at = NOW;
@@ -197,7 +197,7 @@ fn peer_accepts_successor_ca_signed_by_pinned_ca() {
     p.ok(follow(&q));
     assert_eq!(p.refused(earlier), "ca_not_followed", "what is older comes late");
     assert_eq!(pins(&p), [cas[1].fingerprint()]);
-    // What it is known by is the CA that it was founded with, whatever followed.
+    // A peer is still identified by its original CA after a rotation.
     assert_eq!(p.state.peers.get(&cap('q')).unwrap().ca, cas[0].certificate());
 }
 
@@ -206,12 +206,12 @@ fn peer_catches_up_on_missed_ca_rotations_only_within_chain_limit() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
     for pair in cas.windows(2).take(CHAIN_MAX) {
-        through(&mut q, &pair[0], &pair[1]);
+        complete_rotation(&mut q, &pair[0], &pair[1]);
     }
     let mut late = p.clone();
     p.ok(follow(&q));
     assert_eq!(pins(&p), [cas[CHAIN_MAX].fingerprint()]);
-    through(&mut q, &cas[CHAIN_MAX], &cas[CHAIN_MAX + 1]);
+    complete_rotation(&mut q, &cas[CHAIN_MAX], &cas[CHAIN_MAX + 1]);
     assert_eq!(q.state.ca.line.after.len(), CHAIN_MAX, "older ones are forgotten");
     let Err(refusal) = late.run(follow(&q)) else { panic!("it follows what it cannot know") };
     assert!(refusal.code == "ca_not_followed" && refusal.remedy.unwrap().contains("peer invite"));
@@ -223,49 +223,50 @@ fn peer_catches_up_on_missed_ca_rotations_only_within_chain_limit() {
 fn forged_or_conflicting_successor_ca_of_peer_is_rejected() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
-    let told = |first: &Authority, after: Vec<Succession>, rotating, index| {
+    let follow_chain = |first: &Authority, after: Vec<Succession>, rotating, index| {
         let line = CaLine { first: first.certificate().to_vec(), after, rotating, changed: Position::new(0, index) };
         Command::Follow { cap: cap('q'), line: Box::new(line) }
     };
     let at = Position::new(0, 50);
     let forged = Succession { warrant: step(&cas[2], &cas[1], at).warrant, ca: cas[1].certificate().to_vec() };
-    assert_eq!(p.refused(told(&cas[0], vec![forged.clone()], true, 60)), "ca_not_followed");
-    assert_eq!(p.refused(told(&cas[0], vec![forged], false, 60)), "ca_not_followed");
-    assert_eq!(p.refused(told(&cas[3], vec![], false, 60)), "ca_not_followed", "a CA out of nowhere");
+    assert_eq!(p.refused(follow_chain(&cas[0], vec![forged.clone()], true, 60)), "ca_not_followed");
+    assert_eq!(p.refused(follow_chain(&cas[0], vec![forged], false, 60)), "ca_not_followed");
+    assert_eq!(p.refused(follow_chain(&cas[3], vec![], false, 60)), "ca_not_followed", "a CA out of nowhere");
     let of_r = ca('r', 77);
     assert_eq!(
-        p.refused(told(&cas[0], vec![step(&cas[0], &of_r, at)], true, 60)),
+        p.refused(follow_chain(&cas[0], vec![step(&cas[0], &of_r, at)], true, 60)),
         "ca_not_followed",
         "for another CAP"
     );
     assert_eq!(pins(&p), [cas[0].fingerprint()]);
     q.ok(rotate(&cas[0], &cas[1], q.state.applied));
     p.ok(follow(&q));
-    // Whoever has stolen the old key signs another one, later.
-    assert_eq!(p.refused(told(&cas[0], vec![step(&cas[0], &cas[4], at)], true, 90)), "ca_not_followed");
-    assert_eq!(p.refused(told(&cas[0], vec![], false, 90)), "ca_not_followed", "nor is it taken back");
+    // A stolen old key later signs a different successor.
+    assert_eq!(p.refused(follow_chain(&cas[0], vec![step(&cas[0], &cas[4], at)], true, 90)), "ca_not_followed");
+    assert_eq!(p.refused(follow_chain(&cas[0], vec![], false, 90)), "ca_not_followed", "nor is it taken back");
     assert_eq!(pins(&p), [cas[0].fingerprint(), cas[1].fingerprint()]);
 }
 
 #[test]
 fn cluster_recovery_keeps_new_ca_only_if_survivor_has_renewed() {
-    for had_it in [true, false] {
+    for has_renewed in [true, false] {
         let (mut q, cas) = q();
         let mut p = paired(&cas[0]);
         q.ok(rotate(&cas[0], &cas[1], q.state.applied));
-        if had_it {
+        if has_renewed {
             q.ok(renewed(R1, &cas[1]));
         }
         p.ok(follow(&q));
         let state = q.state.clone();
         q.recover(state, R1, &[]);
-        let kept = if had_it { vec![cas[0].fingerprint(), cas[1].fingerprint()] } else { vec![cas[0].fingerprint()] };
+        let kept =
+            if has_renewed { vec![cas[0].fingerprint(), cas[1].fingerprint()] } else { vec![cas[0].fingerprint()] };
         assert_eq!(trusted(&q.state), kept);
         p.ok(follow(&q));
         assert_eq!(pins(&p), kept);
-        // Where it never was another rotation may begin, to another CA.
-        let next = if had_it { &cas[1] } else { &cas[2] };
-        if !had_it {
+        // If the recovery dropped the new CA, a rotation to a different one can start.
+        let next = if has_renewed { &cas[1] } else { &cas[2] };
+        if !has_renewed {
             q.ok(rotate(&cas[0], next, q.state.applied));
             q.ok(renewed(R1, next));
         }

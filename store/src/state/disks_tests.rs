@@ -1,4 +1,4 @@
-//! Which disk of a later point is a disk of an earlier one.
+//! Disk identity across recovery points.
 
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, DiskId, ImageName, SeenDisk, SiteChange};
@@ -6,45 +6,45 @@ use landfall_proto::model::{Command, DiskId, ImageName, SeenDisk, SiteChange};
 use super::{State, append_excluded_disks};
 use crate::limits;
 use crate::state::fixture::{Bench, name};
-use crate::state::reversal_tests::{it, replica};
+use crate::state::reversal_tests::{replica, vm_id};
 
 pub(in crate::state) fn seen(target: &str, image: &str, keeps_data: bool) -> SeenDisk {
     SeenDisk { target: name(target), image: Some(ImageName::of(image.as_ref(), 9)), keeps_data }
 }
 
-pub(in crate::state) fn announces(point: u64, disks: &[SeenDisk]) -> Command {
-    Command::Site(Form, Box::new(SiteChange::Disks(Form, it(), point, disks.to_vec())))
+pub(in crate::state) fn disks_command(point: u64, disks: &[SeenDisk]) -> Command {
+    Command::Site(Form, Box::new(SiteChange::Disks(Form, vm_id(), point, disks.to_vec())))
 }
 
 fn site_with(disks: &[SeenDisk]) -> Bench {
     let mut site = replica();
     site.state.level = Level(6);
-    site.ok(announces(1, disks));
+    site.ok(disks_command(1, disks));
     site
 }
 
 fn identity(site: &Bench, point: u64, target: &str) -> Option<DiskId> {
-    let row = site.state.site.disks_at(it(), point)?;
+    let row = site.state.site.disks_at(vm_id(), point)?;
     row.disks.iter().find(|disk| disk.target.as_str() == target).map(|disk| disk.id)
 }
 
 #[test]
 fn disk_keeps_identity_when_renamed_or_its_image_is_copied() {
     let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
-    site.ok(announces(4, &[seen("vda", "b", false), seen("vdb", "a", false)]));
+    site.ok(disks_command(4, &[seen("vda", "b", false), seen("vdb", "a", false)]));
     assert_eq!(identity(&site, 4, "vda"), identity(&site, 3, "vdb"));
     assert_eq!(identity(&site, 4, "vdb"), identity(&site, 3, "vda"));
-    site.ok(announces(6, &[seen("vda", "copy of b", true), seen("vdb", "a", true)]));
+    site.ok(disks_command(6, &[seen("vda", "copy of b", true), seen("vdb", "a", true)]));
     assert_eq!(identity(&site, 6, "vda"), identity(&site, 1, "vdb"));
-    assert_eq!(site.state.site.disk_rows(it()).count(), 2, "a copy needs no row");
+    assert_eq!(site.state.site.disk_rows(vm_id()).count(), 2, "a copy needs no row");
     assert_eq!(State::from_archive(&site.state.archive().unwrap()).unwrap(), site.state);
 }
 
 #[test]
 fn detached_or_replaced_disk_gets_new_identity() {
     let mut site = site_with(&[seen("vda", "a", true), seen("vdb", "b", true)]);
-    site.ok(announces(3, &[seen("vda", "a", true)]));
-    site.ok(announces(5, &[seen("vda", "archive", false), seen("vdb", "b", false)]));
+    site.ok(disks_command(3, &[seen("vda", "a", true)]));
+    site.ok(disks_command(5, &[seen("vda", "archive", false), seen("vdb", "b", false)]));
     assert_eq!(identity(&site, 4, "vdb"), None);
     assert_ne!(identity(&site, 5, "vdb"), identity(&site, 2, "vdb"));
     assert_ne!(identity(&site, 5, "vda"), identity(&site, 4, "vda"));
@@ -57,9 +57,9 @@ fn excluded_disk_keeps_identity_only_while_its_image_stays_attached() {
         for (point, image) in (2..).zip(excluded) {
             let mut disks = vec![seen("vda", "a", true)];
             append_excluded_disks(&mut disks, image.map(|image| ImageName::of(image.as_ref(), 9)));
-            site.ok(announces(point, &disks));
+            site.ok(disks_command(point, &disks));
         }
-        site.ok(announces(9, &[seen("vda", "a", true), seen("vdb", included, true)]));
+        site.ok(disks_command(9, &[seen("vda", "a", true), seen("vdb", included, true)]));
         identity(&site, 9, "vdb") == identity(&site, 1, "vdb")
     };
     assert!(is_same_after(&[Some("b")], "b"));
@@ -71,15 +71,15 @@ fn excluded_disk_keeps_identity_only_while_its_image_stays_attached() {
 #[test]
 fn disk_rewritten_in_place_keeps_identity_without_a_commit() {
     let site = site_with(&[seen("vda", "a", true)]);
-    assert!(!site.state.are_new_disks(it(), 9, &[seen("vda", "a", false)]));
-    assert!(site.state.are_new_disks(it(), 9, &[seen("vda", "b", true)]));
+    assert!(!site.state.are_new_disks(vm_id(), 9, &[seen("vda", "a", false)]));
+    assert!(site.state.are_new_disks(vm_id(), 9, &[seen("vda", "b", true)]));
 }
 
 #[test]
 fn aborted_change_set_does_not_change_disk_identity() {
     let mut site = site_with(&[seen("vda", "a", true)]);
-    site.ok(announces(5, &[seen("vda", "b", false)]));
-    site.ok(announces(5, &[seen("vda", "a", true)]));
+    site.ok(disks_command(5, &[seen("vda", "b", false)]));
+    site.ok(disks_command(5, &[seen("vda", "a", true)]));
     assert_eq!(identity(&site, 5, "vda"), identity(&site, 1, "vda"));
 }
 
@@ -87,8 +87,8 @@ fn aborted_change_set_does_not_change_disk_identity() {
 fn disk_history_over_limit_forgets_disks_of_oldest_points() {
     let mut site = site_with(&[seen("vda", "a", true)]);
     for point in 2..limits::DISK_CHANGES as u64 + 10 {
-        site.ok(announces(point, &[seen("vda", &point.to_string(), false)]));
+        site.ok(disks_command(point, &[seen("vda", &point.to_string(), false)]));
     }
-    assert_eq!(site.state.site.disk_rows(it()).count(), limits::DISK_CHANGES + 1);
-    assert!(site.state.site.disks_at(it(), 1).is_some_and(|row| row.disks.is_empty()));
+    assert_eq!(site.state.site.disk_rows(vm_id()).count(), limits::DISK_CHANGES + 1);
+    assert!(site.state.site.disks_at(vm_id(), 1).is_some_and(|row| row.disks.is_empty()));
 }

@@ -1,4 +1,4 @@
-//! A founded cluster to try commands on.
+//! Test fixture: the committed state of a site, without consensus.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +99,7 @@ pub(crate) fn founding() -> Found {
     }
 }
 
-/// A state, its clock and its log.
+/// A test bench that applies commands to one site's state, with a manual clock and a log of all proposals.
 #[derive(Clone, Debug)]
 pub(super) struct Bench {
     pub(super) state: State,
@@ -109,17 +109,17 @@ pub(super) struct Bench {
 }
 
 impl Bench {
-    /// A cluster of r1 alone, which owns the CAP.
+    /// Creates a site whose only host, r1, is the leader.
     pub(super) fn founded() -> Self {
         Self::founded_as(founding())
     }
 
-    /// The same, whose CA has this certificate.
+    /// Like [`Bench::founded`], with the CA certificate `ca`.
     pub(super) fn founded_with(ca: &[u8]) -> Self {
         Self::founded_as(Found { ca: ca.to_vec(), ..founding() })
     }
 
-    /// The same, founded with `found`.
+    /// Like [`Bench::founded`], initialized from `found`.
     pub(super) fn founded_as(found: Found) -> Self {
         let mut bench = Self { state: State::default(), log: Vec::new(), at: 1_000_000, index: 1 };
         bench.ok(Command::Found(Box::new(found)));
@@ -155,8 +155,8 @@ impl Bench {
         answer
     }
 
-    /// Goes on with `state`, which may lack what was committed last, as the next life of `member`, which has a point of each
-    /// of `points`. Somebody owns the CAP then.
+    /// Simulates `cluster recover` on `member` from `state`, which may lack the latest commits. The member has a
+    /// recovery point of each VM in `points`, and becomes the leader.
     pub(super) fn recover(&mut self, state: State, member: MemberId, points: &[VmId]) {
         self.state = state;
         self.index += 1;
@@ -189,7 +189,7 @@ impl Bench {
         self.ok(Command::AddTicket(Ticket { id, secret: [7; 32], kind, expires_at, used_by: None }))
     }
 
-    pub(super) fn asks_to_join(&self, ticket: u64, node: &str, key: u8) -> Command {
+    pub(super) fn join_command(&self, ticket: u64, node: &str, key: u8) -> Command {
         let member = member(R1, node, key);
         let Member { node, fqdn, key, control, data, .. } = member;
         Command::Join { ticket, key, node, fqdn, control, data }
@@ -197,7 +197,7 @@ impl Bench {
 
     pub(super) fn join(&mut self, node: &str, key: u8) -> MemberId {
         self.ticket(key.into(), TicketKind::Join { witness: false, replaces: None });
-        match self.ok(self.asks_to_join(key.into(), node, key)) {
+        match self.ok(self.join_command(key.into(), node, key)) {
             Outcome::Joined(id) => id,
             other => panic!("{other:?}"),
         }
@@ -205,13 +205,13 @@ impl Bench {
 
     pub(super) fn witness(&mut self, node: &str, key: u8) -> MemberId {
         self.ticket(key.into(), TicketKind::Join { witness: true, replaces: None });
-        match self.ok(self.asks_to_join(key.into(), node, key)) {
+        match self.ok(self.join_command(key.into(), node, key)) {
             Outcome::Joined(id) => id,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(super) fn asks_to_place(&self, number: u128, primary: char, holder: MemberId) -> Command {
+    pub(super) fn place_command(&self, number: u128, primary: char, holder: MemberId) -> Command {
         Command::Place {
             vm: Box::new(vm(number)),
             primary: cap(primary),
@@ -226,13 +226,13 @@ impl Bench {
 
     /// Places VM `number` of p at `holder` and returns its epoch.
     pub(super) fn place(&mut self, number: u128, holder: MemberId) -> Epoch {
-        match self.ok(self.asks_to_place(number, 'p', holder)) {
+        match self.ok(self.place_command(number, 'p', holder)) {
             Outcome::Placed { replica, created: true } => replica.epoch,
             other => panic!("{other:?}"),
         }
     }
 
-    /// As [`Bench::place`], with a first point that `also` have, too.
+    /// Like [`Bench::place`], with a first point that is also copied to the hosts in `also`.
     pub(super) fn acknowledged(&mut self, number: u128, holder: MemberId, also: &[MemberId]) -> Epoch {
         let epoch = self.place(number, holder);
         self.ok(Command::Acknowledged { vm: vm(number).id, epoch });
@@ -252,7 +252,7 @@ impl Bench {
         self.state.replicas.get(&vm(number).id).unwrap()
     }
 
-    /// Enables VM `number` towards p and lets `sender` claim it.
+    /// Enables replication of VM `number` to p.
     pub(super) fn enable(&mut self, number: u128) {
         self.ok(Command::Enable {
             vm: Box::new(vm(number)),
@@ -278,7 +278,7 @@ pub(super) fn node(text: &str) -> NodeName {
 /// A ticket for a new data node.
 pub(super) const JOIN: TicketKind = TicketKind::Join { witness: false, replaces: None };
 
-/// A ticket for a node in the place of `name`.
+/// Returns a ticket for a host that replaces `name`.
 pub(super) fn replaces(name: &str) -> TicketKind {
     TicketKind::Join { witness: false, replaces: Some(node(name)) }
 }

@@ -1,4 +1,4 @@
-//! Which forks and restarts a site commits, and what they leave of a failover.
+//! Forks of the point history and restarts of a failed-over VM.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::MemberId;
@@ -9,14 +9,14 @@ use landfall_proto::model::{
 
 use crate::state::RunEnd;
 use crate::state::fixture::Bench;
-use crate::state::reversal_tests::{POINT, VM, id, it, step};
+use crate::state::reversal_tests::{POINT, VM, id, step, vm_id};
 
 fn point(sequence: u64) -> PointName {
     PointName { sequence, ..POINT }
 }
 
 fn stay(step: StayStep) -> Command {
-    Command::Site(Form, Box::new(SiteChange::History(Form, it(), HistoryStep::Stay(Form, step))))
+    Command::Site(Form, Box::new(SiteChange::History(Form, vm_id(), HistoryStep::Stay(Form, step))))
 }
 
 /// The VM runs from point 4 on the first host, and the second has a copy.
@@ -40,21 +40,21 @@ fn restart(site: &Bench, to: MemberId) -> Command {
 #[test]
 fn failover_forks_point_history_once_and_cancel_forks_back() {
     let (mut site, _) = failed_over();
-    assert!(!site.state.makes_own_points(it()));
+    assert!(!site.state.makes_own_points(vm_id()));
     assert_eq!(site.refused(fork(&site, Some(9), 4, 8)), "run_moved_on");
     assert_eq!(site.refused(fork(&site, None, 6, 8)), "run_moved_on");
     site.ok(fork(&site, Some(1), 4, 8));
     assert_eq!(site.refused(fork(&site, Some(1), 4, 10)), "run_moved_on");
-    assert!(site.state.makes_own_points(it()));
+    assert!(site.state.makes_own_points(vm_id()));
 
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
-    assert!(!site.state.makes_own_points(it()) && !site.state.must_fork_back(it()));
+    assert!(!site.state.makes_own_points(vm_id()) && !site.state.must_fork_back(vm_id()));
     site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
-    assert!(site.state.must_fork_back(it()));
+    assert!(site.state.must_fork_back(vm_id()));
     site.ok(fork(&site, None, 6, 12));
-    let cancelled = Vec::from_iter((1..15).filter(|point| site.state.cancelled_at(it(), *point).is_some()));
+    let cancelled = Vec::from_iter((1..15).filter(|point| site.state.cancelled_at(vm_id(), *point).is_some()));
     assert_eq!(cancelled, [8, 9, 10, 11]);
-    assert_eq!(site.state.first_own_point(it()), None);
+    assert_eq!(site.state.first_own_point(vm_id()), None);
 }
 
 #[test]
@@ -64,22 +64,22 @@ fn restart_after_host_loss_drops_its_copy_and_keeps_failover_id() {
     let epoch = site.replica(VM).epoch;
     site.ok(restart(&site, second));
     assert!(site.replica(VM).epoch > epoch && !site.replica(VM).in_sync.contains(&lost));
-    let promotion = site.state.promotions.get(&it()).unwrap();
+    let promotion = site.state.promotions.get(&vm_id()).unwrap();
     assert_eq!((promotion.id, promotion.point, promotion.holder), (id(1), point(4), second));
 
-    assert_eq!(site.state.runs_from(it()), None, "its new host knows the newest point");
+    assert_eq!(site.state.runs_from(vm_id()), None, "its new host knows the newest point");
     site.ok(stay(StayStep::RestartFrom(id(2), point(11))));
     site.ok(stay(StayStep::RestartFrom(id(2), point(12))));
-    assert_eq!(site.state.runs_from(it()), Some(point(11)));
+    assert_eq!(site.state.runs_from(vm_id()), Some(point(11)));
     site.ok(fork(&site, Some(2), 11, 13));
-    assert_eq!(site.state.first_own_point(it()), Some(8));
+    assert_eq!(site.state.first_own_point(vm_id()), Some(8));
 }
 
 #[test]
 fn restart_before_fork_uses_original_failover_point() {
     let (mut site, [_, second, _]) = failed_over();
     site.ok(restart(&site, second));
-    assert_eq!(site.state.runs_from(it()), Some(point(4)));
+    assert_eq!(site.state.runs_from(vm_id()), Some(point(4)));
 }
 
 #[test]
@@ -90,9 +90,9 @@ fn planned_restart_on_another_host_keeps_old_hosts_copy_in_sync() {
     site.ok(fork(&site, Some(1), 4, 8));
     site.ok(plan);
     site.ok(restart(&site, second));
-    assert!(site.replica(VM).in_sync.contains(&first) && site.state.planned_restart(it()).is_none());
+    assert!(site.replica(VM).in_sync.contains(&first) && site.state.planned_restart(vm_id()).is_none());
     site.ok(stay(StayStep::PlanRestart { id: id(3), to: first }));
-    assert!(site.state.planned_restart(it()).is_some(), "a host that cannot start it gives it back");
+    assert!(site.state.planned_restart(vm_id()).is_some(), "a host that cannot start it gives it back");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn outdated_copy_is_used_only_after_host_loss_and_becomes_sole_copy() {
     assert!(site.replica(VM).in_sync.iter().eq([&third]));
 }
 
-/// The same after its fork, and after an upgrade in the middle of the outage.
+/// Like [`failed_over`], after the fork and an upgrade to level 7.
 fn upgraded() -> (Bench, [MemberId; 3]) {
     let (mut site, hosts) = failed_over();
     site.ok(fork(&site, Some(1), 4, 8));
@@ -113,7 +113,7 @@ fn upgraded() -> (Bench, [MemberId; 3]) {
 }
 
 fn change(site: &Bench, change: StayChange) -> Command {
-    stay(StayStep::Change(Form, site.state.running(it()).unwrap().id, change))
+    stay(StayStep::Change(Form, site.state.running(vm_id()).unwrap().id, change))
 }
 
 #[test]
@@ -121,25 +121,25 @@ fn failed_over_vm_options_survive_host_loss_and_are_reset_by_cancel() {
     let (mut site, [_, second, _]) = upgraded();
     let before = site.replica(VM).clone();
     site.ok(Command::Adjust {
-        vm: it(),
+        vm: vm_id(),
         frequency: Some(Frequency::QuarterHour),
         recovery_points: Some(9),
         limit: None,
     });
-    site.ok(Command::Pause(it()));
+    site.ok(Command::Pause(vm_id()));
     site.ok(change(&site, StayChange::StayOff(true)));
-    assert!(!site.state.may_run(it()), "the record grants no right");
+    assert!(!site.state.may_run(vm_id()), "the record grants no right");
 
     let late = change(&site, StayChange::StayOff(false));
     site.ok(restart(&site, second));
     assert_eq!(site.refused(late), "run_moved_on");
-    let sending = site.state.sending(it()).unwrap();
-    assert!(sending.frequency == Frequency::QuarterHour && sending.paused.is_some() && site.state.stays_off(it()));
+    let sending = site.state.sending(vm_id()).unwrap();
+    assert!(sending.frequency == Frequency::QuarterHour && sending.paused.is_some() && site.state.stays_off(vm_id()));
     assert_eq!(site.replica(VM).recovery_points, 9);
 
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
     site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
-    assert!(site.state.sending(it()).is_none() && !site.state.stays_off(it()));
+    assert!(site.state.sending(vm_id()).is_none() && !site.state.stays_off(vm_id()));
     assert_eq!(site.replica(VM).frequency, before.frequency);
     assert_eq!(site.replica(VM).recovery_points, before.recovery_points);
 }
@@ -148,7 +148,7 @@ fn failed_over_vm_options_survive_host_loss_and_are_reset_by_cancel() {
 fn cluster_recovery_keeps_history_fork_of_failed_over_vm() {
     let (mut site, [host, _, _]) = upgraded();
     site.recover(site.state.clone(), host, &[]);
-    assert!(site.state.has_forked(it()), "a restart would take the point from before the outage");
+    assert!(site.state.has_forked(vm_id()), "a restart would take the point from before the outage");
 }
 
 #[test]
@@ -156,13 +156,13 @@ fn timed_pause_expires_during_failover_that_is_later_cancelled() {
     let (mut site, hosts) = Bench::ready();
     site.state.level = Level(7);
     let epoch = site.acknowledged(VM, hosts[0], &[]);
-    site.ok(Command::Site(Form, Box::new(SiteChange::PauseFor(Form, it(), 0))));
+    site.ok(Command::Site(Form, Box::new(SiteChange::PauseFor(Form, vm_id(), 0))));
     let (loss, if_died) = (Loss::default(), Default::default());
     site.ok(step(FailoverStep::Promote { epoch, id: id(1), point: point(4), loss, if_died }));
-    site.ok(Command::Site(Form, Box::new(SiteChange::EndPause(Form, it()))));
+    site.ok(Command::Site(Form, Box::new(SiteChange::EndPause(Form, vm_id()))));
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
     site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
-    assert_eq!(site.state.paused_since(it()), None);
+    assert_eq!(site.state.paused_since(vm_id()), None);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn vm_handover_can_be_rolled_back_only_once_and_only_after_it_happened() {
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");
     site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));
     site.ok(change(&site, StayChange::HandOver(id(2))));
-    assert!(!site.state.stays_off(it()), "it was off, but nobody has stopped it");
+    assert!(!site.state.stays_off(vm_id()), "it was off, but nobody has stopped it");
     site.ok(give_back(&site));
     assert!(site.replica(VM).holder == first && site.replica(VM).in_sync.contains(&second));
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");
@@ -191,19 +191,19 @@ fn lost_run_record_survives_cluster_recovery_until_its_host_confirms_stop() {
     let (mut site, [lost, second, _]) = upgraded();
     let host = site.state.members.get(&lost).unwrap().node.clone();
     site.ok(restart(&site, second));
-    site.recover(site.state.clone(), second, &[it()]);
+    site.recover(site.state.clone(), second, &[vm_id()]);
     site.ok(stay(StayStep::Vacated(Form, id(9), host.clone())));
-    assert_eq!(site.state.ended_run(it(), &host).unwrap().end, RunEnd::Lost);
+    assert_eq!(site.state.ended_run(vm_id(), &host).unwrap().end, RunEnd::Lost);
     site.ok(stay(StayStep::Vacated(Form, id(1), host.clone())));
-    assert_eq!(site.state.ended_run(it(), &host), None);
+    assert_eq!(site.state.ended_run(vm_id(), &host), None);
 }
 
 #[test]
 fn cluster_recovery_marks_run_as_lost_only_after_operator_decision() {
     let (mut site, [left_behind, second, _]) = upgraded();
     let host = site.state.members.get(&left_behind).unwrap().node.clone();
-    site.recover(site.state.clone(), second, &[it()]);
-    assert_eq!(site.state.ended_run(it(), &host), None);
+    site.recover(site.state.clone(), second, &[vm_id()]);
+    assert_eq!(site.state.ended_run(vm_id(), &host), None);
     site.ok(step(FailoverStep::Decide { keep: Side::Here, right: Right::Unknown, begin: None }));
-    assert_eq!(site.state.ended_run(it(), &host).unwrap().end, RunEnd::Lost);
+    assert_eq!(site.state.ended_run(vm_id(), &host).unwrap().end, RunEnd::Lost);
 }

@@ -6,7 +6,7 @@ use landfall_proto::model::{
 };
 
 use super::super::fixture::{Bench, R1, cap, name, vm};
-use super::super::reversal_tests::{POINT, VM, id, it, returns, rival, step};
+use super::super::reversal_tests::{POINT, VM, id, returns, rival, step, vm_id};
 use super::super::{ONLY_FROM_AWAY, Phase};
 use super::*;
 
@@ -15,7 +15,7 @@ fn site(change: SiteChange) -> Command {
 }
 
 fn history(step: HistoryStep) -> Command {
-    site(SiteChange::History(Form, it(), step))
+    site(SiteChange::History(Form, vm_id(), step))
 }
 
 fn obey(step: FailoverStep) -> Command {
@@ -46,18 +46,18 @@ fn begin(goal: Goal, token: u128, options: RunOptions) -> Command {
         ended_at: None,
         cancelled: false,
         fault: None,
-        vms: vec![RunVm { vm: it(), name: vm(VM).name, boot: Boot::default(), progress: Progress::default() }],
+        vms: vec![RunVm { vm: vm_id(), name: vm(VM).name, boot: Boot::default(), progress: Progress::default() }],
         findings: None,
     })))
 }
 
-/// The VM, failed over as 1 by a run with `options`.
-fn by_run(options: RunOptions) -> Bench {
+/// Returns a site at which a site run with `options` has started failover 1.
+fn failed_over_by_site_run(options: RunOptions) -> Bench {
     let mut bench = replica();
     bench.ok(begin(Goal::Failover, 100, options));
     let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
     let step = Some(Box::new(promote(&bench, 1)));
-    bench.ok(site(SiteChange::Advance { run: 1, vm: it(), from: RunStep::Waiting, progress, step }));
+    bench.ok(site(SiteChange::Advance { run: 1, vm: vm_id(), from: RunStep::Waiting, progress, step }));
     bench.ok(site(SiteChange::End(1)));
     bench
 }
@@ -76,19 +76,24 @@ fn rewind(number: u128) -> Command {
     history(HistoryStep::Rewind(Box::new(rewind)))
 }
 
-/// Each way to recover the VM as 1.
+/// Returns one site for each way to start failover 1 with a suspect home site.
 fn recovered() -> Vec<Bench> {
     let mut single = replica();
     single.ok(history(HistoryStep::Recover(Box::new(promote(&single, 1)))));
     let before = RunOptions { before: Some(UnixMillis(1)), ..RunOptions::default() };
-    let mut forgotten = by_run(before);
+    let mut forgotten = failed_over_by_site_run(before);
     for number in 2..=limits::SITE_RUNS as u64 + 1 {
         forgotten.ok(begin(Goal::Move, u128::from(number) + 100, RunOptions::default()));
         forgotten.ok(site(SiteChange::End(number)));
     }
     assert!(!forgotten.state.site.runs.contains(&1));
     forgotten.state = State::from_archive(&forgotten.state.archive().unwrap()).unwrap();
-    vec![single, by_run(before), by_run(RunOptions { force: true, ..RunOptions::default() }), forgotten]
+    vec![
+        single,
+        failed_over_by_site_run(before),
+        failed_over_by_site_run(RunOptions { force: true, ..RunOptions::default() }),
+        forgotten,
+    ]
 }
 
 #[test]
@@ -101,9 +106,9 @@ fn suspect_site_cannot_stop_or_take_over_recovered_vm() {
 
         reverse(&mut bench, 1);
         let mut recovering = bench.state.clone();
-        recovering.unknown_rights.put(it(), UnknownRight { since: UnixMillis(1), lost_run: false, decided: None });
+        recovering.unknown_rights.put(vm_id(), UnknownRight { since: UnixMillis(1), lost_run: false, decided: None });
         let right = Right::Taken { id: id(2), order: recovering.applied, point: POINT };
-        assert!(recovering.check_obeyed(it(), &FailoverStep::Learn { right }).is_err());
+        assert!(recovering.check_obeyed(vm_id(), &FailoverStep::Learn { right }).is_err());
 
         bench.ok(rival(2, Some(id(1))));
         assert_eq!(bench.refused(obey(give_up.clone())), ONLY_FROM_AWAY);
@@ -114,9 +119,9 @@ fn suspect_site_cannot_stop_or_take_over_recovered_vm() {
         bench.ok(obey(give_up.clone()));
         bench.ok(step(FailoverStep::Yielded { id: id(2) }));
         bench.ok(returns(2, Some(id(1)), true));
-        assert!(!bench.state.is_recovered(it()));
+        assert!(!bench.state.is_recovered(vm_id()));
     }
-    by_run(RunOptions::default()).ok(obey(abandon));
+    failed_over_by_site_run(RunOptions::default()).ok(obey(abandon));
 }
 
 #[test]
@@ -124,49 +129,49 @@ fn branch_at_suspect_site_locks_vm_only_until_operator_resolves_it() {
     let mut bench = recovered().remove(0);
     reverse(&mut bench, 1);
     bench.ok(rival(2, Some(id(1))));
-    assert!(bench.state.is_locked(it()));
-    assert_eq!(bench.refused(Command::Disable(it())), "branched");
+    assert!(bench.state.is_locked(vm_id()));
+    assert_eq!(bench.refused(Command::Disable(vm_id())), "branched");
     bench.ok(step(FailoverStep::Resolve { id: id(2), keep: Side::Here }));
-    assert!(!bench.state.is_locked(it()));
-    bench.ok(Command::Disable(it()));
+    assert!(!bench.state.is_locked(vm_id()));
+    bench.ok(Command::Disable(vm_id()));
 }
 
 #[test]
 fn rewind_of_primary_keeps_run_right_and_lineage() {
-    let mut bench = by_run(RunOptions::default());
+    let mut bench = failed_over_by_site_run(RunOptions::default());
     reverse(&mut bench, 1);
     bench.ok(history(HistoryStep::Test { id: id(9), point: POINT, node: R1 }));
     assert_eq!(bench.refused(rewind(2)), "test_running");
     bench.ok(step(FailoverStep::EndTest { id: id(9) }));
 
     bench.ok(rewind(2));
-    assert_eq!((bench.state.vm(it()).phase(), bench.state.rewinds_to(it())), (Phase::Returning, Some(POINT)));
-    assert_eq!(bench.refused(Command::RemoveReplica { vm: it(), primary: Some(cap('p')) }), "failed_over");
+    assert_eq!((bench.state.vm(vm_id()).phase(), bench.state.rewinds_to(vm_id())), (Phase::Returning, Some(POINT)));
+    assert_eq!(bench.refused(Command::RemoveReplica { vm: vm_id(), primary: Some(cap('p')) }), "failed_over");
     assert_eq!(State::from_archive(&bench.state.archive().unwrap()).unwrap().site, bench.state.site);
     bench.ok(step(FailoverStep::Returned { id: id(2) }));
-    assert!(bench.state.may_run(it()) && bench.state.is_recovered(it()));
+    assert!(bench.state.may_run(vm_id()) && bench.state.is_recovered(vm_id()));
 
     // That point was bad, too.
     bench.ok(rewind(3));
     bench.ok(step(FailoverStep::Withdrawn { id: id(2) }));
-    assert_eq!(bench.state.vm(it()).promotion.map(|promotion| promotion.id), Some(id(3)));
-    assert!(bench.state.may_run(it()));
+    assert_eq!(bench.state.vm(vm_id()).promotion.map(|promotion| promotion.id), Some(id(3)));
+    assert!(bench.state.may_run(vm_id()));
     reverse(&mut bench, 3);
-    assert_eq!((bench.state.lineage(it()), bench.state.is_recovered(it())), (Some(id(1)), true));
+    assert_eq!((bench.state.lineage(vm_id()), bench.state.is_recovered(vm_id())), (Some(id(1)), true));
     assert!(bench.state.site.rewinds.is_empty());
 }
 
 #[test]
 fn unanswered_reverse_replication_does_not_block_rewind() {
-    let mut bench = by_run(RunOptions::default());
+    let mut bench = failed_over_by_site_run(RunOptions::default());
     bench.ok(step(FailoverStep::Complete { id: id(1) }));
     bench.ok(step(FailoverStep::Reverse { id: id(1) }));
     bench.ok(rewind(2));
     assert_eq!(bench.refused(step(FailoverStep::Reversed { id: id(1) })), "not_reversing", "a late answer");
     bench.ok(step(FailoverStep::Withdrawn { id: id(1) }));
-    assert!(bench.state.may_run(it()) && bench.state.is_recovered(it()));
+    assert!(bench.state.may_run(vm_id()) && bench.state.is_recovered(vm_id()));
     reverse(&mut bench, 2);
-    assert_eq!(bench.state.lineage(it()), Some(id(1)), "the other site knows no other one");
+    assert_eq!(bench.state.lineage(vm_id()), Some(id(1)), "the other site knows no other one");
 }
 
 #[test]
@@ -175,23 +180,23 @@ fn site_failover_rewinds_vm_only_once_and_not_after_cancel() {
         let Command::Site(_, change) = rewind(number) else { unreachable!() };
         let SiteChange::History(_, _, HistoryStep::Rewind(rewind)) = *change else { unreachable!() };
         let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
-        site(SiteChange::GoBack(Form, run, it(), progress, rewind))
+        site(SiteChange::GoBack(Form, run, vm_id(), progress, rewind))
     };
     let before = RunOptions { before: Some(UnixMillis(1)), ..RunOptions::default() };
-    let mut bench = by_run(RunOptions::default());
+    let mut bench = failed_over_by_site_run(RunOptions::default());
     reverse(&mut bench, 1);
     bench.ok(begin(Goal::Failover, 101, before));
     bench.ok(site(SiteChange::Cancel(2, None)));
     assert_eq!(bench.refused(go_back(2, 2)), "run_moved_on");
-    assert_eq!(bench.state.rewinds_to(it()), None);
+    assert_eq!(bench.state.rewinds_to(vm_id()), None);
     bench.ok(site(SiteChange::End(2)));
 
     bench.ok(begin(Goal::Failover, 102, before));
     bench.ok(go_back(3, 2));
     assert_eq!(bench.refused(go_back(3, 3)), "run_moved_on");
     bench.ok(step(FailoverStep::Returned { id: id(2) }));
-    assert_eq!(bench.state.vm(it()).promotion.map(|promotion| promotion.id), Some(id(2)));
-    assert_eq!(bench.state.site.run_of(it()).unwrap().1.progress.failover, Some(id(2)));
+    assert_eq!(bench.state.vm(vm_id()).promotion.map(|promotion| promotion.id), Some(id(2)));
+    assert_eq!(bench.state.site.run_of(vm_id()).unwrap().1.progress.failover, Some(id(2)));
 }
 
 #[test]
@@ -202,14 +207,14 @@ fn point_arrival_time_is_recorded_once_and_only_by_replica_host() {
         site(SiteChange::Dated(
             Form,
             holder,
-            vec![Dating { vm: it(), epoch, add: vec![(point, UnixMillis(at))], drop }],
+            vec![Dating { vm: vm_id(), epoch, add: vec![(point, UnixMillis(at))], drop }],
         ))
     };
     bench.ok(dated(MemberId::from_number(77), POINT, 1, vec![]));
-    assert_eq!(bench.state.site.dates_of(it()), None);
+    assert_eq!(bench.state.site.dates_of(vm_id()), None);
     bench.ok(dated(R1, POINT, 5, vec![]));
     bench.ok(dated(R1, POINT, 2, vec![]));
-    assert_eq!(bench.state.site.dates_of(it()).unwrap(), [(POINT, UnixMillis(5))]);
+    assert_eq!(bench.state.site.dates_of(vm_id()).unwrap(), [(POINT, UnixMillis(5))]);
     bench.ok(dated(R1, other, 9, vec![POINT.sequence]));
-    assert_eq!(bench.state.site.dates_of(it()).unwrap(), [(other, UnixMillis(9))]);
+    assert_eq!(bench.state.site.dates_of(vm_id()).unwrap(), [(other, UnixMillis(9))]);
 }

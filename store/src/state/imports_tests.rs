@@ -15,7 +15,7 @@ use super::*;
 use crate::limits;
 use crate::state::fixture::{Bench, HOUR, R1, cap, entry, founding, name, peer, site_run, vm};
 use crate::state::replica_record::replica_record;
-use crate::state::reversal_tests::{POINT, VM, id, it};
+use crate::state::reversal_tests::{POINT, VM, id, vm_id};
 use crate::state::unusual_change::{change_history, change_holds};
 
 const DAY: u64 = 24 * HOUR;
@@ -32,19 +32,19 @@ fn change(change: SiteChange) -> Command {
 }
 
 fn history(step: HistoryStep) -> Command {
-    change(SiteChange::History(Form, it(), step))
+    change(SiteChange::History(Form, vm_id(), step))
 }
 
 fn import_step(step: ImportStep) -> Command {
-    change(SiteChange::Import(Form, it(), step))
+    change(SiteChange::Import(Form, vm_id(), step))
 }
 
 /// Commits the arrival of point `sequence`, which replaces the points in `replaces`.
 fn receive(site: &mut Bench, sequence: u64, keep: bool, replaces: &[u64]) {
     let Replica { epoch, holder, .. } = *site.replica(VM);
     let add = vec![(point(sequence), UnixMillis(site.at))];
-    site.ok(change(SiteChange::Dated(Form, holder, vec![Dating { vm: it(), epoch, add, drop: replaces.to_vec() }])));
-    site.ok(change(SiteChange::Arrived { vm: it(), epoch, point: point(sequence), keep, drop: Vec::new() }));
+    site.ok(change(SiteChange::Dated(Form, holder, vec![Dating { vm: vm_id(), epoch, add, drop: replaces.to_vec() }])));
+    site.ok(change(SiteChange::Arrived { vm: vm_id(), epoch, point: point(sequence), keep, drop: Vec::new() }));
 }
 
 /// Returns a site whose replica has the kept point 3, the labelled point 4, the newest point 5, and start settings.
@@ -52,7 +52,7 @@ fn lost_site() -> Bench {
     let (mut site, [_, holder, _]) = Bench::ready();
     site.state.level = Level(9);
     site.set(&[("keep_days", "7"), ("rewind", "12h")]);
-    let mut place = site.asks_to_place(VM, 'p', holder);
+    let mut place = site.place_command(VM, 'p', holder);
     if let Command::Place { vm: spec, lineage, .. } = &mut place {
         let mac = "52:54:00:aa:bb:01".into();
         spec.adapters =
@@ -61,13 +61,13 @@ fn lost_site() -> Bench {
     }
     site.ok(place);
     let epoch = site.replica(VM).epoch;
-    site.ok(Command::Acknowledged { vm: it(), epoch });
+    site.ok(Command::Acknowledged { vm: vm_id(), epoch });
     (3..=NEWEST).for_each(|sequence| receive(&mut site, sequence, sequence == 3, &[]));
     let label = Label { point: point(4), text: "upgrade".into(), until: UnixMillis(site.at + 2 * DAY), undoes: false };
-    site.ok(change(SiteChange::Label(Form, it(), label)));
-    site.ok(change(SiteChange::Boot(it(), BOOT)));
+    site.ok(change(SiteChange::Label(Form, vm_id(), label)));
+    site.ok(change(SiteChange::Boot(vm_id(), BOOT)));
     let addresses = Addresses { addresses: vec![name("10.9.0.5/24")], ..Addresses::default() };
-    site.ok(Command::Network(Box::new(NetworkChange::Set { vm: it(), adapter: "eth0".into(), addresses })));
+    site.ok(Command::Network(Box::new(NetworkChange::Set { vm: vm_id(), adapter: "eth0".into(), addresses })));
     let rule = NetworkRule { peer: cap('p'), from: name("10.1.0.0/16"), to: name("10.9.0.0/16") };
     let servers = RuleServers { gateways: vec![name("10.9.0.1")], dns: Vec::new() };
     site.ok(change(SiteChange::AddRule(Form, rule, servers)));
@@ -90,12 +90,12 @@ fn site_with_hold(sequence: u64) -> Bench {
     let mut site = lost_site();
     let (since, until) = (UnixMillis(site.at), UnixMillis(site.at + 7 * DAY));
     let warning = UnusualChange { since, bytes: 9, previous_maximum: 1, point: Some((point(sequence), since)), until };
-    site.ok(change(SiteChange::Changes(Form, it(), ChangeStep::Warn(warning))));
+    site.ok(change(SiteChange::Changes(Form, vm_id(), ChangeStep::Warn(warning))));
     site
 }
 
 fn record_of(site: &Bench) -> ReplicaRecord {
-    replica_record(&site.state, it(), UnixMillis(site.at), DAY).unwrap()
+    replica_record(&site.state, vm_id(), UnixMillis(site.at), DAY).unwrap()
 }
 
 /// Returns a new installation with default settings and no peer.
@@ -124,7 +124,7 @@ fn site_after_import(record: &ReplicaRecord, resumption: Option<Resumption>) -> 
 }
 
 fn begin(goal: Goal) -> Command {
-    let row = RunVm { vm: it(), name: vm(VM).name, boot: BOOT, progress: Progress::default() };
+    let row = RunVm { vm: vm_id(), name: vm(VM).name, boot: BOOT, progress: Progress::default() };
     change(SiteChange::Begin(Box::new(site_run(goal, id(3), row))))
 }
 
@@ -137,12 +137,12 @@ fn import_restores_kept_points_labels_boot_plan_addresses_and_lineage() {
     let replica = site.replica(VM);
     assert_eq!((&replica.vm, &replica.primary), (&lost.replica(VM).vm, &cap('p')));
     assert_eq!((replica.holder, replica.stopped.clone()), (R1, Some(Stop::PeerRemoved)));
-    assert_eq!(state.site.kept(it(), 3), Some(lost.state.site.kept(it(), 3).unwrap()));
-    assert_eq!(Vec::from_iter(state.site.labels_of(it(), UnixMillis(site.at)).map(|label| label.point)), [point(4)]);
-    assert_eq!(Vec::from_iter(state.site.dates_of(it()).unwrap().iter().map(|(point, _)| point.sequence)), [3, 4]);
-    assert_eq!((state.site.boot(it()), state.lineage(it())), (BOOT, Some(id(5))));
-    assert_eq!(Vec::from_iter(state.addresses_of(it())), Vec::from_iter(lost.state.addresses_of(it())));
-    assert_eq!(mapping_rules(state, it(), &cap('p')), mapping_rules(&lost.state, it(), &cap('p')));
+    assert_eq!(state.site.kept(vm_id(), 3), Some(lost.state.site.kept(vm_id(), 3).unwrap()));
+    assert_eq!(Vec::from_iter(state.site.labels_of(vm_id(), UnixMillis(site.at)).map(|label| label.point)), [point(4)]);
+    assert_eq!(Vec::from_iter(state.site.dates_of(vm_id()).unwrap().iter().map(|(point, _)| point.sequence)), [3, 4]);
+    assert_eq!((state.site.boot(vm_id()), state.lineage(vm_id())), (BOOT, Some(id(5))));
+    assert_eq!(Vec::from_iter(state.addresses_of(vm_id())), Vec::from_iter(lost.state.addresses_of(vm_id())));
+    assert_eq!(mapping_rules(state, vm_id(), &cap('p')), mapping_rules(&lost.state, vm_id(), &cap('p')));
     assert_eq!(site_name(state, &cap('p')), Some(&name("Cluster-p")));
 
     // A second loss must not lose anything either.
@@ -156,35 +156,35 @@ fn import_keeps_retention_hold_without_raising_warning() {
     let lost = site_with_hold(4);
     let site = site_after_import(&record_of(&lost), None);
     let now = UnixMillis(site.at);
-    let holds = change_holds(&site.state, it(), now);
+    let holds = change_holds(&site.state, vm_id(), now);
     assert_eq!(Vec::from_iter(holds.iter().map(|hold| hold.point)), [point(4)]);
-    assert_eq!(holds, change_holds(&lost.state, it(), now));
-    assert_eq!(change_history(&site.state, it()).unwrap().warning, None);
+    assert_eq!(holds, change_holds(&lost.state, vm_id(), now));
+    assert_eq!(change_history(&site.state, vm_id()).unwrap().warning, None);
 }
 
 #[test]
 fn import_over_removed_replica_merges_holds_and_resets_change_baseline() {
     let mut site = site_with_hold(3);
     let measure = |since| {
-        change(SiteChange::Changes(Form, it(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
+        change(SiteChange::Changes(Form, vm_id(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
     };
     site.ok(measure(1));
-    site.ok(Command::RemoveReplica { vm: it(), primary: None });
+    site.ok(Command::RemoveReplica { vm: vm_id(), primary: None });
     site.ok(import(&record_of(&site_with_hold(4)), None));
     assert_eq!(Vec::from_iter(record_of(&site).points.held.iter().map(|hold| hold.point.sequence)), [3, 4]);
-    let history = change_history(&site.state, it()).unwrap();
+    let history = change_history(&site.state, vm_id()).unwrap();
     assert_eq!((history.since, history.maxima.len()), (None, 0));
     site.ok(measure(7));
     site.ok(measure(8));
-    assert_eq!(change_history(&site.state, it()).unwrap().since, Some(UnixMillis(7)));
+    assert_eq!(change_history(&site.state, vm_id()).unwrap().since, Some(UnixMillis(7)));
 }
 
 #[test]
 fn import_resumes_running_failover_with_same_id() {
     let record = failed_over_record();
     let site = site_after_import(&record, Some(Resumption::Running));
-    assert_eq!(site.state.running(it()).map(|run| (run.id, run.point)), Some((id(1), Some(point(4)))));
-    assert!(site.state.is_recovered(it()) && site.state.makes_own_points(it()) && !site.state.stays_off(it()));
+    assert_eq!(site.state.running(vm_id()).map(|run| (run.id, run.point)), Some((id(1), Some(point(4)))));
+    assert!(site.state.is_recovered(vm_id()) && site.state.makes_own_points(vm_id()) && !site.state.stays_off(vm_id()));
     let again = record_of(&site);
     let mut expected: FailoverRecord = record.failover.unwrap();
     expected.promotion.holder = R1;
@@ -198,11 +198,11 @@ fn imported_points_and_journals_keep_expiry_when_keep_days_is_zero() {
     let state = &site.state;
     assert_eq!((state.resolved_settings().keep_days, state.rewind_span()), (0, None));
     let after = |millis: u64| UnixMillis(site.at + millis);
-    assert_eq!(imported_until(state, it(), 3, after(8 * DAY - 1)), Some(after(8 * DAY)));
-    assert_eq!(imported_until(state, it(), 3, after(8 * DAY)), None);
-    assert_eq!(imported_until(state, it(), NEWEST, after(0)), None);
-    assert_eq!(rewind_of(state, it(), after(12 * HOUR - 1)), Some(Duration::from_secs(12 * 3600)));
-    assert_eq!(rewind_of(state, it(), after(12 * HOUR)), None);
+    assert_eq!(imported_until(state, vm_id(), 3, after(8 * DAY - 1)), Some(after(8 * DAY)));
+    assert_eq!(imported_until(state, vm_id(), 3, after(8 * DAY)), None);
+    assert_eq!(imported_until(state, vm_id(), NEWEST, after(0)), None);
+    assert_eq!(rewind_of(state, vm_id(), after(12 * HOUR - 1)), Some(Duration::from_secs(12 * 3600)));
+    assert_eq!(rewind_of(state, vm_id(), after(12 * HOUR)), None);
 }
 
 #[test]
@@ -214,10 +214,10 @@ fn imported_retention_is_capped_at_366_days() {
     record.points.rewind_seconds = Some(u64::MAX);
     let site = site_after_import(&record, None);
     let end = site.at + 366 * DAY;
-    assert!(site.state.has_imported_history(it(), UnixMillis(end - 1)));
-    assert!(!site.state.has_imported_history(it(), UnixMillis(end)));
-    assert_eq!(site.state.site.labels_of(it(), UnixMillis(end)).count(), 0);
-    assert!(change_holds(&site.state, it(), UnixMillis(end)).is_empty());
+    assert!(site.state.has_imported_history(vm_id(), UnixMillis(end - 1)));
+    assert!(!site.state.has_imported_history(vm_id(), UnixMillis(end)));
+    assert_eq!(site.state.site.labels_of(vm_id(), UnixMillis(end)).count(), 0);
+    assert!(change_holds(&site.state, vm_id(), UnixMillis(end)).is_empty());
 }
 
 #[test]
@@ -225,12 +225,12 @@ fn home_site_cannot_remove_replica_until_imported_points_expire() {
     let mut record = record_of(&lost_site());
     record.points = PointsRecord { expiry: record.points.expiry, ..PointsRecord::default() };
     let mut site = site_after_import(&record, None);
-    let remove = Command::RemoveReplica { vm: it(), primary: Some(cap('p')) };
+    let remove = Command::RemoveReplica { vm: vm_id(), primary: Some(cap('p')) };
     site.ok(remove.clone());
-    assert!(site.state.replicas.contains(&it()));
+    assert!(site.state.replicas.contains(&vm_id()));
     site.at += 8 * DAY;
     site.ok(remove);
-    assert!(!site.state.replicas.contains(&it()) && imported(&site.state, it()).is_none());
+    assert!(!site.state.replicas.contains(&vm_id()) && imported(&site.state, vm_id()).is_none());
 }
 
 #[test]
@@ -353,13 +353,13 @@ fn imported_failed_over_vm_stays_off_until_site_failover_starts_it() {
         let mut site = site_after_import(&record, Some(from));
         assert!(!record_of(&site).failover.unwrap().stays_off, "nobody has stopped it on purpose");
         site.ok(begin(Goal::Failover));
-        assert_eq!((site.state.stays_off(it()), awaits_start(&site.state, it())), (true, Some(from)));
+        assert_eq!((site.state.stays_off(vm_id()), awaits_start(&site.state, vm_id())), (true, Some(from)));
 
         let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
-        site.ok(change(SiteChange::Advance { run: 1, vm: it(), from: RunStep::Waiting, progress, step: None }));
-        assert_eq!((site.state.stays_off(it()), awaits_start(&site.state, it())), (false, None));
-        assert_eq!(site.state.running(it()).map(|running| (running.id, running.stays_off)), Some((run, false)));
-        assert_eq!(site.state.promotions.get(&it()).unwrap().id, id(1));
+        site.ok(change(SiteChange::Advance { run: 1, vm: vm_id(), from: RunStep::Waiting, progress, step: None }));
+        assert_eq!((site.state.stays_off(vm_id()), awaits_start(&site.state, vm_id())), (false, None));
+        assert_eq!(site.state.running(vm_id()).map(|running| (running.id, running.stays_off)), Some((run, false)));
+        assert_eq!(site.state.promotions.get(&vm_id()).unwrap().id, id(1));
     }
 }
 
@@ -370,10 +370,10 @@ fn imported_vm_stopped_by_operator_stays_off_until_started_explicitly() {
     let mut site = site_after_import(&record, Some(Resumption::Images));
     site.ok(begin(Goal::Failover));
     let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
-    site.ok(change(SiteChange::Advance { run: 1, vm: it(), from: RunStep::Waiting, progress, step: None }));
-    assert!(site.state.stays_off(it()));
+    site.ok(change(SiteChange::Advance { run: 1, vm: vm_id(), from: RunStep::Waiting, progress, step: None }));
+    assert!(site.state.stays_off(vm_id()));
     site.ok(history(HistoryStep::Stay(Form, StayStep::Change(Form, id(1), StayChange::StayOff(false)))));
-    assert!(!site.state.stays_off(it()));
+    assert!(!site.state.stays_off(vm_id()));
 }
 
 #[test]
@@ -390,7 +390,11 @@ fn unknown_lineage_is_confirmed_once_and_only_by_home_site() {
     let mut site = site_after_import(&record, Some(Resumption::Running));
     let mut confirm = |home: char, lineage: u128| {
         site.ok(import_step(ImportStep::Confirm(cap(home), Some(id(lineage)))));
-        (site.state.lineage(it()), site.state.promotions.get(&it()).unwrap().parent, record_of(&site).lineage.is_known)
+        (
+            site.state.lineage(vm_id()),
+            site.state.promotions.get(&vm_id()).unwrap().parent,
+            record_of(&site).lineage.is_known,
+        )
     };
     assert_eq!(confirm('q', 6), (None, None, false));
     assert_eq!(confirm('p', 7), (Some(id(7)), Some(id(7)), true));

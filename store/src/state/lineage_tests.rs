@@ -1,11 +1,11 @@
-//! Which points a VM descends from, after it has run at their site.
+//! Which recovery points a VM descends from after a failover and a failback.
 
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, Loss, PointName, SiteChange, TakenIn};
 
-use crate::state::disks::tests::{announces, seen};
+use crate::state::disks::tests::{disks_command, seen};
 use crate::state::fixture::{Bench, R1};
-use crate::state::reversal_tests::{POINT, VM, id, it, replica, returns, step};
+use crate::state::reversal_tests::{POINT, VM, id, replica, returns, step, vm_id};
 
 fn fail_over(site: &mut Bench, number: u128, sequence: u64) {
     let epoch = site.replica(VM).epoch;
@@ -19,31 +19,31 @@ fn fail_over(site: &mut Bench, number: u128, sequence: u64) {
     }));
 }
 
-/// The VM of the failover `number` is reversed, moves home, and its disks here become `point`.
+/// Reverses failover `number` and moves the VM home. Its disks at this site become `point`.
 fn fail_back(site: &mut Bench, number: u128, point: u64) {
     site.ok(step(FailoverStep::Complete { id: id(number) }));
     site.ok(step(FailoverStep::Reverse { id: id(number) }));
     site.ok(step(FailoverStep::Reversed { id: id(number) }));
     let back = id(number + 100);
-    let epoch = site.state.primaries.get(&it()).unwrap().sender_epoch;
+    let epoch = site.state.primaries.get(&vm_id()).unwrap().sender_epoch;
     site.ok(site.claims(VM, R1, epoch, false));
     site.ok(step(FailoverStep::Depart { id: back }));
     site.ok(step(FailoverStep::Release { id: back, point: POINT }));
     site.ok(step(FailoverStep::Departed { id: back }));
     site.ok(returns(number + 100, Some(id(number)), false));
     let taken = TakenIn { point, is_abandoned: false, disks: vec![seen("vda", "overlay", true)] };
-    site.ok(Command::Site(Form, Box::new(SiteChange::History(Form, it(), HistoryStep::TakenIn(Form, back, taken)))));
+    site.ok(Command::Site(Form, Box::new(SiteChange::History(Form, vm_id(), HistoryStep::TakenIn(Form, back, taken)))));
 }
 
 fn site() -> Bench {
     let mut site = replica();
     site.state.level = Level(6);
-    site.ok(announces(1, &[seen("vda", "a", true)]));
+    site.ok(disks_command(1, &[seen("vda", "a", true)]));
     site
 }
 
 fn abandoned(site: &Bench) -> Vec<u64> {
-    let stays = site.state.own_stays(it());
+    let stays = site.state.own_stays(vm_id());
     (1..=12).filter(|point| stays.iter().any(|stay| stay.abandons(*point))).collect()
 }
 
@@ -54,7 +54,7 @@ fn failover_from_older_point_abandons_later_points_and_keeps_disk_identity() {
     assert_eq!(abandoned(&site), Vec::from_iter(4..=12));
     fail_back(&mut site, 1, 7);
     assert_eq!(abandoned(&site), [4, 5, 6]);
-    let disk = |point| site.state.site.disks_at(it(), point).unwrap().disks[0].id;
+    let disk = |point| site.state.site.disks_at(vm_id(), point).unwrap().disks[0].id;
     assert_eq!(disk(7), disk(3));
 }
 

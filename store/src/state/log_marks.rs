@@ -42,7 +42,7 @@ mod tests {
         bench.ok(Command::Mark([(R1, mark(3, 40)), (r2, mark(3, 35)), (stranger, mark(3, 40))].into()));
         assert_eq!(bench.state.marks.get(&r2), Some(&mark(3, 35)));
         assert!(!bench.state.marks.contains(&stranger), "one a member");
-        // What a leader knows of a node right after its election may be less.
+        // A newly elected leader may report a lower index.
         bench.ok(Command::Mark([(r2, mark(4, 20))].into()));
         assert_eq!(bench.state.marks.get(&r2), Some(&mark(4, 35)));
         assert_eq!(bench.state.marks.get(&R1), Some(&mark(3, 40)), "a member without a new mark keeps its own");

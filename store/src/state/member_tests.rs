@@ -1,4 +1,4 @@
-//! Who joins and leaves a cluster.
+//! Joining and removing hosts.
 
 use landfall_proto::id::{MemberId, UnixMillis};
 use landfall_proto::model::{Command, Outcome, Ticket, TicketKind};
@@ -9,22 +9,22 @@ use super::fixture::{Bench, HOUR, JOIN, R1, member, node, replaces};
 fn join_ticket_admits_one_key_until_it_expires() {
     let mut bench = Bench::founded();
     bench.ticket(1, JOIN);
-    let Outcome::Joined(id) = bench.ok(bench.asks_to_join(1, "r2", 2)) else { panic!() };
+    let Outcome::Joined(id) = bench.ok(bench.join_command(1, "r2", 2)) else { panic!() };
     assert_eq!(id.0, bench.state.members_changed, "the id is the position of the entry");
-    assert_eq!(bench.ok(bench.asks_to_join(1, "r2", 2)), Outcome::Joined(id), "the answer was lost");
-    assert_eq!(bench.refused(bench.asks_to_join(1, "r3", 3)), "ticket_used");
-    assert_eq!(bench.refused(bench.asks_to_join(1, "r3", 2)), "key_in_use");
-    assert_eq!(bench.refused(bench.asks_to_join(8, "r3", 3)), "unknown_ticket");
+    assert_eq!(bench.ok(bench.join_command(1, "r2", 2)), Outcome::Joined(id), "the answer was lost");
+    assert_eq!(bench.refused(bench.join_command(1, "r3", 3)), "ticket_used");
+    assert_eq!(bench.refused(bench.join_command(1, "r3", 2)), "key_in_use");
+    assert_eq!(bench.refused(bench.join_command(8, "r3", 3)), "unknown_ticket");
     bench.ticket(2, JOIN);
-    assert_eq!(bench.refused(bench.asks_to_join(2, "r4", 2)), "key_in_use", "a key joins once");
-    assert_eq!(bench.ok(bench.asks_to_join(2, "r2", 2)), Outcome::Joined(id), "its certificate ended while it slept");
-    assert_eq!(bench.refused(bench.asks_to_join(2, "r3", 3)), "ticket_used");
+    assert_eq!(bench.refused(bench.join_command(2, "r4", 2)), "key_in_use", "a key joins once");
+    assert_eq!(bench.ok(bench.join_command(2, "r2", 2)), Outcome::Joined(id), "its certificate ended while it slept");
+    assert_eq!(bench.refused(bench.join_command(2, "r3", 3)), "ticket_used");
     bench.ticket(3, TicketKind::Join { witness: true, replaces: None });
-    assert_eq!(bench.refused(bench.asks_to_join(3, "r2", 2)), "key_in_use", "what a host is does not change that way");
+    assert_eq!(bench.refused(bench.join_command(3, "r2", 2)), "key_in_use", "what a host is does not change that way");
     bench.at += HOUR;
-    assert_eq!(bench.refused(bench.asks_to_join(2, "r2", 2)), "ticket_expired");
+    assert_eq!(bench.refused(bench.join_command(2, "r2", 2)), "ticket_expired");
     bench.ticket(4, TicketKind::Pair);
-    assert_eq!(bench.refused(bench.asks_to_join(4, "r3", 3)), "unknown_ticket", "a pairing code admits no host");
+    assert_eq!(bench.refused(bench.join_command(4, "r3", 3)), "unknown_ticket", "a pairing code admits no host");
     assert_eq!(bench.state.tickets.len(), 1, "expired tickets are gone");
 }
 
@@ -34,7 +34,7 @@ fn removed_host_cannot_rejoin_with_old_ticket() {
     bench.join("r2", 2);
     let r3 = bench.join("r3", 3);
     bench.ok(Command::Remove(r3));
-    assert_eq!(bench.refused(bench.asks_to_join(3, "r3", 3)), "ticket_used");
+    assert_eq!(bench.refused(bench.join_command(3, "r3", 3)), "ticket_used");
     let again = bench.join("r3", 4);
     assert!(again > r3, "ids are never used again");
 }
@@ -44,10 +44,10 @@ fn joining_with_existing_host_name_requires_replacement_ticket() {
     let mut bench = Bench::founded();
     let old = bench.join("r2", 2);
     bench.ticket(11, JOIN);
-    assert_eq!(bench.refused(bench.asks_to_join(11, "r2", 4)), "name_taken");
+    assert_eq!(bench.refused(bench.join_command(11, "r2", 4)), "name_taken");
     bench.ticket(12, replaces("r2"));
-    assert_eq!(bench.refused(bench.asks_to_join(12, "r5", 4)), "ticket_for_other_node");
-    let Outcome::Joined(new) = bench.ok(bench.asks_to_join(12, "r2", 4)) else { panic!() };
+    assert_eq!(bench.refused(bench.join_command(12, "r5", 4)), "ticket_for_other_node");
+    let Outcome::Joined(new) = bench.ok(bench.join_command(12, "r2", 4)) else { panic!() };
     assert!(new > old && !bench.state.members.contains(&old));
     assert_eq!(bench.state.member_named(&node("r2")).unwrap().id, new);
     let expires_at = UnixMillis(bench.at + HOUR);

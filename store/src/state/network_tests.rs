@@ -1,4 +1,4 @@
-//! Failover addresses and rules of subnets, as they are committed.
+//! Failover addresses and subnet mapping rules in the committed state.
 
 use landfall_proto::id::{Root, SenderEpoch};
 use landfall_proto::model::{Command, FailoverStep, Frequency, HostAddress, Loss, PointName, PromotionId, Return};
@@ -36,7 +36,7 @@ fn given(addresses: &[&str], gateways: &[&str], dns: &[&str]) -> Addresses {
 fn ready() -> Bench {
     let (mut bench, [r1, ..]) = Bench::ready();
     let Command::Place { primary, holder, frequency, recovery_points, instead_of, lineage, .. } =
-        bench.asks_to_place(1, 'p', r1)
+        bench.place_command(1, 'p', r1)
     else {
         unreachable!()
     };
@@ -70,7 +70,7 @@ fn rule(letter: char, from: &str, to: &str) -> Command {
     change(NetworkChange::AddRule(rule))
 }
 
-fn stands(bench: &Bench, adapter: &str) -> Option<Addresses> {
+fn stored_addresses(bench: &Bench, adapter: &str) -> Option<Addresses> {
     bench.state.failover_addresses.get(&(vm(1).id, adapter.to_owned())).cloned()
 }
 
@@ -83,16 +83,16 @@ fn ipv4_and_ipv6_failover_addresses_are_set_and_cleared_independently() {
     bench.ok(set(1, "52:54:00:AA:BB:01", six.clone()));
     let mut both = four.clone();
     both.extend(six.clone());
-    assert_eq!(stands(&bench, "eth0"), Some(both));
+    assert_eq!(stored_addresses(&bench, "eth0"), Some(both));
     // A family is replaced as a whole.
     let other = given(&["10.9.0.6/24", "10.9.1.6/24"], &[], &[]);
     bench.ok(set(1, "eth0", other.clone()));
-    assert_eq!(stands(&bench, "eth0").unwrap().of(Family::Ipv4), other);
+    assert_eq!(stored_addresses(&bench, "eth0").unwrap().of(Family::Ipv4), other);
     bench.ok(clear(1, "eth0", &[Family::Ipv4]));
-    assert_eq!(stands(&bench, "eth0"), Some(six));
+    assert_eq!(stored_addresses(&bench, "eth0"), Some(six));
     bench.ok(clear(1, "eth0", &Family::BOTH));
     bench.ok(clear(1, "eth0", &Family::BOTH));
-    assert_eq!(stands(&bench, "eth0"), None);
+    assert_eq!(stored_addresses(&bench, "eth0"), None);
 }
 
 #[test]
@@ -142,12 +142,12 @@ fn failover_addresses_of_primary_and_replica_are_deleted_when_replication_ends()
     bench.ok(set(2, "eth0", given(&["10.9.0.5/24"], &[], &[])));
     bench.ok(Command::Disable(vm(2).id));
     assert_eq!(bench.state.failover_addresses.len(), 1);
-    // The adapter is gone at the primary: what was set stays, and can be cleared by its name.
+    // The primary removes the adapter. Its addresses remain, and can be cleared by name.
     bench.ok(Command::Respecify {
         vm: Box::new(VmSpec { adapters: adapters().split_off(1), ..spec(1) }),
         primary: cap('p'),
     });
-    assert!(stands(&bench, "eth0").is_some());
+    assert!(stored_addresses(&bench, "eth0").is_some());
     assert_eq!(bench.refused(set(1, "eth0", given(&["10.9.0.5/24"], &[], &[]))), "not_found");
     bench.ok(clear(1, "eth0", &Family::BOTH));
     bench.ok(set(1, "eth1", given(&["10.9.0.5/24"], &[], &[])));
@@ -157,7 +157,7 @@ fn failover_addresses_of_primary_and_replica_are_deleted_when_replication_ends()
 
 const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
 
-fn enables(vm: VmSpec) -> Command {
+fn enable_command(vm: VmSpec) -> Command {
     let (vm, frequency) = (Box::new(vm), Frequency::HalfMinute);
     Command::Enable {
         vm,
@@ -176,7 +176,7 @@ fn step(step: FailoverStep) -> Command {
 }
 
 /// The VM is failed over to p as planned, and p replicates it back.
-fn leaves(bench: &mut Bench, number: u128) {
+fn move_away(bench: &mut Bench, number: u128) {
     let (id, parent) = (PromotionId(number), bench.state.lineage(vm(1).id));
     let epoch = bench.state.primaries.get(&vm(1).id).map_or(SenderEpoch::default(), |primary| primary.sender_epoch);
     bench.ok(bench.claims(1, R1, epoch, false));
@@ -188,8 +188,8 @@ fn leaves(bench: &mut Bench, number: u128) {
     bench.ok(step(FailoverStep::Returned { id }));
 }
 
-/// It is failed over to here, and the replication reversed.
-fn comes(bench: &mut Bench, number: u128) {
+/// Fails the VM over to this site and reverses replication.
+fn move_here(bench: &mut Bench, number: u128) {
     let (id, epoch) = (PromotionId(number), bench.replica(1).epoch);
     bench.ok(step(FailoverStep::Promote {
         epoch,
@@ -211,31 +211,31 @@ fn only_home_site_remembers_addresses_of_vm_running_elsewhere() {
         vm
     };
     let (mut home, _) = Bench::ready();
-    home.ok(enables(spec(1)));
-    // What counts is what it has when it leaves.
+    home.ok(enable_command(spec(1)));
+    // The site remembers the addresses that the VM has when it leaves.
     home.ok(Command::Reshape(Box::new(with(&["10.1.0.5/24"]))));
-    leaves(&mut home, 1);
+    move_away(&mut home, 1);
     home.ok(Command::Respecify { vm: Box::new(with(&["10.9.0.5/24"])), primary: cap('p') });
     assert_eq!(home.state.homes.get(&vm(1).id), Some(&with(&["10.1.0.5/24"]).adapters));
     assert_eq!(State::from_archive(&home.state.archive().unwrap()).unwrap(), home.state);
-    comes(&mut home, 2);
+    move_here(&mut home, 2);
     let here = home.state.primaries.get(&vm(1).id).unwrap();
     assert_eq!(here.vm, with(&["10.1.0.5/24"]), "lost before anything was seen of it, it has still been at home");
     home.ok(Command::Reshape(Box::new(spec(1))));
-    leaves(&mut home, 3);
+    move_away(&mut home, 3);
     assert_eq!(home.state.homes.get(&vm(1).id), Some(&adapters()), "none is an address, too");
     home.ok(Command::RemoveReplica { vm: vm(1).id, primary: None });
     assert!(home.state.homes.is_empty());
 
     let mut away = ready();
     away.ok(Command::Acknowledged { vm: vm(1).id, epoch: away.replica(1).epoch });
-    comes(&mut away, 1);
-    leaves(&mut away, 2);
+    move_here(&mut away, 1);
+    move_away(&mut away, 2);
     assert!(away.state.homes.is_empty(), "what it had there is not to stand in the way of what its home says now");
-    // Replicated anew from there, it is at home there.
-    comes(&mut away, 3);
+    // Enabling replication again makes this site the VM's home.
+    move_here(&mut away, 3);
     away.ok(Command::Disable(vm(1).id));
-    away.ok(enables(spec(1)));
+    away.ok(enable_command(spec(1)));
     assert!(away.state.homes.contains(&vm(1).id));
 }
 
@@ -258,7 +258,7 @@ fn subnet_rules_are_per_peer_and_may_overlap_in_source_but_not_target() {
     let remove = |from: &str| change(NetworkChange::RemoveRule { peer: cap('p'), from: from.parse().unwrap() });
     bench.ok(remove("10.1.5.0/24"));
     assert_eq!(bench.refused(remove("10.1.5.0/24")), "not_found");
-    // They are still there when the clusters are paired anew.
+    // Rules survive unpairing, so that they apply after pairing again.
     bench.ok(Command::Unpair(cap('q')));
     assert_eq!(bench.state.rules_for(&cap('q')).len(), 1);
 }
@@ -283,8 +283,8 @@ fn vm_definition_is_retained_only_at_home_site_and_deleted_with_replica() {
     assert_eq!(away.state.home_definition(vm(1).id), None);
 
     let (mut home, _) = Bench::ready();
-    home.ok(enables(spec(1)));
-    leaves(&mut home, 1);
+    home.ok(enable_command(spec(1)));
+    move_away(&mut home, 1);
     home.ok(retain(HOME_DEFINITION_MAX));
     assert_eq!(home.refused(retain(HOME_DEFINITION_MAX + 1)), "too_large");
     assert_eq!(home.state.home_definition(vm(1).id), Some(&of(HOME_DEFINITION_MAX)));

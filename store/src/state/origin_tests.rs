@@ -3,7 +3,7 @@ use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Boot, Command, FailoverStep, HistoryStep, Loss, Rival, SiteChange};
 
 use super::super::fixture::{Bench, R1, cap, entry, peer};
-use super::super::reversal_tests::{POINT, VM, id, it, step};
+use super::super::reversal_tests::{POINT, VM, id, step, vm_id};
 use super::*;
 
 fn site(change: SiteChange) -> Command {
@@ -11,7 +11,7 @@ fn site(change: SiteChange) -> Command {
 }
 
 fn history(step: HistoryStep) -> Command {
-    site(SiteChange::History(Form, it(), step))
+    site(SiteChange::History(Form, vm_id(), step))
 }
 
 /// Paired with p and s.
@@ -28,7 +28,7 @@ fn fail_over(bench: &mut Bench, number: u128) {
     bench.ok(step(FailoverStep::Promote { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died }));
 }
 
-/// The VM of p, failed over as 1.
+/// Returns a site that runs p's VM under failover 1.
 fn away() -> Bench {
     let mut bench = bench();
     bench.acknowledged(VM, R1, &[]);
@@ -48,16 +48,16 @@ fn vm_keeps_home_site_and_old_copy_in_any_order_of_steps() {
         step(FailoverStep::Reversed { id: id(1) }),
         history(HistoryStep::Adopt),
         Command::Unpair(cap('s')),
-        Command::Disable(it()),
+        Command::Disable(vm_id()),
     ];
     for order in 0..steps.len().pow(4) {
         let (mut bench, mut is_adopted) = (away(), false);
         for at in (0..4).map(|place| order / steps.len().pow(place) % steps.len()) {
             is_adopted |= bench.run(steps[at].clone()).is_ok() && at == 3;
-            let (state, is_replicated) = (&bench.state, bench.state.vm(it()).peer().is_some());
-            assert!(!is_replicated || state.home_of(it()) == (!is_adopted).then_some(&cap('p')), "{order}");
-            let old = state.old_copy_at(it(), &cap('p')).map(|old| old.back.id);
-            assert!(old == Some(id(1)) || !state.is_vm_local(it()), "{order}");
+            let (state, is_replicated) = (&bench.state, bench.state.vm(vm_id()).peer().is_some());
+            assert!(!is_replicated || state.home_of(vm_id()) == (!is_adopted).then_some(&cap('p')), "{order}");
+            let old = state.old_copy_at(vm_id(), &cap('p')).map(|old| old.back.id);
+            assert!(old == Some(id(1)) || !state.is_vm_local(vm_id()), "{order}");
         }
     }
 }
@@ -67,12 +67,12 @@ fn rehoming_forgets_old_copy_and_disable_notifies_site_of_spare_replica() {
     let mut bench = away();
     bench.ok(history(HistoryStep::Redirect(cap('s'))));
     bench.ok(step(FailoverStep::Reversed { id: id(1) }));
-    assert_eq!((bench.state.vm(it()).peer(), old_sites(&bench)), (Some(&cap('s')), vec![cap('p')]));
+    assert_eq!((bench.state.vm(vm_id()).peer(), old_sites(&bench)), (Some(&cap('s')), vec![cap('p')]));
     bench.ok(history(HistoryStep::Rehome(cap('p'))));
-    assert_eq!((bench.state.vm(it()).peer(), old_sites(&bench)), (Some(&cap('p')), vec![]));
+    assert_eq!((bench.state.vm(vm_id()).peer(), old_sites(&bench)), (Some(&cap('p')), vec![]));
     assert!(bench.state.farewells.is_empty(), "it is the only replica until home has one");
-    bench.ok(Command::Disable(it()));
-    assert!(bench.state.farewells.contains(&(it(), cap('s'))));
+    bench.ok(Command::Disable(vm_id()));
+    assert!(bench.state.farewells.contains(&(vm_id(), cap('s'))));
 }
 
 #[test]
@@ -80,16 +80,16 @@ fn second_failover_inherits_home_and_old_copy_only_from_vms_primary_site() {
     let mut bench = bench();
     bench.acknowledged(VM, R1, &[]);
     let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
-    let said = vec![Provenance { vm: it(), home: Some(cap('s')), old_copies: vec![old] }];
+    let said = vec![Provenance { vm: vm_id(), home: Some(cap('s')), old_copies: vec![old] }];
     assert!(!bench.state.is_new_provenance(&cap('s'), &said[0]));
     bench.ok(site(SiteChange::Provenances(Form, cap('p'), said)));
-    assert_eq!(bench.state.home_of(it()), None);
+    assert_eq!(bench.state.home_of(vm_id()), None);
     assert_eq!(old_sites(&bench), [cap('s')], "the site of the replica notifies the old copy too");
     fail_over(&mut bench, 2);
-    assert_eq!((bench.state.home_of(it()), old_sites(&bench)), (Some(&cap('s')), vec![cap('s')]));
+    assert_eq!((bench.state.home_of(vm_id()), old_sites(&bench)), (Some(&cap('s')), vec![cap('s')]));
     bench.ok(history(HistoryStep::Rehome(cap('s'))));
     bench.ok(step(FailoverStep::Reversed { id: id(2) }));
-    assert_eq!((bench.state.lineage(it()), old_sites(&bench)), (Some(id(1)), vec![cap('p')]));
+    assert_eq!((bench.state.lineage(vm_id()), old_sites(&bench)), (Some(id(1)), vec![cap('p')]));
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn third_site_can_lock_vm_only_if_in_trust_group_of_its_replica_site() {
     assert_eq!(other_group.refused(branch.clone()), "other_promotion");
     bench.ok(Command::Authorize(entry(cap('s').as_str(), "T1")));
     bench.ok(branch);
-    assert!(bench.state.is_locked(it()) && bench.state.vm(it()).peer() == Some(&cap('s')));
+    assert!(bench.state.is_locked(vm_id()) && bench.state.vm(vm_id()).peer() == Some(&cap('s')));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn known_old_copy_is_kept_when_primary_site_omits_it() {
     bench.state.level = Level(6);
     bench.acknowledged(VM, R1, &[]);
     let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
-    let said = |old_copies| Provenance { vm: it(), home: None, old_copies };
+    let said = |old_copies| Provenance { vm: vm_id(), home: None, old_copies };
     bench.ok(site(SiteChange::Provenances(Form, cap('p'), vec![said(vec![old])])));
     assert!(!bench.state.is_new_provenance(&cap('p'), &said(Vec::new())));
     bench.ok(site(SiteChange::Provenances(Form, cap('p'), vec![said(Vec::new())])));
@@ -134,18 +134,18 @@ fn branch_can_be_claimed_only_within_trust_group_and_before_resolution() {
     bench.state.level = Level(6);
     bench.enable(VM);
     bench.ok(super::super::reversal_tests::rival(1, None));
-    let claim = Rival { from: cap('s'), ..bench.state.vm(it()).rival.unwrap().clone() };
+    let claim = Rival { from: cap('s'), ..bench.state.vm(vm_id()).rival.unwrap().clone() };
     let sites_after_claim = |mut bench: Bench| {
         bench.ok(step(FailoverStep::Branch(Box::new(claim.clone()))));
-        assert!(bench.state.is_locked(it()));
-        let vm = bench.state.vm(it());
+        assert!(bench.state.is_locked(vm_id()));
+        let vm = bench.state.vm(vm_id());
         [vm.peer().unwrap().clone(), vm.rival.unwrap().from.clone()]
     };
     assert_eq!(sites_after_claim(bench.clone()), [cap('p'), cap('p')]);
     bench.ok(Command::Authorize(entry(cap('s').as_str(), "T1")));
     assert_eq!(sites_after_claim(bench.clone()), [cap('s'), cap('s')]);
     bench.ok(step(FailoverStep::Branch(Box::new(Rival { since: UnixMillis(0), ..claim.clone() }))));
-    assert_eq!(bench.state.vm(it()).peer(), Some(&cap('p')), "a late notice claims nothing");
+    assert_eq!(bench.state.vm(vm_id()).peer(), Some(&cap('p')), "a late notice claims nothing");
     bench.ok(step(FailoverStep::Resolve { id: id(1), keep: Side::Here }));
     assert_eq!(sites_after_claim(bench), [cap('p'), cap('p')]);
 }
@@ -158,15 +158,15 @@ fn home_site_paired_with_different_ca_is_detected_as_reinstalled() {
     same.ok(Command::Pair { peer: Box::new(peer('p', 6)), ticket: None });
     let other = Peer { list: peer('p', 1).list, ..peer('x', 1) };
     bench.ok(Command::Pair { peer: Box::new(other), ticket: None });
-    assert_eq!([&same, &bench].map(|one| one.state.is_home_founded_again(it())), [false, true]);
+    assert_eq!([&same, &bench].map(|one| one.state.is_home_founded_again(vm_id())), [false, true]);
 }
 
 #[test]
 fn boot_order_survives_disabling_and_enabling_replication() {
     let (mut bench, boot) = (bench(), Boot { order: 1, port: Some(22) });
     bench.enable(VM);
-    bench.ok(site(SiteChange::Boot(it(), boot)));
-    bench.ok(Command::Disable(it()));
+    bench.ok(site(SiteChange::Boot(vm_id(), boot)));
+    bench.ok(Command::Disable(vm_id()));
     bench.enable(VM);
-    assert_eq!(bench.state.site.boot(it()), boot);
+    assert_eq!(bench.state.site.boot(vm_id()), boot);
 }

@@ -206,7 +206,7 @@ mod tests {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.place(1, r1);
         bench.ok(Command::Pause(vm(1).id));
-        bench.ok(bench.asks_to_place(1, 'p', r1));
+        bench.ok(bench.place_command(1, 'p', r1));
         assert!(bench.state.replicas.get(&vm(1).id).unwrap().paused.is_some());
     }
 

@@ -1,4 +1,4 @@
-//! The VMs that a cluster sends, and their senders.
+//! Primary VMs and the hosts that send them.
 
 use landfall_proto::id::{DiskTarget, SenderEpoch};
 use landfall_proto::level::Form;
@@ -45,18 +45,18 @@ fn disk_format_is_recorded_once_and_removed_with_its_disk() {
         let formats = &bench.state.primaries.get(&vm(1).id).unwrap().formats.0;
         formats.iter().map(|(disk, format)| (disk.to_string(), format.to_string())).collect()
     };
-    let told = |disk: &str, format: &str| (disk.to_owned(), format.to_owned());
+    let disk_format = |disk: &str, format: &str| (disk.to_owned(), format.to_owned());
     let mut two = vm(1);
     two.disks = ["vda", "vdb"].map(|disk| DiskSpec { target: target(disk), bytes: 1 << 20 }).to_vec();
     bench.ok(Command::Reshape(Box::new(two.clone())));
     bench.ok(record(&[("vda", "raw"), ("vdx", "raw")]));
-    assert_eq!(formats(&bench), [told("vda", "raw")], "of its disks alone");
-    // A guest has written onto the first disk, and a node that did not know the VM has believed it.
+    assert_eq!(formats(&bench), [disk_format("vda", "raw")], "of its disks alone");
+    // The guest wrote a qcow2 header to its raw disk, and a host new to the VM misdetected the format.
     bench.ok(record(&[("vda", "qcow2"), ("vdb", "qcow2")]));
-    assert_eq!(formats(&bench), [told("vda", "raw"), told("vdb", "qcow2")]);
+    assert_eq!(formats(&bench), [disk_format("vda", "raw"), disk_format("vdb", "qcow2")]);
     two.disks.remove(0);
     bench.ok(Command::Reshape(Box::new(two)));
-    assert_eq!(formats(&bench), [told("vdb", "qcow2")]);
+    assert_eq!(formats(&bench), [disk_format("vdb", "qcow2")]);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn vm_replicates_to_exactly_one_paired_site_with_valid_options() {
     }
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
     assert_eq!(bench.refused(enable(1, 'q', 4)), "already_enabled");
-    assert_eq!(bench.refused(bench.asks_to_place(1, 'p', r1)), "is_primary_here");
+    assert_eq!(bench.refused(bench.place_command(1, 'p', r1)), "is_primary_here");
     bench.place(2, r1);
     assert_eq!(bench.refused(enable(2, 'p', 4)), "is_replica_here");
     assert_eq!(bench.ok(Command::Unpair(cap('p'))), Outcome::Stopped(vec![vm(2).id, vm(1).id]));

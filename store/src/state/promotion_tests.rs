@@ -1,4 +1,4 @@
-//! Failover: preconditions, what a promotion pins, and that two clusters never both have the right to run a VM.
+//! Failover: its preconditions, the changes that it blocks, and that at most one site may run a VM.
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, Root, VmId};
 use landfall_proto::model::{
@@ -67,7 +67,7 @@ fn failed_over_replica_cannot_be_moved_changed_or_removed() {
         Command::Remove(r2),
         Command::RemoveReplica { vm: id, primary: None },
         Command::Respecify { vm: Box::new(vm(VM)), primary: cap('p') },
-        bench.asks_to_place(VM, 'p', r3),
+        bench.place_command(VM, 'p', r3),
     ] {
         assert_eq!(bench.refused(command.clone()), "failed_over", "{command:?}");
     }
@@ -91,7 +91,7 @@ fn failover_on_permanently_lost_host_can_be_abandoned_in_any_state() {
         assert!(refusal.code == "failed_over" && refusal.remedy.unwrap().contains("failover status"));
         bench.ok(step(FailoverStep::GiveUp { id: id(1) }));
         bench.ok(step(FailoverStep::GiveUp { id: id(1) }));
-        // Its points go on at the other node that has them.
+        // The other host that has the points becomes the replica host.
         bench.ok(Command::Remove(r2));
         assert_eq!((bench.replica(VM).holder, bench.replica(VM).acknowledged), (r3, true));
     }
@@ -123,7 +123,7 @@ fn test_failover_blocks_second_test_and_replica_move() {
     bench.ok(test(1));
     assert_eq!(bench.refused(test(2)), "test_running");
     assert_eq!(bench.refused(Command::Handover { vm: vm(VM).id, epoch, to: Some(r3) }), "test_running");
-    // A dead node's replica gets its new home all the same.
+    // The replica of a dead host can still be reassigned.
     let Outcome::Epoch(epoch) = bench.ok(Command::Assign { vm: vm(VM).id, epoch, to: r3 }) else { panic!() };
     bench.ok(step(FailoverStep::EndTest { id: id(2) }));
     assert_eq!(bench.state.tests.len(), 1);
@@ -170,9 +170,9 @@ fn replication_can_be_disabled_mid_failover_once_vms_host_is_removed() {
     assert!(p.state.departures.is_empty() && !p.state.may_run(vm(VM).id));
 }
 
-/// A question of the primary's cluster on its way to the replica's.
+/// A handover request in flight from the primary site to the replica site.
 #[derive(Clone, Copy, Debug)]
-struct Question {
+struct HandOffMessage {
     id: PromotionId,
     order: Position,
     point: PointName,
@@ -180,12 +180,12 @@ struct Question {
     decline: bool,
 }
 
-/// Two clusters and what is on the way between them.
+/// Two sites and the messages in flight between them.
 struct Sites {
     p: Bench,
     r: Bench,
     epoch: Epoch,
-    questions: Vec<Question>,
+    requests: Vec<HandOffMessage>,
     answers: Vec<(PromotionId, HandOff)>,
     departures: u128,
 }
@@ -196,25 +196,25 @@ impl Sites {
         p.enable(VM);
         p.ok(p.claims(VM, R1, Default::default(), false));
         let (r, _, epoch) = replicated();
-        Self { p, r, epoch, questions: Vec::new(), answers: Vec::new(), departures: 0 }
+        Self { p, r, epoch, requests: Vec::new(), answers: Vec::new(), departures: 0 }
     }
 
     fn vm() -> VmId {
         vm(VM).id
     }
 
-    /// What a node of the primary's cluster asks, by what is committed there.
+    /// Sends the request that the primary site's committed state calls for.
     fn ask(&mut self) {
         let Some(departure) = self.p.state.departures.get(&Self::vm()) else { return };
         let Some(point) = departure.state.released() else { return };
         let take = matches!(departure.state, DepartureState::Released(_));
         let decline = matches!(departure.state, DepartureState::Recalling(_));
-        self.questions.push(Question { id: departure.id, order: departure.order, point, take, decline });
+        self.requests.push(HandOffMessage { id: departure.id, order: departure.order, point, take, decline });
     }
 
-    /// A question arrives at the replica's cluster, which answers by commit.
-    fn arrive(&mut self, question: Question) {
-        let Question { id, order, point, take, decline } = question;
+    /// Delivers a request to the replica site, which commits its answer.
+    fn arrive(&mut self, request: HandOffMessage) {
+        let HandOffMessage { id, order, point, take, decline } = request;
         let from: Fqdn = cap('p');
         let command = match (take, decline) {
             (true, _) => step(FailoverStep::Take { epoch: self.epoch, id, order, from, point }),
@@ -254,11 +254,11 @@ impl Sites {
             2 | 3 => drop(self.p.run(step(FailoverStep::Release { id: self.current(), point: POINT }))),
             4 => drop(self.p.run(step(FailoverStep::Recall { id: self.current() }))),
             5..=7 => self.ask(),
-            8..=11 if !self.questions.is_empty() => {
-                let at = at % self.questions.len();
-                // One that stays arrives again, later than others.
-                let question = if keep { self.questions[at] } else { self.questions.swap_remove(at) };
-                self.arrive(question);
+            8..=11 if !self.requests.is_empty() => {
+                let at = at % self.requests.len();
+                // A request that is kept in the queue is delivered again later.
+                let request = if keep { self.requests[at] } else { self.requests.swap_remove(at) };
+                self.arrive(request);
             }
             12..=14 if !self.answers.is_empty() => {
                 let at = at % self.answers.len();
@@ -269,7 +269,7 @@ impl Sites {
             16 => drop(self.r.run(step(FailoverStep::Withdrawn { id: self.promoted() }))),
             17 => drop(self.r.run(step(FailoverStep::Complete { id: self.promoted() }))),
             18 => drop(self.r.run(promote(self.epoch, 1 << 100))),
-            19 if !self.questions.is_empty() => drop(self.questions.swap_remove(at % self.questions.len())),
+            19 if !self.requests.is_empty() => drop(self.requests.swap_remove(at % self.requests.len())),
             20 => drop(self.r.run(step(FailoverStep::GiveUp { id: self.promoted() }))),
             _ => {}
         }
@@ -279,7 +279,7 @@ impl Sites {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
-    /// Messages are lost, doubled and reordered, and an operator changes his mind at any time.
+    /// Messages are lost, duplicated and reordered, and an operator may cancel at any time.
     #[test]
     fn at_most_one_site_may_run_vm_despite_lost_or_reordered_messages(
         moves in prop::collection::vec((0u8..21, any::<usize>(), any::<bool>()), 1..200)
@@ -291,12 +291,12 @@ proptest! {
             prop_assert!(!(here && there), "both may run it: {:?} and {:?}",
                 sites.p.state.departures.get(&Sites::vm()), sites.r.state.promotions.get(&Sites::vm()));
         }
-        // Whatever happened: once messages arrive, exactly one has it, or a branch stands in the way of taking it.
+        // Once messages are delivered, exactly one site may run the VM, unless an unplanned failover made a branch.
         for _ in 0..4 {
-            sites.questions.clear();
+            sites.requests.clear();
             sites.ask();
-            if let Some(question) = sites.questions.pop() {
-                sites.arrive(question);
+            if let Some(request) = sites.requests.pop() {
+                sites.arrive(request);
             }
             if let Some(answer) = sites.answers.pop() {
                 sites.learn(answer);
@@ -317,9 +317,9 @@ fn cancel_racing_with_handover_leaves_vm_at_exactly_one_site() {
         sites.ask();
         sites.p.ok(step(FailoverStep::Recall { id: id(1) }));
         sites.ask();
-        let (take, decline) = (sites.questions[0], sites.questions[1]);
-        for question in if taken_first { [take, decline] } else { [decline, take] } {
-            sites.arrive(question);
+        let (take, decline) = (sites.requests[0], sites.requests[1]);
+        for request in if taken_first { [take, decline] } else { [decline, take] } {
+            sites.arrive(request);
         }
         let expected = if taken_first { HandOff::Taken } else { HandOff::Declined };
         assert_eq!(sites.answers, [(id(1), expected), (id(1), expected)]);

@@ -1,4 +1,4 @@
-//! Random commands: what must hold after each of them, and that a log has one meaning.
+//! Random commands: invariants hold after each one, and replaying the log is deterministic.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::State;
 use super::fixture::{Bench, cap, entry, name, peer, vm};
 use crate::limits;
 
-/// A command in outline: numbers are taken modulo what there is.
+/// A command template. Its numbers select among the existing items, modulo their count.
 #[derive(Clone, Copy, Debug)]
 struct Move {
     kind: u8,
@@ -59,11 +59,11 @@ impl World {
 
     fn member(&self, number: u8) -> MemberId {
         let ids: Vec<_> = self.bench.state.members.keys().copied().collect();
-        // Now and then one that does not exist.
+        // Occasionally return a member that does not exist.
         ids.get(number as usize % (ids.len() + 1)).copied().unwrap_or(MemberId::from_number(40_000))
     }
 
-    /// Admits whoever copies the replica, else `one`, which nobody asked.
+    /// Admits the host that is copying the replica, or else `one`, which was not asked to copy.
     fn admission(&self, vm: VmId, epoch: Epoch, one: MemberId) -> Command {
         let replica = self.bench.state.replicas.get(&vm);
         let member = replica.and_then(|replica| replica.joiner.map(|joiner| joiner.member)).unwrap_or(one);
@@ -104,7 +104,7 @@ impl World {
                 self.keys = self.keys.wrapping_add(1).max(10);
                 let _ = self.bench.run(Command::RevokeTicket(1));
                 self.bench.ticket(1, TicketKind::Join { witness: step.two.is_multiple_of(4), replaces: None });
-                self.bench.asks_to_join(1, &format!("n{}", self.keys), self.keys)
+                self.bench.join_command(1, &format!("n{}", self.keys), self.keys)
             }
             16 => Command::Authorize(entry(pattern[step.one as usize % 4], ["T1", "T2"][step.two as usize % 2])),
             17 => Command::Deauthorize(name(pattern[step.one as usize % 4])),
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// R13: what was acknowledged stays with nodes that have all of it, a seeding one excepted.
+    /// R13: only a host with all acknowledged data, or a seeding host, can become the replica host.
     fn check_succession(old: &Replica, new: &Replica, command: &Command) {
         if old.receiver() != new.receiver() {
             assert!(new.epoch > old.epoch, "another receiver is another epoch: {command:?}");
@@ -244,7 +244,7 @@ proptest! {
         prop_assert!(State::from_archive(&bytes[..cut.index(bytes.len())]).map_or(true, |state| state != bench.state));
         let at = flip.index(bytes.len());
         bytes[at] ^= 0x40;
-        // It may be another state, but never a panic.
+        // The result may be a different state, but decoding must not panic.
         let _ = State::from_archive(&bytes);
     }
 }

@@ -1,4 +1,4 @@
-//! The rules of replicas: who may have one here, who holds it, and what survives a node.
+//! Replicas: authorization, placement, moves and host removal.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use landfall_proto::model::{Adapter, AdapterKind, Command, DiskSpec, Frequency, 
 
 use super::fixture::{Bench, cap, entry, name, peer, vm};
 
-fn again(number: u128, primary: char, holder: MemberId, instead_of: Option<Epoch>) -> Command {
+fn place_again(number: u128, primary: char, holder: MemberId, instead_of: Option<Epoch>) -> Command {
     Command::Place {
         vm: Box::new(vm(number)),
         primary: cap(primary),
@@ -39,14 +39,14 @@ fn new_replica_gets_trust_group_and_storage_of_matching_authorization() {
 fn invalid_placement_is_rejected_with_field_and_remedy() {
     let (mut bench, [r1, ..]) = Bench::ready();
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
-    let refusal = bench.run(bench.asks_to_place(1, 'q', r1)).unwrap_err();
+    let refusal = bench.run(bench.place_command(1, 'q', r1)).unwrap_err();
     assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), ("unauthorized_primary", Some("primary")));
     assert!(refusal.remedy.unwrap().contains("landfall authorization add q-broker-cap.contoso.com"));
     let witness = bench.witness("rw", 9);
-    assert_eq!(bench.refused(bench.asks_to_place(1, 'p', witness)), "witness");
-    assert_eq!(bench.refused(bench.asks_to_place(1, 'p', MemberId::from_number(99))), "not_a_member");
+    assert_eq!(bench.refused(bench.place_command(1, 'p', witness)), "witness");
+    assert_eq!(bench.refused(bench.place_command(1, 'p', MemberId::from_number(99))), "not_a_member");
     bench.set(&[("replication_enabled", "false")]);
-    assert_eq!(bench.refused(bench.asks_to_place(1, 'p', r1)), "replication_disabled");
+    assert_eq!(bench.refused(bench.place_command(1, 'p', r1)), "replication_disabled");
 }
 
 #[test]
@@ -91,17 +91,17 @@ fn vm_with_invalid_disks_or_adapters_is_rejected() {
 fn placing_existing_replica_moves_it_only_if_empty_and_epoch_matches() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let first = bench.place(1, r1);
-    let outcome = bench.ok(again(1, 'p', r2, None));
+    let outcome = bench.ok(place_again(1, 'p', r2, None));
     assert!(!created(&outcome));
     assert_eq!((bench.replica(1).holder, bench.replica(1).epoch), (r1, first));
     assert_eq!(bench.replica(1).recovery_points, 2, "the wish of the primary holds");
 
-    assert!(created(&bench.ok(again(1, 'p', r2, Some(first)))), "its host did not answer");
+    assert!(created(&bench.ok(place_again(1, 'p', r2, Some(first)))), "its host did not answer");
     let second = bench.replica(1).epoch;
     assert!(second > first && bench.replica(1).holder == r2);
-    assert!(!created(&bench.ok(again(1, 'p', r3, Some(first)))), "decided on an older epoch");
+    assert!(!created(&bench.ok(place_again(1, 'p', r3, Some(first)))), "decided on an older epoch");
     bench.ok(Command::Acknowledged { vm: vm(1).id, epoch: second });
-    assert!(!created(&bench.ok(again(1, 'p', r3, Some(second)))), "what is acknowledged is not simply elsewhere");
+    assert!(!created(&bench.ok(place_again(1, 'p', r3, Some(second)))), "what is acknowledged is not simply elsewhere");
     assert_eq!(bench.replica(1).holder, r2);
 }
 
@@ -111,14 +111,14 @@ fn changing_primary_site_requires_same_trust_group() {
     bench.place(1, r1);
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
     bench.ok(Command::Authorize(entry("q-broker-cap.contoso.com", "T2")));
-    assert_eq!(bench.refused(again(1, 'q', r2, None)), "wrong_trust_group");
+    assert_eq!(bench.refused(place_again(1, 'q', r2, None)), "wrong_trust_group");
     let respecify = Command::Respecify { vm: Box::new(vm(1)), primary: cap('q') };
     assert_eq!(bench.refused(respecify.clone()), "wrong_trust_group");
     let remove = Command::RemoveReplica { vm: vm(1).id, primary: Some(cap('q')) };
     assert_eq!(bench.refused(remove.clone()), "wrong_trust_group");
     bench.ok(Command::Authorize(entry("q-broker-cap.contoso.com", "T1")));
     assert_eq!(bench.refused(remove.clone()), "other_primary", "only the present one ends it");
-    assert!(!created(&bench.ok(again(1, 'q', r2, None))));
+    assert!(!created(&bench.ok(place_again(1, 'q', r2, None))));
     assert_eq!(bench.replica(1).primary, cap('q'), "the replica is bound to its primary of now");
     bench.ok(respecify);
     bench.ok(remove.clone());
@@ -140,7 +140,7 @@ fn from_level_2_replica_changes_primary_site_only_by_explicit_takeover() {
     let mut older = bench.clone();
     bench.ok(Command::Raise(Form, Level(2)));
     let epoch = bench.replica(1).epoch;
-    for wish in [again(1, 'q', r2, None), again(1, 'q', r2, Some(epoch))] {
+    for wish in [place_again(1, 'q', r2, None), place_again(1, 'q', r2, Some(epoch))] {
         let refusal = bench.run(wish).unwrap_err();
         assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), ("other_primary", Some("vm")));
         let (message, remedy) = (refusal.message, refusal.remedy.unwrap());
@@ -149,11 +149,11 @@ fn from_level_2_replica_changes_primary_site_only_by_explicit_takeover() {
     }
     let respecify = Command::Respecify { vm: Box::new(vm(1)), primary: cap('q') };
     assert_eq!(bench.refused(respecify), "other_primary");
-    assert!(!created(&bench.ok(again(1, 'p', r1, None))), "its own primary goes on");
+    assert!(!created(&bench.ok(place_again(1, 'p', r1, None))), "its own primary goes on");
     bench.ok(Command::RemoveReplica { vm: vm(1).id, primary: Some(cap('p')) });
-    assert!(created(&bench.ok(again(1, 'q', r2, None))), "the VM has moved: the one before has disabled it");
+    assert!(created(&bench.ok(place_again(1, 'q', r2, None))), "the VM has moved: the one before has disabled it");
 
-    // Or it is taken over, by a word of its own.
+    // Alternatively, the new primary takes the replica over explicitly.
     let mut moved = older.clone();
     moved.ok(Command::Raise(Form, Level(2)));
     let (before, kept) = (moved.replica(1).clone(), moved.replica(1).recovery_points);
@@ -171,10 +171,10 @@ fn from_level_2_replica_changes_primary_site_only_by_explicit_takeover() {
     let after = moved.replica(1);
     assert_eq!((&after.primary, after.recovery_points), (&cap('q'), kept));
     assert!(after.acknowledged && (after.epoch, after.holder) == (before.epoch, before.holder));
-    assert_eq!(moved.refused(again(1, 'p', r1, None)), "other_primary");
+    assert_eq!(moved.refused(place_again(1, 'p', r1, None)), "other_primary");
 
-    // Members of both versions have to come to the same state.
-    assert!(!created(&older.ok(again(1, 'q', r2, None))));
+    // Below level 2 the old rule applies, so that hosts of both versions reach the same state.
+    assert!(!created(&older.ok(place_again(1, 'q', r2, None))));
     assert_eq!(older.replica(1).primary, cap('q'));
 }
 
@@ -253,7 +253,7 @@ fn host_joins_in_sync_set_only_through_current_copy_request() {
     bench.ok(copy(Some(r2)));
     assert_eq!(bench.replica(1).joiner.unwrap().begun, begun, "told twice, begun once");
     assert_eq!(bench.refused(admit(r3, begun)), "not_joining");
-    // It left before the answer to its admission was there, and has begun anew since: the late command is void.
+    // The host leaves and starts copying again. A delayed admission for the first attempt is rejected.
     bench.ok(Command::Leave { vm: id, epoch, member: r2 });
     assert_eq!(bench.replica(1).joiner, None);
     assert_eq!(bench.refused(admit(r2, begun)), "not_joining");
@@ -387,14 +387,14 @@ fn filled_epoch(bench: &Bench) -> Epoch {
 fn replica_size_uses_primarys_estimate_until_replica_host_measures_it() {
     let (mut bench, [r1, r2, _]) = Bench::ready();
     let allocates = |bytes| {
-        let mut command = again(1, 'p', r1, None);
+        let mut command = place_again(1, 'p', r1, None);
         if let Command::Place { allocated, .. } = &mut command {
             *allocated = Since(bytes);
         }
         command
     };
     bench.ok(allocates(Some(7)));
-    // Its primary places it again when its disks change, and does not say it then.
+    // When the disks change, the primary places the replica again without a size.
     bench.ok(allocates(None));
     assert_eq!(bench.replica(1).allocated, Since(Some(7)));
     let epoch = bench.replica(1).epoch;

@@ -82,7 +82,7 @@ fn half_restored_vm_stays_locked_after_host_loss_and_disable() {
     bench.ok(bench.claims(1, sender, SenderEpoch::default(), false));
     let first = Progress { node: bench.state.members.get(&sender).map(|one| one.node.clone()), ..Progress::default() };
     bench.ok(begin(Goal::Restore, 1, 1, &first));
-    // The survivor has not heard that the first write was allowed.
+    // The survivor lacks the commit that allowed the first write.
     let fetching = Progress { step: RunStep::Stopped, ..first };
     bench.ok(site(SiteChange::Restored(Form, sender, 1, RunStep::Waiting, fetching.into())));
     bench.recover(bench.state.clone(), survivor, &[]);

@@ -5,9 +5,9 @@ use landfall_proto::model::{Command, FailoverStep, SiteChange};
 
 use super::State;
 use crate::state::fixture::{Bench, R1};
-use crate::state::reversal_tests::{POINT, VM, id, it, primary, returns, step};
+use crate::state::reversal_tests::{POINT, VM, id, primary, returns, step, vm_id};
 
-/// A home whose VM has moved away by the failover 1.
+/// Returns a home site whose VM has moved away in failover 1.
 fn home() -> Bench {
     let mut home = primary();
     home.state.level = Level(6);
@@ -20,25 +20,25 @@ fn home() -> Bench {
 }
 
 fn end_replica(home: &mut Bench) {
-    home.ok(Command::RemoveReplica { vm: it(), primary: None });
+    home.ok(Command::RemoveReplica { vm: vm_id(), primary: None });
 }
 
 #[test]
 fn home_site_remembers_departed_vm_after_replica_is_removed() {
     let mut home = home();
     end_replica(&mut home);
-    assert!(home.state.awaits_unreplicated(it()) && home.state.homes.contains(&it()));
+    assert!(home.state.awaits_unreplicated(vm_id()) && home.state.homes.contains(&vm_id()));
     assert_eq!(State::from_archive(&home.state.archive().unwrap()).unwrap(), home.state);
     home.place(VM, R1);
-    assert_eq!(home.state.left_by(it()), Some(id(1)));
+    assert_eq!(home.state.left_by(vm_id()), Some(id(1)));
 }
 
 #[test]
 fn departed_vms_images_are_released_only_after_replica_is_removed() {
-    let unbar = || Command::Site(Form, Box::new(SiteChange::Unbar(Form, it())));
+    let unbar = || Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm_id())));
     let mut home = home();
     assert_eq!(home.refused(unbar()), "vm_is_replica");
     end_replica(&mut home);
     home.ok(unbar());
-    assert!(home.state.left_by(it()).is_none() && !home.state.homes.contains(&it()));
+    assert!(home.state.left_by(vm_id()).is_none() && !home.state.homes.contains(&vm_id()));
 }

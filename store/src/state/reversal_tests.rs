@@ -1,4 +1,4 @@
-//! Reversing and resolving: what each half asks for.
+//! Reverse replication and split-brain resolution: the preconditions at each site.
 
 use landfall_proto::id::{Root, UnixMillis, VmId};
 use landfall_proto::model::{Command, FailoverStep, Loss, PointName, PromotionId, Return, Rival, Side};
@@ -13,12 +13,12 @@ pub(super) fn id(number: u128) -> PromotionId {
     PromotionId(number)
 }
 
-pub(super) fn it() -> VmId {
+pub(super) fn vm_id() -> VmId {
     vm(VM).id
 }
 
 pub(super) fn step(step: FailoverStep) -> Command {
-    Command::Failover { vm: it(), step: Box::new(step) }
+    Command::Failover { vm: vm_id(), step: Box::new(step) }
 }
 
 fn back(number: u128, branch: bool) -> Return {
@@ -69,9 +69,9 @@ fn reverse_replication_requires_completed_failover_and_cannot_be_cancelled() {
     assert_eq!(r.refused(step(FailoverStep::Abandon { id: id(1), decided_there: false })), "reversing");
     r.ok(step(FailoverStep::Reversed { id: id(1) }));
     r.ok(step(FailoverStep::Reversed { id: id(1) }));
-    assert!(r.state.may_run(it()) && r.state.replicas.is_empty() && r.state.promotions.is_empty());
-    assert_eq!(r.state.primaries.get(&it()).unwrap().to, cap('p'));
-    assert_eq!(r.state.lineage(it()), Some(id(1)));
+    assert!(r.state.may_run(vm_id()) && r.state.replicas.is_empty() && r.state.promotions.is_empty());
+    assert_eq!(r.state.primaries.get(&vm_id()).unwrap().to, cap('p'));
+    assert_eq!(r.state.lineage(vm_id()), Some(id(1)));
     assert_eq!(State::from_archive(&r.state.archive().unwrap()).unwrap(), r.state);
 }
 
@@ -79,7 +79,11 @@ fn reverse_replication_requires_completed_failover_and_cannot_be_cancelled() {
 fn former_primary_accepts_reverse_replication_only_after_releasing_vm() {
     let mut p = primary();
     let blockers = |p: &Bench, number, parent| -> Vec<String> {
-        p.state.return_blockers(it(), id(number), parent, &cap('p')).into_iter().map(|blocker| blocker.code).collect()
+        p.state
+            .return_blockers(vm_id(), id(number), parent, &cap('p'))
+            .into_iter()
+            .map(|blocker| blocker.code)
+            .collect()
     };
     assert_eq!(blockers(&p, 1, None), ["not_yielded"]);
     assert_eq!(blockers(&p, 1, Some(id(9))), ["other_promotion", "not_yielded"], "all at once");
@@ -94,11 +98,11 @@ fn former_primary_accepts_reverse_replication_only_after_releasing_vm() {
     p.ok(returns(1, None, false));
     p.ok(returns(1, None, false));
     let kept = p.replica(VM).clone();
-    assert_eq!((kept.holder, kept.acknowledged, p.state.may_run(it())), (R1, false, false));
-    // Its disks are here: nobody else is filled, and nothing is failed over before they are a point.
+    assert_eq!((kept.holder, kept.acknowledged, p.state.may_run(vm_id())), (R1, false, false));
+    // The replica cannot be seeded or moved until the old disks on this host have become a recovery point.
     let other = p.state.members.keys().find(|member| **member != R1).copied().unwrap();
-    assert_eq!(p.refused(Command::Seed { vm: it(), epoch: kept.epoch, to: other }), "returning");
-    assert_eq!(p.refused(Command::Handover { vm: it(), epoch: kept.epoch, to: Some(other) }), "returning");
+    assert_eq!(p.refused(Command::Seed { vm: vm_id(), epoch: kept.epoch, to: other }), "returning");
+    assert_eq!(p.refused(Command::Handover { vm: vm_id(), epoch: kept.epoch, to: Some(other) }), "returning");
     assert_eq!(State::from_archive(&p.state.archive().unwrap()).unwrap(), p.state);
     p.ok(step(FailoverStep::Returned { id: id(1) }));
     p.ok(step(FailoverStep::Returned { id: id(1) }));
@@ -112,32 +116,32 @@ fn half_restored_disks_reused_as_replica_are_not_startable_until_next_point() {
     p.ok(step(FailoverStep::Depart { id: id(1) }));
     p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
     p.ok(step(FailoverStep::Departed { id: id(1) }));
-    p.state.site.half_restored.put(it(), ());
+    p.state.site.half_restored.put(vm_id(), ());
     p.ok(returns(1, None, false));
     p.ok(step(FailoverStep::Returned { id: id(1) }));
-    assert!(!p.state.vm(it()).is_startable() && !p.state.site.is_being_restored(it()));
-    p.ok(Command::Acknowledged { vm: it(), epoch: p.replica(VM).epoch });
-    assert!(p.state.vm(it()).is_startable());
+    assert!(!p.state.vm(vm_id()).is_startable() && !p.state.site.is_being_restored(vm_id()));
+    p.ok(Command::Acknowledged { vm: vm_id(), epoch: p.replica(VM).epoch });
+    assert!(p.state.vm(vm_id()).is_startable());
 }
 
 #[test]
 fn replica_placed_again_takes_lineage_from_its_primary() {
     let mut r = replica();
     let placed = |r: &Bench, lineage: Option<PromotionId>| {
-        let mut command = r.asks_to_place(VM, 'p', R1);
+        let mut command = r.place_command(VM, 'p', R1);
         if let Command::Place { lineage: told, .. } = &mut command {
             *told = lineage;
         }
         command
     };
     r.ok(placed(&r, Some(id(4))));
-    assert_eq!(r.state.lineage(it()), Some(id(4)));
+    assert_eq!(r.state.lineage(vm_id()), Some(id(4)));
     r.ok(placed(&r, None));
-    assert_eq!(r.state.lineage(it()), None, "it was enabled anew");
-    r.ok(Command::RemoveReplica { vm: it(), primary: None });
+    assert_eq!(r.state.lineage(vm_id()), None, "it was enabled anew");
+    r.ok(Command::RemoveReplica { vm: vm_id(), primary: None });
     r.ok(placed(&r, Some(id(5))));
     let epoch = r.replica(VM).epoch;
-    r.ok(Command::Acknowledged { vm: it(), epoch });
+    r.ok(Command::Acknowledged { vm: vm_id(), epoch });
     r.ok(step(FailoverStep::Promote {
         epoch,
         id: id(6),
@@ -145,7 +149,7 @@ fn replica_placed_again_takes_lineage_from_its_primary() {
         loss: Loss::default(),
         if_died: Default::default(),
     }));
-    assert_eq!(r.state.promotions.get(&it()).unwrap().parent, Some(id(5)));
+    assert_eq!(r.state.promotions.get(&vm_id()).unwrap().parent, Some(id(5)));
 }
 
 #[test]
@@ -164,18 +168,18 @@ fn only_completed_failover_can_be_detached_and_detached_vm_rejects_replica() {
     assert_eq!(r.refused(step(FailoverStep::Detach { id: id(2) })), "no_failover");
     r.ok(step(FailoverStep::Detach { id: id(1) }));
     r.ok(step(FailoverStep::Detach { id: id(1) }));
-    assert!(r.state.is_detached(it()) && r.state.promotions.is_empty() && r.state.replicas.is_empty());
+    assert!(r.state.is_detached(vm_id()) && r.state.promotions.is_empty() && r.state.replicas.is_empty());
     assert_eq!(State::from_archive(&r.state.archive().unwrap()).unwrap(), r.state);
-    assert_eq!(r.refused(r.asks_to_place(VM, 'p', R1)), "own_vm");
+    assert_eq!(r.refused(r.place_command(VM, 'p', R1)), "own_vm");
     r.enable(VM);
-    assert_eq!((r.state.is_detached(it()), r.state.lineage(it())), (false, Some(id(1))));
-    // Once it has given the VM up, the other cluster may end its part, too.
+    assert_eq!((r.state.is_detached(vm_id()), r.state.lineage(vm_id())), (false, Some(id(1))));
+    // The former primary can disable replication once it has given up the VM.
     let mut p = primary();
     p.ok(rival(1, None));
-    assert_eq!(p.refused(Command::Disable(it())), "branched");
+    assert_eq!(p.refused(Command::Disable(vm_id())), "branched");
     p.ok(step(FailoverStep::Resolve { id: id(1), keep: Side::There }));
     p.ok(step(FailoverStep::Yielded { id: id(1) }));
-    p.ok(Command::Disable(it()));
+    p.ok(Command::Disable(vm_id()));
     assert!(p.state.rivals.is_empty());
 }
 
@@ -185,9 +189,9 @@ fn split_brain_blocks_failover_until_resolved_and_stale_branch_is_rejected() {
     assert_eq!(p.refused(rival(5, Some(id(4)))), "other_promotion");
     p.ok(rival(5, None));
     p.ok(rival(5, None));
-    assert!(p.state.may_run(it()), "what runs goes on");
+    assert!(p.state.may_run(vm_id()), "what runs goes on");
     assert_eq!(p.refused(step(FailoverStep::Depart { id: id(6) })), "branched");
-    assert_eq!(p.refused(Command::Disable(it())), "branched");
+    assert_eq!(p.refused(Command::Disable(vm_id())), "branched");
     assert_eq!(p.refused(step(FailoverStep::Yielded { id: id(5) })), "not_resolved");
     assert_eq!(State::from_archive(&p.state.archive().unwrap()).unwrap(), p.state);
     let mut here = p.clone();
@@ -197,14 +201,14 @@ fn split_brain_blocks_failover_until_resolved_and_stale_branch_is_rejected() {
     here.ok(step(FailoverStep::Merged { id: id(5) }));
     assert_eq!(here.refused(rival(5, None)), "other_promotion", "a late word of what is dropped");
     assert_eq!(State::from_archive(&here.state.archive().unwrap()).unwrap(), here.state);
-    assert!(here.state.rivals.is_empty() && here.state.primaries.get(&it()).unwrap().resync.is_some());
+    assert!(here.state.rivals.is_empty() && here.state.primaries.get(&vm_id()).unwrap().resync.is_some());
     p.ok(step(FailoverStep::Resolve { id: id(5), keep: Side::There }));
     p.ok(step(FailoverStep::Yielded { id: id(5) }));
-    assert!(!p.state.may_run(it()));
+    assert!(!p.state.may_run(vm_id()));
     assert_eq!(p.refused(step(FailoverStep::Resolve { id: id(5), keep: Side::Here })), "resolved");
-    let refusal = p.state.check(it(), &FailoverStep::Resolve { id: id(5), keep: Side::Here }).unwrap_err();
-    assert!(refusal.remedy.unwrap().contains(p.state.rivals.get(&it()).unwrap().from.as_str()));
+    let refusal = p.state.check(vm_id(), &FailoverStep::Resolve { id: id(5), keep: Side::Here }).unwrap_err();
+    assert!(refusal.remedy.unwrap().contains(p.state.rivals.get(&vm_id()).unwrap().from.as_str()));
     p.ok(returns(5, None, true));
-    assert!(p.state.returns.get(&it()).unwrap().branch);
+    assert!(p.state.returns.get(&vm_id()).unwrap().branch);
     assert_eq!(p.refused(rival(5, None)), "not_found", "it is a replica now");
 }

@@ -1,5 +1,5 @@
-//! `cluster recover`: what the next life has, and that the right to run a VM stays with one cluster at most whatever of the
-//! last commits was lost.
+//! `cluster recover`: the state of the new incarnation, and that at most one site may run a VM even if the latest
+//! commits were lost.
 
 use landfall_proto::id::{Fqdn, MemberId, Position, Root, VmId};
 use landfall_proto::model::{
@@ -18,12 +18,12 @@ fn id(number: u128) -> PromotionId {
     PromotionId(number)
 }
 
-fn the_vm() -> VmId {
+fn vm_id() -> VmId {
     vm(VM).id
 }
 
 fn step(step: FailoverStep) -> Command {
-    Command::Failover { vm: the_vm(), step: Box::new(step) }
+    Command::Failover { vm: vm_id(), step: Box::new(step) }
 }
 
 fn learn(right: Right) -> Command {
@@ -31,24 +31,24 @@ fn learn(right: Right) -> Command {
 }
 
 fn decide(keep: Side, right: Right, bench: &Bench) -> Command {
-    let begin = bench.state.replicas.get(&the_vm()).map(|replica| (replica.epoch, POINT));
+    let begin = bench.state.replicas.get(&vm_id()).map(|replica| (replica.epoch, POINT));
     step(FailoverStep::Decide { keep, right, begin })
 }
 
-/// What the cluster of `bench` answers `from`, which has begun its next life.
-fn asked(bench: &mut Bench, from: char, before: Position, contested: bool) -> Right {
+/// Returns the answer of `bench` to a run-right query from the recovered site `from`.
+fn query_right(bench: &mut Bench, from: char, before: Position, contested: bool) -> Right {
     match bench.ok(step(FailoverStep::Account { before, from: cap(from), contested })) {
         Outcome::Right(right) => right,
         other => panic!("{other:?}"),
     }
 }
 
-fn life(bench: &Bench) -> Position {
+fn incarnation_start(bench: &Bench) -> Position {
     Position::new(bench.state.incarnation, 0)
 }
 
 fn promotion(bench: &Bench) -> Option<(PromotionId, bool, PromotionState)> {
-    let promotion = bench.state.promotions.get(&the_vm())?;
+    let promotion = bench.state.promotions.get(&vm_id())?;
     Some((promotion.id, promotion.order.is_some(), promotion.state))
 }
 
@@ -89,7 +89,7 @@ fn cluster_recovery_keeps_one_member_and_advances_all_terms_and_epochs() {
     let before = bench.state.clone();
     let own = before.replicas.get(&vm(9).id).unwrap().clone();
 
-    bench.recover(before.clone(), r2, &[the_vm()]);
+    bench.recover(before.clone(), r2, &[vm_id()]);
     let state = &bench.state;
     assert_eq!(state.members.keys().copied().collect::<Vec<_>>(), [r2]);
     assert_eq!((state.incarnation, state.tickets.is_empty(), state.drained.is_empty()), (1, true, true));
@@ -105,7 +105,7 @@ fn cluster_recovery_keeps_one_member_and_advances_all_terms_and_epochs() {
     assert_eq!((sender(10).sender, sender(11).sender), (Some(r2), None));
     assert!(sender(10).sender_epoch > before.primaries.get(&vm(10).id).unwrap().sender_epoch);
     assert_eq!(State::from_archive(&state.archive().unwrap()).unwrap(), *state);
-    // An id of the last life is never one of the next.
+    // The new incarnation never reuses a member id.
     let joined = bench.join("r1", 77);
     assert!(joined > r3 && joined.0.incarnation() == 1);
 }
@@ -126,7 +126,7 @@ fn witness_or_non_member_cannot_recover_cluster() {
 fn recovered_site_rejects_failover_steps_until_run_right_is_known() {
     let (mut r, [_, r2, _]) = replica_side();
     let state = r.state.clone();
-    r.recover(state, r2, &[the_vm()]);
+    r.recover(state, r2, &[vm_id()]);
     let epoch = r.replica(VM).epoch;
     let order = Position::new(0, 50);
     let (from, point) = (cap('p'), POINT);
@@ -138,31 +138,31 @@ fn recovered_site_rejects_failover_steps_until_run_right_is_known() {
     ] {
         assert_eq!(r.refused(step(refused)), "right_unknown");
     }
-    // One that knows nothing itself settles nothing, for nobody.
-    assert_eq!(asked(&mut r, 'p', Position::new(1, 0), false), Right::Unknown);
+    // A site that does not know the right cannot settle it for the other site.
+    assert_eq!(query_right(&mut r, 'p', Position::new(1, 0), false), Right::Unknown);
     for unhelpful in [Right::Unknown, Right::Released { id: id(1), order, point }] {
         r.ok(learn(unhelpful));
-        assert!(r.state.is_right_unknown(the_vm()) && !r.state.is_settled_by(the_vm(), &unhelpful));
+        assert!(r.state.is_right_unknown(vm_id()) && !r.state.is_settled_by(vm_id(), &unhelpful));
     }
     r.ok(learn(Right::Kept { at: Position::new(0, 49) }));
-    assert!(!r.state.is_right_unknown(the_vm()));
+    assert!(!r.state.is_right_unknown(vm_id()));
     take(&mut r, 1, 50);
 
     let mut p = primary_side();
     let state = p.state.clone();
     p.recover(state, R1, &[]);
-    assert!(!p.state.may_run(the_vm()));
+    assert!(!p.state.may_run(vm_id()));
     assert_eq!(p.refused(step(FailoverStep::Depart { id: id(1) })), "right_unknown");
-    assert_eq!(p.refused(Command::Disable(the_vm())), "right_unknown");
+    assert_eq!(p.refused(Command::Disable(vm_id())), "right_unknown");
     p.ok(learn(Right::NotTaken));
-    assert!(p.state.may_run(the_vm()));
+    assert!(p.state.may_run(vm_id()));
 }
 
 #[test]
 fn handover_from_old_incarnation_is_declined_once_recovered_site_has_queried() {
     let (mut r, _) = replica_side();
     let epoch = r.replica(VM).epoch;
-    assert_eq!(asked(&mut r, 'p', Position::new(1, 0), false), Right::NotTaken);
+    assert_eq!(query_right(&mut r, 'p', Position::new(1, 0), false), Right::NotTaken);
     let offered = |order| FailoverStep::Take { epoch, id: id(1), order, from: cap('p'), point: POINT };
     assert_eq!(r.ok(step(offered(Position::new(0, 999)))), Outcome::HandOff(HandOff::Declined));
     assert_eq!(r.ok(step(offered(Position::new(1, 3)))), Outcome::HandOff(HandOff::Taken));
@@ -173,19 +173,19 @@ fn declined_handover_stays_declined_after_recovery_loses_that_commit() {
     let (mut p, (mut r, [_, r2, _])) = (primary_side(), replica_side());
     p.ok(step(FailoverStep::Depart { id: id(1) }));
     p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
-    let order = p.state.departures.get(&the_vm()).unwrap().order;
+    let order = p.state.departures.get(&vm_id()).unwrap().order;
     let released = p.state.clone();
     p.recover(released, R1, &[]);
     let before = r.state.clone();
-    assert_eq!(asked(&mut r, 'p', life(&p), false), Right::NotTaken);
+    assert_eq!(query_right(&mut r, 'p', incarnation_start(&p), false), Right::NotTaken);
     p.ok(learn(Right::NotTaken));
-    assert!(p.state.may_run(the_vm()));
-    r.recover(before, r2, &[the_vm()]);
-    let to = p.state.primaries.get(&the_vm()).unwrap().to.clone();
-    r.ok(learn(p.state.right_for(the_vm(), &to)));
+    assert!(p.state.may_run(vm_id()));
+    r.recover(before, r2, &[vm_id()]);
+    let to = p.state.primaries.get(&vm_id()).unwrap().to.clone();
+    r.ok(learn(p.state.right_for(vm_id(), &to)));
     let late = FailoverStep::Take { epoch: r.replica(VM).epoch, id: id(1), order, from: cap('p'), point: POINT };
     assert_eq!(r.ok(step(late)), Outcome::HandOff(HandOff::Declined));
-    assert!(!r.state.may_run(the_vm()));
+    assert!(!r.state.may_run(vm_id()));
 }
 
 #[test]
@@ -194,15 +194,15 @@ fn recovered_primary_that_lost_handover_commit_learns_vm_has_moved() {
     let before = p.state.clone();
     p.ok(step(FailoverStep::Depart { id: id(1) }));
     p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
-    let order = p.state.departures.get(&the_vm()).unwrap().order;
+    let order = p.state.departures.get(&vm_id()).unwrap().order;
     take(&mut r, 1, order.index());
     p.recover(before, R1, &[]);
-    let right = asked(&mut r, 'p', life(&p), false);
+    let right = query_right(&mut r, 'p', incarnation_start(&p), false);
     assert_eq!(right, Right::Taken { id: id(1), order, point: POINT });
     p.ok(learn(right));
-    let departure = p.state.departures.get(&the_vm()).unwrap();
+    let departure = p.state.departures.get(&vm_id()).unwrap();
     assert_eq!((departure.id, departure.state), (id(1), DepartureState::Departed(POINT)));
-    assert!(!p.state.may_run(the_vm()) && r.state.may_run(the_vm()));
+    assert!(!p.state.may_run(vm_id()) && r.state.may_run(vm_id()));
 }
 
 #[test]
@@ -211,21 +211,21 @@ fn operator_resolves_handover_left_open_by_cluster_recovery() {
     let recovered = || {
         let (mut r, [_, r2, _]) = replica_side();
         let state = r.state.clone();
-        r.recover(state, r2, &[the_vm()]);
+        r.recover(state, r2, &[vm_id()]);
         r
     };
     let mut r = recovered();
     r.ok(decide(Side::Here, released, &r));
     assert_eq!(promotion(&r), Some((id(1), true, PromotionState::Running)));
-    assert!(r.state.may_run(the_vm()));
+    assert!(r.state.may_run(vm_id()));
     assert_eq!(r.refused(decide(Side::There, released, &r)), "right_known");
 
     let mut r = recovered();
     assert_eq!(r.refused(decide(Side::Here, Right::Unknown, &r)), "nothing_here");
     r.ok(decide(Side::There, released, &r));
-    assert_eq!(r.state.hand_off(the_vm(), &cap('p'), id(1), Position::new(0, 50)), HandOff::Declined);
+    assert_eq!(r.state.hand_off(vm_id(), &cap('p'), id(1), Position::new(0, 50)), HandOff::Declined);
 
-    // One that is decided without the other cluster is closed, too, once that releases the VM anew.
+    // After a decision made without the other site, that site can still hand the VM over.
     let mut r = recovered();
     r.ok(decide(Side::There, Right::Unknown, &r));
     take(&mut r, 1, 50);
@@ -237,13 +237,13 @@ fn vm_on_lost_host_starts_elsewhere_only_after_operator_decision() {
         let (mut r, [_, _, r3]) = replica_side();
         take(&mut r, 1, 50);
         let state = r.state.clone();
-        r.recover(state, r3, &[the_vm()]);
-        assert_eq!(r.state.promotions.get(&the_vm()).unwrap().holder, r3);
+        r.recover(state, r3, &[vm_id()]);
+        assert_eq!(r.state.promotions.get(&vm_id()).unwrap().holder, r3);
         r
     };
     let gone = Right::Released { id: id(1), order: Position::new(0, 50), point: POINT };
     let mut r = lost();
-    assert!(!r.state.is_settled_by(the_vm(), &gone), "the lost host may run it still");
+    assert!(!r.state.is_settled_by(vm_id(), &gone), "the lost host may run it still");
     r.ok(decide(Side::Here, gone, &r));
     r.ok(step(FailoverStep::Start { id: id(1) }));
 
@@ -251,7 +251,7 @@ fn vm_on_lost_host_starts_elsewhere_only_after_operator_decision() {
     r.ok(decide(Side::There, gone, &r));
     assert_eq!(promotion(&r), Some((id(1), false, PromotionState::Abandoning)));
     r.ok(step(FailoverStep::Withdrawn { id: id(1) }));
-    assert_eq!(r.state.hand_off(the_vm(), &cap('p'), id(1), Position::new(0, 50)), HandOff::Declined);
+    assert_eq!(r.state.hand_off(vm_id(), &cap('p'), id(1), Position::new(0, 50)), HandOff::Declined);
 }
 
 #[test]
@@ -261,29 +261,29 @@ fn operator_decision_contradicted_by_other_site_creates_two_branches() {
     take(&mut r, 1, 50);
     p.recover(before, R1, &[]);
     p.ok(decide(Side::Here, Right::Unknown, &p));
-    assert!(p.state.may_run(the_vm()), "by the operator's word");
-    let contested = asked(&mut r, 'p', life(&p), true);
+    assert!(p.state.may_run(vm_id()), "by the operator's word");
+    let contested = query_right(&mut r, 'p', incarnation_start(&p), true);
     assert_eq!(contested, Right::Branch { id: id(1), parent: None, point: POINT });
-    assert!(!r.state.may_run(the_vm()));
+    assert!(!r.state.may_run(vm_id()));
     p.ok(learn(contested));
-    assert_eq!(p.state.rivals.get(&the_vm()).unwrap().id, id(1));
-    assert!(!p.state.unknown_rights.contains(&the_vm()));
+    assert_eq!(p.state.rivals.get(&vm_id()).unwrap().id, id(1));
+    assert!(!p.state.unknown_rights.contains(&vm_id()));
 
-    // The other way: this cluster gives it up before the other one answers.
+    // The opposite decision: this site gives up the VM before the other site answers.
     let (mut p, before) = (primary_side(), primary_side().state);
     p.recover(before, R1, &[]);
     p.ok(decide(Side::There, Right::Unknown, &p));
     p.ok(learn(Right::NotTaken));
-    assert!(!p.state.may_run(the_vm()), "an operator has said no");
+    assert!(!p.state.may_run(vm_id()), "an operator has said no");
 }
 
-/// Two clusters, their past, and what is on the way between them.
+/// Two sites, their earlier states, and the messages in flight between them.
 struct Sites {
     p: Bench,
     r: Bench,
     holder: MemberId,
     past: [Vec<State>; 2],
-    questions: Vec<(PromotionId, Position, PointName, DepartureState)>,
+    requests: Vec<(PromotionId, Position, PointName, DepartureState)>,
     answers: Vec<(PromotionId, HandOff)>,
     /// Answers about rights, to P and to R.
     rights: [Vec<Right>; 2],
@@ -293,14 +293,14 @@ struct Sites {
 impl Sites {
     fn new() -> Self {
         let (r, [_, holder, _]) = replica_side();
-        let (questions, answers, rights) = (Vec::new(), Vec::new(), Default::default());
-        Self { p: primary_side(), r, holder, past: Default::default(), questions, answers, rights, departures: 0 }
+        let (requests, answers, rights) = (Vec::new(), Vec::new(), Default::default());
+        Self { p: primary_side(), r, holder, past: Default::default(), requests, answers, rights, departures: 0 }
     }
 
     fn ask(&mut self) {
-        let Some(departure) = self.p.state.departures.get(&the_vm()) else { return };
+        let Some(departure) = self.p.state.departures.get(&vm_id()) else { return };
         let Some(point) = departure.state.released() else { return };
-        self.questions.push((departure.id, departure.order, point, departure.state));
+        self.requests.push((departure.id, departure.order, point, departure.state));
     }
 
     fn arrive(&mut self, (id, order, point, state): (PromotionId, Position, PointName, DepartureState)) {
@@ -308,16 +308,16 @@ impl Sites {
         let command = match state {
             DepartureState::Released(_) => FailoverStep::Take { epoch, id, order, from, point },
             DepartureState::Recalling(_) => FailoverStep::Decline { id, order, from },
-            // Answered by an owner that knows what is committed, and knows whether it does.
-            _ if self.r.state.is_right_unknown(the_vm()) => return,
-            _ => return self.answers.push((id, self.r.state.hand_off(the_vm(), &from, id, order))),
+            // A leader answers only if it knows the run right.
+            _ if self.r.state.is_right_unknown(vm_id()) => return,
+            _ => return self.answers.push((id, self.r.state.hand_off(vm_id(), &from, id, order))),
         };
         if let Ok(Outcome::HandOff(answer)) = self.r.run(step(command)) {
             self.answers.push((id, answer));
         }
     }
 
-    fn heard(&mut self, (id, answer): (PromotionId, HandOff)) {
+    fn receive_answer(&mut self, (id, answer): (PromotionId, HandOff)) {
         match answer {
             HandOff::Taken => drop(self.p.run(step(FailoverStep::Departed { id }))),
             HandOff::Declined => drop(self.p.run(step(FailoverStep::Reinstate { id }))),
@@ -327,17 +327,17 @@ impl Sites {
 
     /// Asks about the right wherever it is unknown.
     fn inquire(&mut self) {
-        if self.p.state.unknown_rights.contains(&the_vm()) {
-            self.rights[0].push(asked(&mut self.r, 'p', life(&self.p), false));
+        if self.p.state.unknown_rights.contains(&vm_id()) {
+            self.rights[0].push(query_right(&mut self.r, 'p', incarnation_start(&self.p), false));
         }
-        if self.r.state.unknown_rights.contains(&the_vm()) {
-            // A cluster is asked under the name that it knows: here that of the replica's cluster.
-            let to = self.p.state.primaries.get(&the_vm()).unwrap().to.clone();
-            self.rights[1].push(self.p.state.right_for(the_vm(), &to));
+        if self.r.state.unknown_rights.contains(&vm_id()) {
+            // Query with the name under which P knows the replica site.
+            let to = self.p.state.primaries.get(&vm_id()).unwrap().to.clone();
+            self.rights[1].push(self.p.state.right_for(vm_id(), &to));
         }
     }
 
-    /// A cluster loses its last commits, at most `back` of them. What its processes had asked is gone with them.
+    /// Recovers a site from an earlier state, chosen by `back`. Answers in flight to it are lost.
     fn recover(&mut self, which: usize, back: usize) {
         let past = &mut self.past[which];
         let Some(state) = past.len().checked_sub(1 + back % 6).and_then(|at| past.get(at).cloned()) else { return };
@@ -347,13 +347,13 @@ impl Sites {
             self.answers.clear();
             self.p.recover(state, R1, &[]);
         } else {
-            self.r.recover(state, self.holder, &[the_vm()]);
+            self.r.recover(state, self.holder, &[vm_id()]);
         }
     }
 
     fn act(&mut self, kind: u8, at: usize, keep: bool) {
-        let current = self.p.state.departures.get(&the_vm()).map_or(id(0), |departure| departure.id);
-        let promoted = self.r.state.promotions.get(&the_vm()).map_or(id(0), |promotion| promotion.id);
+        let current = self.p.state.departures.get(&vm_id()).map_or(id(0), |departure| departure.id);
+        let promoted = self.r.state.promotions.get(&vm_id()).map_or(id(0), |promotion| promotion.id);
         match kind {
             0 | 1 => {
                 self.departures += 1;
@@ -362,15 +362,15 @@ impl Sites {
             2 | 3 => drop(self.p.run(step(FailoverStep::Release { id: current, point: POINT }))),
             4 => drop(self.p.run(step(FailoverStep::Recall { id: current }))),
             5..=7 => self.ask(),
-            8..=11 if !self.questions.is_empty() => {
-                let at = at % self.questions.len();
-                let question = if keep { self.questions[at] } else { self.questions.swap_remove(at) };
-                self.arrive(question);
+            8..=11 if !self.requests.is_empty() => {
+                let at = at % self.requests.len();
+                let request = if keep { self.requests[at] } else { self.requests.swap_remove(at) };
+                self.arrive(request);
             }
             12..=14 if !self.answers.is_empty() => {
                 let at = at % self.answers.len();
                 let answer = self.answers.swap_remove(at);
-                self.heard(answer);
+                self.receive_answer(answer);
             }
             15 => drop(self.r.run(step(FailoverStep::Withdraw { id: promoted }))),
             16 => drop(self.r.run(step(FailoverStep::Withdrawn { id: promoted }))),
@@ -396,7 +396,8 @@ impl Sites {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
-    /// Messages are lost, doubled and reordered, either cluster loses its last commits and is recovered, at any time.
+    /// Messages are lost, duplicated and reordered. Either site may lose its latest commits and be recovered at any
+    /// time.
     #[test]
     fn at_most_one_site_may_run_vm_despite_lost_commits(
         moves in prop::collection::vec((0u8..28, any::<usize>(), any::<bool>()), 1..200)
@@ -404,19 +405,19 @@ proptest! {
         let mut sites = Sites::new();
         for (kind, at, keep) in moves {
             sites.act(kind, at, keep);
-            let (here, there) = (sites.p.state.may_run(the_vm()), sites.r.state.may_run(the_vm()));
+            let (here, there) = (sites.p.state.may_run(vm_id()), sites.r.state.may_run(vm_id()));
             prop_assert!(!(here && there), "both may run it: {:?} and {:?}",
-                sites.p.state.departures.get(&the_vm()), sites.r.state.promotions.get(&the_vm()));
+                sites.p.state.departures.get(&vm_id()), sites.r.state.promotions.get(&vm_id()));
         }
-        // With nobody else recovered and messages that arrive, P knows; R may need an operator for an open hand-over.
+        // Once messages are delivered, P learns the right. R may need an operator to resolve an open handover.
         for _ in 0..4 {
-            sites.questions.clear();
+            sites.requests.clear();
             sites.ask();
-            if let Some(question) = sites.questions.pop() {
-                sites.arrive(question);
+            if let Some(request) = sites.requests.pop() {
+                sites.arrive(request);
             }
             if let Some(answer) = sites.answers.pop() {
-                sites.heard(answer);
+                sites.receive_answer(answer);
             }
             sites.rights = Default::default();
             sites.inquire();
@@ -425,7 +426,7 @@ proptest! {
             to_r.into_iter().for_each(|right| drop(sites.r.ok(learn(right))));
         }
         prop_assert!(
-            !sites.p.state.is_right_unknown(the_vm()) || sites.r.state.is_right_unknown(the_vm()),
+            !sites.p.state.is_right_unknown(vm_id()) || sites.r.state.is_right_unknown(vm_id()),
             "a site that knows tells the other one"
         );
     }

@@ -1,5 +1,5 @@
-//! Two clusters under a VM that is failed over, reversed and resolved: messages lost, doubled and reordered never give both
-//! the right to run it, nor leave it to nobody.
+//! Failover, reverse replication and split-brain resolution between two sites. Lost, duplicated and reordered messages
+//! must never let both sites run the VM, or leave it without a site.
 
 use landfall_proto::id::Position;
 use landfall_proto::model::{
@@ -8,9 +8,9 @@ use landfall_proto::model::{
 use proptest::prelude::*;
 
 use super::fixture::{Bench, R1, cap};
-use super::reversal_tests::{POINT, id, it, primary, replica, returns, rival, step};
+use super::reversal_tests::{POINT, id, primary, replica, returns, rival, step, vm_id};
 
-/// A question on its way to the other cluster.
+/// A request in flight to the other site.
 #[derive(Clone, Copy, Debug)]
 enum Ask {
     HandOff { id: PromotionId, order: Position, take: bool, decline: bool },
@@ -20,19 +20,19 @@ enum Ask {
     GiveUp { id: PromotionId },
 }
 
-/// An answer on its way back.
+/// A reply in flight.
 #[derive(Clone, Copy, Debug)]
-enum Learnt {
+enum Reply {
     HandOff(PromotionId, HandOff),
     Kept(PromotionId),
     Over(PromotionId),
 }
 
-/// Two clusters, each of which calls the other one p, and what is on the way to each.
+/// Two sites, each of which knows the other as p, and the messages in flight.
 struct Pair {
     sites: [Bench; 2],
     asks: Vec<(usize, Ask)>,
-    learnt: Vec<(usize, Learnt)>,
+    learnt: Vec<(usize, Reply)>,
     next: u128,
 }
 
@@ -47,18 +47,19 @@ impl Pair {
     }
 
     fn rights(&self) -> usize {
-        self.sites.iter().filter(|site| site.state.may_run(it())).count()
+        self.sites.iter().filter(|site| site.state.may_run(vm_id())).count()
     }
 
-    /// What the agents of a cluster ask, by what is committed there.
+    /// Sends the requests that the committed state of site `at` calls for.
     fn ask(&mut self, at: usize) {
         let (state, to) = (&self.sites[at].state, 1 - at);
-        if let Some(departure) = state.departures.get(&it()).filter(|departure| departure.state.released().is_some()) {
+        if let Some(departure) = state.departures.get(&vm_id()).filter(|departure| departure.state.released().is_some())
+        {
             let take = matches!(departure.state, DepartureState::Released(_));
             let decline = matches!(departure.state, DepartureState::Recalling(_));
             self.asks.push((to, Ask::HandOff { id: departure.id, order: departure.order, take, decline }));
         }
-        if let Some(promotion) = state.promotions.get(&it()) {
+        if let Some(promotion) = state.promotions.get(&vm_id()) {
             let (id, parent, branch) = (promotion.id, promotion.parent, promotion.order.is_none());
             if promotion.state == PromotionState::Reversing {
                 let back = Return { id, point: POINT, branch };
@@ -68,7 +69,7 @@ impl Pair {
                 self.asks.push((to, Ask::Branch { id, parent }));
             }
         }
-        if let Some(rival) = state.rivals.get(&it()) {
+        if let Some(rival) = state.rivals.get(&vm_id()) {
             self.asks.push((to, Ask::Abandon { id: rival.id, look: rival.keep != Some(Side::Here) }));
         }
     }
@@ -78,34 +79,34 @@ impl Pair {
         let site = &mut self.sites[at];
         match ask {
             Ask::HandOff { id, order, take, decline } => {
-                let epoch = site.state.replicas.get(&it()).map(|replica| replica.epoch).unwrap_or_default();
+                let epoch = site.state.replicas.get(&vm_id()).map(|replica| replica.epoch).unwrap_or_default();
                 let answer = match (take, decline) {
-                    _ if !site.state.replicas.contains(&it()) => return,
+                    _ if !site.state.replicas.contains(&vm_id()) => return,
                     (true, _) => site.run(step(FailoverStep::Take { epoch, id, order, from, point: POINT })),
                     (_, true) => site.run(step(FailoverStep::Decline { id, order, from })),
-                    _ => Ok(Outcome::HandOff(site.state.hand_off(it(), &from, id, order))),
+                    _ => Ok(Outcome::HandOff(site.state.hand_off(vm_id(), &from, id, order))),
                 };
                 if let Ok(Outcome::HandOff(answer)) = answer {
-                    self.learnt.push((to, Learnt::HandOff(id, answer)));
+                    self.learnt.push((to, Reply::HandOff(id, answer)));
                 }
             }
             Ask::Keep { back, parent } => {
-                let blockers = site.state.return_blockers(it(), back.id, parent, &from);
+                let blockers = site.state.return_blockers(vm_id(), back.id, parent, &from);
                 if back.branch && blockers.iter().all(|blocker| blocker.code == "not_yielded") {
                     drop(site.run(rival(back.id.0, parent)));
                     drop(site.run(step(FailoverStep::Resolve { id: back.id, keep: Side::There })));
                 }
                 if site.run(returns(back.id.0, parent, back.branch)).is_ok() {
-                    self.learnt.push((to, Learnt::Kept(back.id)));
+                    self.learnt.push((to, Reply::Kept(back.id)));
                 }
             }
             Ask::Branch { id, parent } => drop(site.run(rival(id.0, parent))),
             Ask::Abandon { id, look } => {
-                if !site.state.replicas.contains(&it()) {
+                if !site.state.replicas.contains(&vm_id()) {
                     return;
                 }
-                if site.state.is_over(it(), id) {
-                    self.learnt.push((to, Learnt::Over(id)));
+                if site.state.is_over(vm_id(), id) {
+                    self.learnt.push((to, Reply::Over(id)));
                 } else if !look {
                     drop(site.run(step(FailoverStep::Abandon { id, decided_there: true })));
                 }
@@ -114,45 +115,45 @@ impl Pair {
         }
     }
 
-    fn learn(&mut self, at: usize, learnt: Learnt) {
+    fn learn(&mut self, at: usize, learnt: Reply) {
         let command = match learnt {
-            Learnt::HandOff(id, HandOff::Taken) => FailoverStep::Departed { id },
-            Learnt::HandOff(id, HandOff::Declined) => FailoverStep::Reinstate { id },
-            Learnt::HandOff(_, HandOff::Open) => return,
-            Learnt::Kept(id) => FailoverStep::Reversed { id },
-            Learnt::Over(id) => FailoverStep::Merged { id },
+            Reply::HandOff(id, HandOff::Taken) => FailoverStep::Departed { id },
+            Reply::HandOff(id, HandOff::Declined) => FailoverStep::Reinstate { id },
+            Reply::HandOff(_, HandOff::Open) => return,
+            Reply::Kept(id) => FailoverStep::Reversed { id },
+            Reply::Over(id) => FailoverStep::Merged { id },
         };
         drop(self.sites[at].run(step(command)));
     }
 
-    /// What the nodes of a cluster do by themselves.
+    /// Runs the steps that the hosts of site `at` take automatically.
     fn work(&mut self, at: usize) {
         let site = &mut self.sites[at];
         let state = site.state.clone();
-        if let Some(promotion) = state.promotions.get(&it()) {
+        if let Some(promotion) = state.promotions.get(&vm_id()) {
             drop(site.run(step(FailoverStep::Withdrawn { id: promotion.id })));
         }
-        if let Some(rival) = state.rivals.get(&it()) {
+        if let Some(rival) = state.rivals.get(&vm_id()) {
             drop(site.run(step(FailoverStep::Yielded { id: rival.id })));
         }
-        if let Some(back) = state.returns.get(&it()) {
+        if let Some(back) = state.returns.get(&vm_id()) {
             drop(site.run(step(FailoverStep::Returned { id: back.id })));
         }
-        if let Some(primary) = state.primaries.get(&it()).filter(|primary| primary.sender.is_none()) {
+        if let Some(primary) = state.primaries.get(&vm_id()).filter(|primary| primary.sender.is_none()) {
             let epoch = primary.sender_epoch;
-            drop(site.run(Command::ClaimSender { vm: it(), member: R1, epoch, down: false }));
+            drop(site.run(Command::ClaimSender { vm: vm_id(), member: R1, epoch, down: false }));
         }
     }
 
-    /// What an operator asks for.
+    /// Runs the operator command numbered `verb` at site `at`.
     fn order(&mut self, at: usize, verb: u8) {
         let fresh = self.fresh();
         let site = &mut self.sites[at];
         let state = &site.state;
-        let promotion = state.promotions.get(&it()).map_or(id(0), |promotion| promotion.id);
-        let departure = state.departures.get(&it()).map_or(id(0), |departure| departure.id);
-        let other = state.rivals.get(&it()).map_or(id(0), |rival| rival.id);
-        let epoch = state.replicas.get(&it()).map(|replica| replica.epoch).unwrap_or_default();
+        let promotion = state.promotions.get(&vm_id()).map_or(id(0), |promotion| promotion.id);
+        let departure = state.departures.get(&vm_id()).map_or(id(0), |departure| departure.id);
+        let other = state.rivals.get(&vm_id()).map_or(id(0), |rival| rival.id);
+        let epoch = state.replicas.get(&vm_id()).map(|replica| replica.epoch).unwrap_or_default();
         let command = match verb {
             0 | 1 => FailoverStep::Depart { id: fresh },
             2 => FailoverStep::Release { id: departure, point: POINT },
@@ -203,7 +204,6 @@ impl Pair {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
-    /// Whatever operators want and however messages travel.
     #[test]
     fn random_reversals_and_branches_never_let_both_sites_run_vm_or_orphan_it(
         moves in prop::collection::vec((0u8..29, any::<usize>(), any::<bool>()), 1..300)
@@ -212,13 +212,13 @@ proptest! {
         for (kind, at, keep) in moves {
             pair.act(kind, at, keep);
             prop_assert!(pair.rights() <= 1, "both may run it: {:?} and {:?}",
-                pair.sites[0].state.departures.get(&it()), pair.sites[1].state.promotions.get(&it()));
-            let somebodys = pair.sites.iter().any(|site| {
-                site.state.primaries.contains(&it()) || site.state.promotions.contains(&it())
+                pair.sites[0].state.departures.get(&vm_id()), pair.sites[1].state.promotions.get(&vm_id()));
+            let has_owner = pair.sites.iter().any(|site| {
+                site.state.primaries.contains(&vm_id()) || site.state.promotions.contains(&vm_id())
             });
-            prop_assert!(somebodys, "both sites only keep a replica");
+            prop_assert!(has_owner, "both sites only keep a replica");
         }
-        // Once messages arrive: one has the right, or an operator has to decide between two branches.
+        // Once messages are delivered, one site may run the VM, or an operator must choose between two branches.
         for _ in 0..8 {
             pair.asks.clear();
             for at in [0, 1] {
@@ -233,7 +233,7 @@ proptest! {
             }
         }
         let branch = pair.sites.iter().any(|site| {
-            site.state.promotions.get(&it()).is_some_and(|promotion| promotion.order.is_none())
+            site.state.promotions.get(&vm_id()).is_some_and(|promotion| promotion.order.is_none())
         });
         prop_assert!(pair.rights() == 1 || branch);
     }
@@ -248,7 +248,7 @@ fn late_notice_of_cancelled_failover_leaves_primary_allowed_to_run_vm() {
     pair.work(1);
     let told = std::mem::take(&mut pair.asks);
     told.into_iter().for_each(|(to, ask)| pair.arrive(to, ask));
-    // Another branch has come and gone since, and the first one was chosen.
+    // A second failover starts and is cancelled. The operator then chooses the first branch.
     pair.order(1, 4);
     pair.order(1, 6);
     pair.order(0, 10);
@@ -261,7 +261,7 @@ fn late_notice_of_cancelled_failover_leaves_primary_allowed_to_run_vm() {
         let learnt = std::mem::take(&mut pair.learnt);
         learnt.into_iter().for_each(|(to, learnt)| pair.learn(to, learnt));
     }
-    assert!(pair.sites[0].state.may_run(it()) && pair.sites[0].state.rivals.is_empty());
+    assert!(pair.sites[0].state.may_run(vm_id()) && pair.sites[0].state.rivals.is_empty());
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn repeated_failover_and_reversal_swap_site_roles_each_time() {
                 }
             }
             let there = 1 - at;
-            assert!(pair.sites[there].state.may_run(it()) && pair.rights() == 1, "round {round}");
+            assert!(pair.sites[there].state.may_run(vm_id()) && pair.rights() == 1, "round {round}");
             pair.order(there, 7);
             pair.ask(there);
             for (to, ask) in std::mem::take(&mut pair.asks) {
@@ -292,8 +292,8 @@ fn repeated_failover_and_reversal_swap_site_roles_each_time() {
             }
             pair.work(at);
             pair.work(there);
-            assert!(pair.sites[there].state.primaries.contains(&it()), "round {round}");
-            assert!(pair.sites[at].state.replicas.get(&it()).unwrap().acknowledged, "round {round}");
+            assert!(pair.sites[there].state.primaries.contains(&vm_id()), "round {round}");
+            assert!(pair.sites[at].state.replicas.get(&vm_id()).unwrap().acknowledged, "round {round}");
         }
     }
 }

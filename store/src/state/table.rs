@@ -139,7 +139,7 @@ mod tests {
                 }
                 touched.insert(key);
             }
-            // A row that was put is another one, even with the same content.
+            // A replaced row counts as changed even if its content is equal.
             let differs = |key: &u8| before.contains(key) || table.contains(key);
             let expected: BTreeSet<u8> = touched.into_iter().filter(differs).collect();
             prop_assert_eq!(table.changed_since(&before), expected);

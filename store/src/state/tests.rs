@@ -1,4 +1,4 @@
-//! What holds for every command: founding, terms, repeated requests and bounds.
+//! Rules for all commands: initialization, terms, duplicate requests and table limits.
 
 use landfall_proto::id::{MemberId, Position, RequestId, UnixMillis};
 use landfall_proto::model::{Command, Found, Outcome, Proposal, Ticket, TicketKind};
@@ -127,7 +127,7 @@ fn ticket_authorization_and_member_tables_enforce_size_limits() {
         bench.join(&format!("r{key}"), key);
     }
     bench.ticket(2000, JOIN);
-    assert_eq!(bench.refused(bench.asks_to_join(2000, "r99", 99)), "too_many");
+    assert_eq!(bench.refused(bench.join_command(2000, "r99", 99)), "too_many");
     bench.ticket(2001, replaces("r9"));
-    bench.ok(bench.asks_to_join(2001, "r9", 99));
+    bench.ok(bench.join_command(2001, "r9", 99));
 }

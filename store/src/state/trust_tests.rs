@@ -1,4 +1,4 @@
-//! Whose definitions are trusted, and what each primary may use.
+//! Trust in a primary site's VM definitions, and its resource limits.
 
 use landfall_proto::level::Form;
 use landfall_proto::model::{Allowance, Amendment, Command, Networks, Outcome, Quota};
