@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_leave_their_place_in_a_route() {
+    fn route_segments_are_percent_encoded() {
         assert_eq!(route(&["vms", "a/b c?#%\u{e9}", "points"]), "/v1/vms/a%2Fb%20c%3F%23%25%C3%A9/points");
     }
 }

@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_unambiguous_is_read() {
+    fn unambiguous_durations_are_parsed_and_others_rejected() {
         for text in ["90m", "90 min", "1h30m", "1h 30m", "1.5h", "90 Minutes", " 5400s "] {
             assert_eq!(parse(text), Some(Duration::from_secs(5400)), "{text}");
         }

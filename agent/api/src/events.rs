@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_only_said_again_about_a_vm_pushes_nothing_out() {
+    fn repeated_vm_info_events_are_dropped_but_warnings_are_kept() {
         let events = Events::new(Arc::new(MachineClock));
         let (one, other) = (VmId(uuid::Uuid::from_u128(1)), VmId(uuid::Uuid::from_u128(2)));
         events.record(Happening::warning("sending_failed", "vda has shrunk").vm(one));
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_refused_is_told_with_the_field_and_the_remedy() {
+    fn refusal_event_includes_peer_field_and_remedy() {
         let events = Events::new(Arc::new(MachineClock));
         let refusal = Refusal::new(Class::Refused, "untrusted", "the certificate has expired").field("certificate");
         events.turn_away("connection_refused", "p1", &refusal.remedy("compare the clocks"));

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_floods_is_told_of_three_times_and_takes_nothing_from_others() {
+    fn flooding_peer_is_logged_three_times_without_suppressing_other_peers() {
         let mut limit = RefusalLimit::default();
         let told: Vec<u64> = (0..10_000).filter_map(|_| limit.admit("verb_refused", "p1", at(1))).collect();
         assert_eq!(told, [0, 0, 0]);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_addresses_fill_nothing() {
+    fn refusals_from_10000_addresses_keep_log_and_memory_bounded() {
         let mut limit = RefusalLimit::default();
         let told = (0..10_000).filter(|n| limit.admit("handshake_refused", &format!("10.0.{n}"), at(1)).is_some());
         assert_eq!(told.count(), 10);
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_refusal_is_told_or_counted_and_no_flood_is_told_often(
+        fn every_refusal_is_logged_or_counted_and_log_rate_is_bounded(
             refused in prop::collection::vec((0u64..8, 0u64..3_000), 1..400),
         ) {
             let (mut limit, mut now, mut told, mut counted) = (RefusalLimit::default(), 0, 0, 0);

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_a_number_with_a_unit() {
+    fn duration_requires_number_and_unit() {
         for (text, seconds) in [("30s", 30), ("15m", 900), ("5min", 300), ("12h", 43200), ("7d", 604_800), ("0s", 0)] {
             assert_eq!(parse_duration(text).unwrap(), Duration::from_secs(seconds), "{text}");
         }
@@ -138,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_cut_to_one_digit_after_the_point() {
+    fn byte_sizes_are_truncated_to_one_decimal_place() {
         let shown = [0, 1023, 1024, 1536, 5 << 30, (1 << 40) - 1, u64::MAX].map(bytes);
         assert_eq!(shown, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB", "1023.9 GiB", "15.9 EiB"]);
     }
 
     #[test]
-    fn seconds_have_two_units_at_most() {
+    fn durations_are_formatted_with_at_most_two_units() {
         assert_eq!([14, 200, 7500, 273_600].map(seconds), ["14s", "3m20s", "2h05m", "3d04h"]);
     }
 }

@@ -87,7 +87,7 @@ mod tests {
     use landfall_api::shapes::samples::peer_status;
 
     #[test]
-    fn a_name_may_have_dots_but_never_hides_the_cap_of_another_peer() {
+    fn peer_name_may_contain_dots_but_does_not_shadow_another_peers_dns_name() {
         let (home, cap) = (peer_status(), |text: &str| text.parse::<Fqdn>().unwrap());
         let named =
             |name: &str| PeerStatus { cap: cap("b.contoso.com"), cluster: name.parse().unwrap(), ..peer_status() };
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_two_peers_is_refused_with_both_caps() {
+    fn ambiguous_peer_name_is_refused_with_both_dns_names() {
         let twin = PeerStatus { cap: "twin.contoso.com".parse().unwrap(), ..peer_status() };
         let refusal = find_by_name("cluster-p", "to", &[peer_status(), twin]).unwrap_err();
         assert!(refusal.remedy.unwrap().ends_with("p-broker-cap.contoso.com, twin.contoso.com"));

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_and_commands_stay_whole() {
+    fn line_wrapping_does_not_split_words_or_commands() {
         let style = Style { width: Some(22), ..Style::default() };
         assert_eq!(
             style.paragraph("to do: ", "if it is down, run `landfall vm list` now"),
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_time_that_is_a_whole_word_becomes_local() {
+    fn only_standalone_timestamps_are_converted_to_local_time() {
         let style = Style { zone: TimeZone::get("Europe/Berlin").ok(), ..Style::default() };
         let text = format!("since {UTC_EXAMPLE}; {UTC_EXAMPLE}.raw /{UTC_EXAMPLE}");
         assert_eq!(

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_by_characters_and_nothing_trails() {
+    fn columns_align_by_character_count_without_trailing_spaces() {
         let mut table = Table::new(["NAME", "STATE"]);
         table.row(["é".to_owned(), "up".to_owned()]);
         table.row(["longer name".to_owned(), "-".to_owned()]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_says_host_and_a_pipe_keeps_the_heading_that_scripts_know() {
+    fn terminal_headings_say_host_while_piped_headings_say_node() {
         let terminal = Style { zone: Some(jiff::tz::TimeZone::UTC), ..Style::default() };
         let facts = Facts::default().fact("cluster", "node");
         assert_eq!(Table::new(["NODE"]).text(&terminal) + &facts.text(&terminal), "HOST\nsite  node\n");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_cannot_steer_the_terminal() {
+    fn control_characters_in_cells_are_escaped() {
         let mut table = Table::new(["REASON"]);
         table.row(["a\u{1b}[2Jb\nc".to_owned()]);
         assert_eq!(table.text(&Style::default()), "REASON\na\\u{1b}[2Jb\\nc\n");

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_at_which_the_clocks_were_changed_is_refused_with_both_readings() {
+    fn ambiguous_daylight_saving_time_is_refused_with_both_offsets() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let refused = |text, now: &str| {
             check_unambiguous(text, &now.parse::<Timestamp>().unwrap().to_zoned(zone.clone())).err()?.remedy
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_taken_as_logs_print_them() {
+    fn timestamps_in_common_log_formats_are_parsed() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let now = "2026-12-29T20:00Z".parse::<Timestamp>().unwrap().to_zoned(zone);
         for (text, expected) in [
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_local_and_lie_on_the_side_that_is_meant() {
+    fn times_are_parsed_as_local_and_resolved_to_past_or_future() {
         let now = "2026-11-22T18:30:00+01:00[+01:00]".parse().unwrap();
         let read = |text, way| parse_time(text, &now, way).map(|time| format!("{:.16}", time.to_string()));
         for (text, way, expected) in [

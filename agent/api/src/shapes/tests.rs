@@ -1,4 +1,4 @@
-//! The JSON of every shape, word for word: a renamed field breaks somebody's script, and fails here first.
+//! Pins the JSON of every API type, because a renamed field would break users' scripts.
 
 use landfall_proto::id::{Revision, VmId};
 use landfall_proto::{Class, Refusal};
@@ -13,7 +13,7 @@ mod doctor;
 mod network;
 mod storage;
 
-/// The JSON of `shape`, which must read back as the same shape.
+/// Asserts that `shape` serializes to `expected` and round-trips.
 fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(shape: &T, expected: &Value) {
     let text = serde_json::to_string(shape).unwrap();
     assert_eq!(&serde_json::from_str::<Value>(&text).unwrap(), expected, "{}", std::any::type_name::<T>());
@@ -27,7 +27,7 @@ fn merged(mut into: Value, more: Value) -> Value {
 }
 
 #[test]
-fn cluster_and_broker() {
+fn cluster_and_broker_json_is_stable() {
     let address = json!({
         "addresses": ["10.0.0.50/24", "fd00::50/64"], "port": 7443, "interface": "eth0", "holder": "r1", "fault": null,
         "foreign": null,
@@ -75,7 +75,7 @@ fn node_row() -> Value {
 }
 
 #[test]
-fn nodes() {
+fn node_json_is_stable() {
     golden(&samples::node_status(), &node_row());
     let more = json!({
         "fqdn": "r1.contoso.com", "key": "ab".repeat(32), "address": "10.0.0.11:7443",
@@ -86,7 +86,7 @@ fn nodes() {
 }
 
 #[test]
-fn settings_their_history_and_their_feed() {
+fn settings_history_and_event_json_is_stable() {
     golden(
         &samples::settings(),
         &json!({"revision": 12, "settings": {
@@ -131,7 +131,7 @@ fn settings_their_history_and_their_feed() {
 }
 
 #[test]
-fn a_setting_may_be_given_as_what_show_prints() {
+fn setting_values_accept_json_scalars_but_not_arrays() {
     let typed = json!({"settings": {"a": true, "b": 4, "c": "5s", "d": null}});
     let set: settings::SettingsSet = serde_json::from_value(typed).unwrap();
     let texts: Vec<_> = set.settings.values().map(Option::as_deref).collect();
@@ -141,7 +141,7 @@ fn a_setting_may_be_given_as_what_show_prints() {
 }
 
 #[test]
-fn authorizations_peers_and_tokens() {
+fn authorization_peer_and_token_json_is_stable() {
     let entry = json!({"primary": "p-broker-cap.contoso.com", "storage": "default", "trust_group": "T1"});
     golden(&samples::authorization(), &entry);
     golden(
@@ -198,7 +198,7 @@ fn vm_row() -> Value {
 }
 
 #[test]
-fn vms() {
+fn vm_json_is_stable() {
     golden(&samples::vm_status(), &vm_row());
     let more = json!({
         "vm_state": "stopped", "frequency_seconds": 30, "testing_interval_ms": 200, "recovery_points": 4,
@@ -245,7 +245,7 @@ fn vms() {
 }
 
 #[test]
-fn points() {
+fn recovery_point_json_is_stable() {
     golden(
         &samples::point(),
         &json!({
@@ -281,7 +281,7 @@ fn points() {
 }
 
 #[test]
-fn a_difference_of_points() {
+fn recovery_point_diff_json_is_stable() {
     golden(
         &samples::difference(),
         &json!({
@@ -295,7 +295,7 @@ fn a_difference_of_points() {
 }
 
 #[test]
-fn a_seed() {
+fn seed_json_is_stable() {
     golden(
         &samples::seeded(),
         &json!({
@@ -306,7 +306,7 @@ fn a_seed() {
 }
 
 #[test]
-fn events_and_what_a_vm_service_tells() {
+fn event_and_vm_service_status_json_is_stable() {
     golden(
         &samples::event(),
         &json!({
@@ -336,7 +336,7 @@ fn events_and_what_a_vm_service_tells() {
 }
 
 #[test]
-fn a_failure_keeps_its_class_both_ways() {
+fn error_round_trips_through_json_with_its_class() {
     let refusal = Refusal::new(Class::Refused, "stale_epoch", "epoch 3 is old").field("epoch").remedy("ask again");
     let failure = Failure::from(refusal.clone());
     golden(
@@ -350,7 +350,7 @@ fn a_failure_keeps_its_class_both_ways() {
 }
 
 #[test]
-fn requests_have_defaults_and_refuse_what_they_do_not_know() {
+fn vm_enable_request_applies_defaults_and_rejects_invalid_fields() {
     let enable: vm::VmEnable = serde_json::from_value(json!({"to": "R-broker-cap.contoso.com"})).unwrap();
     assert_eq!(
         serde_json::to_value(enable).unwrap(),
@@ -376,7 +376,7 @@ fn requests_have_defaults_and_refuse_what_they_do_not_know() {
 }
 
 #[test]
-fn a_vm_is_found_by_uuid_first_and_by_a_name_that_only_one_has() {
+fn vm_selector_matches_uuid_first_then_unique_name() {
     let id = |n: u128| VmId(uuid::Uuid::from_u128(n));
     let trap = id(1).to_string();
     let vms = [(id(1), "a"), (id(2), "b"), (id(3), "b"), (id(4), trap.as_str())];
@@ -392,7 +392,7 @@ fn a_vm_is_found_by_uuid_first_and_by_a_name_that_only_one_has() {
 }
 
 #[test]
-fn a_time_reads_back_and_one_that_is_none_is_refused() {
+fn valid_timestamp_is_parsed_and_invalid_ones_are_rejected() {
     assert_eq!("2025-11-22T18:42:41.25Z".parse::<Utc>().unwrap(), samples::at());
     for bad in ["yesterday", "1960-01-01T00:00:00Z", ""] {
         assert!(bad.parse::<Utc>().is_err(), "{bad}");
@@ -400,7 +400,7 @@ fn a_time_reads_back_and_one_that_is_none_is_refused() {
 }
 
 #[test]
-fn failovers() {
+fn failover_json_is_stable() {
     golden(
         &samples::failover_status(),
         &json!({

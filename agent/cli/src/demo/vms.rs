@@ -274,11 +274,11 @@ mod tests {
     use landfall_kit::content::{random_bytes, with_qemu_img};
 
     #[test]
-    fn a_qcow2_disk_has_the_digest_of_what_its_guest_sees() {
+    fn qcow2_and_raw_disks_with_same_content_have_same_digest() {
         with_qemu_img("the digest of a qcow2 disk", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();
             let (raw, qcow2) = (folder.path().join("vda.raw"), folder.path().join("vda.qcow2"));
-            // A hole between, and an end within a piece.
+            // The content has a hole, and ends in the middle of a chunk.
             let mut content = random_bytes(5 * CHUNK_BYTES + 512, 7);
             content[CHUNK_BYTES..3 * CHUNK_BYTES].fill(0);
             fs::write(&raw, &content).unwrap();

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_and_its_description_are_a_vm_and_any_other_file_is_a_nodes() {
+    fn config_check_treats_only_directory_or_vm_toml_as_vm_config() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("vm.toml");
         assert_eq!(vm_file(folder.path()), Some(file.clone()));

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_default_route_for_ipv4_a_lasting_ipv6_address_is_chosen() {
+    fn stable_ipv6_address_is_chosen_without_ipv4_default_route() {
         let ipv6 = stable_ipv6_addresses(
             "fe800000000000000000000000000001 02 40 20 80 eth0\n\
              fd000000000000000000000000000002 02 40 00 80 eth0\n\

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_add_a_header() {
+    fn email_subject_is_encoded_and_cannot_inject_headers() {
         let mail = |subject: &str| {
             let level = landfall_api::shapes::doctor::Level::Ok;
             format_email(

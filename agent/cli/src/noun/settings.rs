@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_zone_stands_beside_each_window_and_nowhere_else() {
+    fn time_zone_is_shown_only_next_to_time_windows() {
         let shown = |zone: Option<&str>, limit: &str| {
             let mut settings = BTreeMap::from([
                 ("auto_resync".to_owned(), json!("18:30-06:00")),

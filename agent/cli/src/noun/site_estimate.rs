@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_counted_vm_there_are_notes_and_no_sums() {
+    fn estimate_without_vms_shows_notes_but_no_totals() {
         let mut estimate = SiteEstimate::default();
         estimate.notes.push("p1 does not answer".to_owned());
         let text = estimate.text(&Style::default());
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_names_each_shortage() {
+    fn estimate_verdict_names_disk_space_and_bandwidth_shortages() {
         let result = |free_bytes, line_kbit| {
             let host = HostEstimate {
                 is_here: false,
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_read_as_people_write_it() {
+    fn bandwidth_is_parsed_in_common_notations() {
         assert_eq!(
             ["50", "50M", " 50 Mbit/s", "2,5", "2.5mbps"].map(|text| parse_bandwidth_kbit(text).ok()),
             [50_000, 50_000, 50_000, 2500, 2500].map(Some)

@@ -1,4 +1,4 @@
-//! What each command asks of the agent, and the JSON that it prints.
+//! Tests the API call that each command makes, and the JSON that it prints.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ fn shape<T: Serialize>(shape: T) -> Value {
     serde_json::to_value(shape).unwrap()
 }
 
-/// A command line, its operation, what that is asked with, and what is printed.
+/// A command line, its operation, the operation's arguments, and the expected output.
 type Ask = (&'static str, &'static str, Value, Value);
 
 fn reads() -> Vec<Ask> {
@@ -265,7 +265,7 @@ fn networks() -> Vec<Ask> {
 }
 
 #[test]
-fn every_command_asks_its_operation_and_prints_its_shape() {
+fn every_command_calls_its_operation_and_prints_the_json_response() {
     let agent = Agent::start();
     for (line, operation, arguments, printed) in
         [reads(), foundings(), cluster_changes(), vm_changes(), failovers(), networks()].concat()
@@ -279,7 +279,7 @@ fn every_command_asks_its_operation_and_prints_its_shape() {
 }
 
 #[test]
-fn an_interval_is_taken_as_people_write_it() {
+fn frequency_flag_accepts_common_notations_of_supported_intervals() {
     let agent = Agent::start();
     for (text, seconds) in
         [("300", 300), ("5m", 300), ("5 min", 300), ("900s", 900), ("30sec", 30), ("5", 5), ("15s", 15)]
@@ -294,7 +294,7 @@ fn an_interval_is_taken_as_people_write_it() {
 }
 
 #[test]
-fn a_doctor_that_finds_something_prints_it_and_fails() {
+fn doctor_prints_findings_and_exits_with_1() {
     let agent = Agent::start();
     let done = agent.ask(&["doctor", "-o", "json"]);
     assert_eq!((done.code, done.err.as_str()), (1, ""));
@@ -305,7 +305,7 @@ fn a_doctor_that_finds_something_prints_it_and_fails() {
 }
 
 #[test]
-fn settings_are_set_together_and_an_empty_value_is_the_default() {
+fn settings_set_sends_one_request_and_empty_value_resets_to_default() {
     let agent = Agent::start();
     let done = agent.ask(&["settings", "set", "--expect", "11", "--wait", "a=x=y", "b=", "c=true"]);
     assert_eq!((done.code, done.err.as_str()), (0, ""));
@@ -318,7 +318,7 @@ fn settings_are_set_together_and_an_empty_value_is_the_default() {
 }
 
 #[test]
-fn a_name_that_no_route_could_hold_arrives_as_it_is() {
+fn vm_name_with_url_special_characters_reaches_agent_unchanged() {
     let agent = Agent::start();
     let name = "Büro 7 #1?%2F+&";
     assert_eq!(agent.ask(&["vm", "locate", name]).code, 0);
@@ -326,7 +326,7 @@ fn a_name_that_no_route_could_hold_arrives_as_it_is() {
 }
 
 #[test]
-fn a_folder_is_named_from_where_the_command_runs() {
+fn relative_export_path_is_resolved_against_working_directory() {
     let agent = Agent::start();
     assert_eq!(agent.ask(&["point", "export", "web", "out"]).code, 0);
     let dir = std::env::current_dir().unwrap().join("out");
@@ -334,7 +334,7 @@ fn a_folder_is_named_from_where_the_command_runs() {
 }
 
 #[test]
-fn a_secret_can_come_from_standard_input() {
+fn join_token_can_be_read_from_stdin() {
     let agent = Agent::start();
     let done = landfall(Reader::Script, "  lf1.abc  \nmore\n", &agent.at(&["cluster", "join", "-"]));
     assert_eq!(done.code, 0, "{done:?}");

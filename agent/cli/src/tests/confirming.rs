@@ -1,18 +1,18 @@
-//! What is asked before it is done: a person answers, a script goes on.
+//! Tests confirmation prompts, which appear on a terminal but not in scripts.
 
 use super::*;
 use landfall_api::shapes::samples;
 
 const REMOVE: [&str; 3] = ["authorization", "remove", "*.contoso.com"];
 
-/// The command as a person gives it who types `answer`; what the agent was asked.
+/// Runs the command interactively with `answer` as input. Also returns the operations that it called.
 fn answered(agent: &Agent, answer: &str, arguments: &[&str]) -> (Done, Vec<&'static str>) {
     let done = landfall(Reader::Person, answer, &agent.at(arguments));
     (done, agent.calls().into_iter().map(|(operation, _)| operation).collect())
 }
 
 #[test]
-fn a_person_sees_what_stops_and_must_agree() {
+fn interactive_deauthorization_lists_affected_vms_and_needs_confirmation() {
     let agent = Agent::start();
     for no in ["", "\n", "n\n", "yess\n"] {
         let (done, asked) = answered(&agent, no, &REMOVE);
@@ -27,7 +27,7 @@ fn a_person_sees_what_stops_and_must_agree() {
 }
 
 #[test]
-fn a_script_and_a_command_with_yes_are_not_asked() {
+fn confirmation_is_skipped_for_scripts_json_output_and_yes_flag() {
     let agent = Agent::start();
     assert_eq!((agent.ask(&REMOVE).code, agent.calls().len()), (0, 1));
     let (done, asked) = answered(&agent, "", &[&REMOVE[..], &["--yes"]].concat());
@@ -39,7 +39,7 @@ fn a_script_and_a_command_with_yes_are_not_asked() {
 }
 
 #[test]
-fn an_agent_that_cannot_say_what_stops_is_asked_only_after_the_person_agreed() {
+fn confirmation_is_still_required_if_older_agent_has_no_preview() {
     let agent = Agent::start();
     let older = Refusal::new(landfall_proto::Class::Usage, "wrong_method", "it does not take GET");
     *agent.fake.refusal.lock().unwrap() = Some(older);
@@ -49,7 +49,7 @@ fn an_agent_that_cannot_say_what_stops_is_asked_only_after_the_person_agreed() {
 }
 
 #[test]
-fn a_peer_goes_once_the_person_has_seen_which_vms_are_replicated_with_it() {
+fn interactive_peer_removal_lists_affected_vms_and_needs_confirmation() {
     let agent = Agent::start();
     let cap = samples::vm_status().connection_point.unwrap();
     let remove = ["peer", "remove", cap.as_str()];

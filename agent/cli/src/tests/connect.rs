@@ -1,4 +1,4 @@
-//! Telling an agent where another one is now.
+//! Tests the commands that give an agent the new address of another agent.
 
 use landfall_api::shapes::samples;
 use landfall_proto::invitation::{Purpose, from_text};
@@ -9,7 +9,7 @@ use super::*;
 const ADDRESS: &str = "10.1.0.12:7443";
 
 #[test]
-fn an_agent_is_connected_by_its_key_and_given_an_address_and_no_secret() {
+fn connect_authenticates_by_key_and_sends_address_without_secret() {
     let agent = Agent::start();
     let status = samples::cluster_status();
     assert_eq!(agent.ask(&["cluster", "connect", ADDRESS]).code, 0);
@@ -28,7 +28,7 @@ fn an_agent_is_connected_by_its_key_and_given_an_address_and_no_secret() {
 }
 
 #[test]
-fn an_unknown_peer_and_a_malformed_address_are_refused_before_anything_is_asked() {
+fn connect_rejects_unknown_peer_and_malformed_address_locally() {
     let agent = Agent::start();
     let unknown = agent.ask(&["peer", "connect", "nobody.contoso.com", ADDRESS]);
     assert!(unknown.code == 4 && unknown.err.contains("landfall peer list"), "{unknown:?}");

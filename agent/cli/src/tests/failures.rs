@@ -13,7 +13,7 @@ fn error(done: &Done) -> Value {
 }
 
 #[test]
-fn the_class_of_a_refusal_is_the_exit_code() {
+fn error_class_determines_exit_code() {
     let agent = Agent::start();
     let classes =
         [(Class::Failed, 1), (Class::Usage, 2), (Class::Refused, 3), (Class::NotFound, 4), (Class::Unreachable, 5)];
@@ -31,7 +31,7 @@ fn the_class_of_a_refusal_is_the_exit_code() {
 }
 
 #[test]
-fn a_person_gets_words_and_a_script_json() {
+fn errors_are_text_on_terminal_and_json_with_output_flag() {
     let agent = Agent::start();
     let refusal = Refusal::new(Class::Refused, "stale_epoch", "epoch 3 is old").remedy("ask again");
     *agent.fake.refusal.lock().unwrap() = Some(refusal);
@@ -44,13 +44,13 @@ fn a_person_gets_words_and_a_script_json() {
 }
 
 #[test]
-fn an_agent_that_is_not_there_is_exit_5_and_says_how_to_start_one() {
+fn missing_agent_exits_with_5_and_explains_how_to_start_it() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("none.sock");
     let ask = |arguments: &[&str]| {
         landfall(Reader::Script, "", &[&["--socket", socket.to_str().unwrap()], arguments].concat())
     };
-    // No file; then the file of a dead agent.
+    // First without a socket file, then with a stale one.
     for _ in 0..2 {
         for arguments in [&["cluster", "status"][..], &["settings", "watch"], &["settings", "set", "a=b", "--wait"]] {
             let done = ask(arguments);
@@ -69,7 +69,7 @@ fn an_agent_that_is_not_there_is_exit_5_and_says_how_to_start_one() {
 }
 
 #[test]
-fn an_agent_that_breaks_off_is_exit_5_and_says_that_it_may_be_done() {
+fn dropped_connection_exits_with_5_and_warns_that_command_may_have_run() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("dying.sock");
     let listener = UnixListener::bind(&socket).unwrap();
@@ -81,7 +81,7 @@ fn an_agent_that_breaks_off_is_exit_5_and_says_that_it_may_be_done() {
 }
 
 #[test]
-fn an_answer_that_is_none_is_a_failure() {
+fn malformed_response_exits_with_1() {
     use std::io::Read;
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("odd.sock");
@@ -98,7 +98,7 @@ fn an_answer_that_is_none_is_a_failure() {
 }
 
 #[test]
-fn a_line_that_does_not_parse_is_exit_2_and_names_the_argument() {
+fn invalid_command_line_exits_with_2_and_names_the_argument() {
     let lines: [(&[&str], &str, &str); 13] = [
         (&["vm", "enable", "web"], "required", "--to <CAP>"),
         (&["vm", "enable", "web", "--to", "r.x.com", "--frequency", "31"], "5, 15, 30, 300 or 900", "--frequency"),
@@ -134,7 +134,7 @@ fn a_line_that_does_not_parse_is_exit_2_and_names_the_argument() {
 }
 
 #[test]
-fn an_output_that_nobody_reads_any_more_is_no_failure() {
+fn broken_pipe_on_stdout_is_not_an_error() {
     struct Closed;
     impl Write for Closed {
         fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {

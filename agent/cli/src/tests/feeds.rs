@@ -1,4 +1,4 @@
-//! Commands that go on: one line an event.
+//! Tests the streaming commands, which print one line per event.
 
 use landfall_proto::id::Revision;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use landfall_api::shapes::samples;
 use landfall_api::shapes::settings::SettingsEvent;
 
 #[test]
-fn a_watch_prints_one_json_line_an_event_and_says_where_to_go_on() {
+fn settings_watch_prints_one_json_line_per_event_and_resume_revision() {
     let mut agent = Agent::start();
     let (events, feed) = mpsc::channel(8);
     *agent.fake.feed.lock().unwrap() = Some(feed);
@@ -45,7 +45,7 @@ fn a_watch_prints_one_json_line_an_event_and_says_where_to_go_on() {
 }
 
 #[test]
-fn a_watch_without_a_revision_begins_with_all_settings() {
+fn settings_watch_without_revision_starts_with_full_snapshot() {
     let agent = Agent::start();
     let (events, feed) = mpsc::channel(8);
     *agent.fake.feed.lock().unwrap() = Some(feed);
@@ -60,7 +60,7 @@ fn a_watch_without_a_revision_begins_with_all_settings() {
 }
 
 #[test]
-fn events_are_lines_of_text_or_of_json() {
+fn event_tail_prints_text_or_json_lines() {
     let agent = Agent::start();
     let done = agent.ask(&["event", "tail", "--no-follow", "--recent", "5"]);
     assert_eq!(agent.fake.take(), [("event_tail", json!({"recent": 5, "follow": false}))]);
@@ -72,7 +72,7 @@ fn events_are_lines_of_text_or_of_json() {
 }
 
 #[test]
-fn a_tail_follows_until_its_agent_ends() {
+fn event_tail_follows_until_agent_stops() {
     let mut agent = Agent::start();
     let (out, _err, command) = agent.follow(&["event", "tail"]);
     out.lines(1);

@@ -1,8 +1,8 @@
-//! Every command line that scripts depend on parses, and the whole command is consistent.
+//! Tests that the command lines which scripts depend on parse, and that the CLI definition is consistent.
 
 use super::*;
 
-/// One line a command; a bar separates what may follow the words before the first bar.
+/// Command lines, separated by newlines or `|`.
 const LINES: &str = "
     demo | demo --disk image.qcow2 --fast
     agent --config r1.toml
@@ -50,7 +50,7 @@ const LINES: &str = "
 ";
 
 #[test]
-fn every_line_parses() {
+fn every_supported_command_line_parses() {
     let command = super::super::command(&Recorded::default());
     let mut count = 0;
     for line in LINES.lines().flat_map(|line| line.split('|')).map(str::trim).filter(|line| !line.is_empty()) {
@@ -64,7 +64,7 @@ fn every_line_parses() {
 }
 
 #[test]
-fn the_command_is_consistent_and_every_flag_says_an_example_or_a_default() {
+fn cli_definition_is_valid_and_every_flag_documents_example_or_default() {
     let command = super::super::command(&Recorded::default());
     command.clone().debug_assert();
     let socket = command.get_arguments().find(|argument| argument.get_id() == "socket").unwrap();
@@ -92,7 +92,7 @@ fn walk(command: &clap::Command, look: &mut impl FnMut(&str, &clap::Arg)) {
 }
 
 #[test]
-fn completion_knows_the_next_value_behind_options_and_other_values() {
+fn completion_finds_next_positional_after_options_and_values() {
     let next = |line: &str| {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         crate::noun::completion::next_value_name(crate::command(&Recorded::default()), &words).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! What runs in this process: the hooks, the help, the completions.
+//! Tests the commands that need no agent: hooks, help and completions.
 
 use landfall_proto::Class;
 
@@ -12,7 +12,7 @@ fn hooked(faults: Vec<Refusal>, arguments: &[&str]) -> (Vec<String>, Done) {
 }
 
 #[test]
-fn daemons_and_the_demo_are_the_hooks() {
+fn daemon_demo_and_guest_commands_call_their_hooks() {
     for (arguments, call) in [
         (&["agent", "--config", "r1.toml"][..], "agent r1.toml"),
         (&["vm-service", "--config", "r1.toml"], "vm-service r1.toml"),
@@ -29,7 +29,7 @@ fn daemons_and_the_demo_are_the_hooks() {
 }
 
 #[test]
-fn every_fault_of_a_file_is_reported_in_one_run() {
+fn config_check_reports_all_errors_in_one_run() {
     let faults = vec![
         Refusal::new(Class::Usage, "unknown_key", "line 3: there is no key 'nod'").field("nod"),
         Refusal::invalid("listen", "x", "use ADDRESS:PORT"),
@@ -46,7 +46,7 @@ fn every_fault_of_a_file_is_reported_in_one_run() {
 }
 
 #[test]
-fn help_is_data_and_that_of_set_lists_the_settings() {
+fn help_goes_to_stdout_and_settings_set_help_lists_settings() {
     let (_, done) = hooked(vec![], &["settings", "set", "--help"]);
     assert_eq!((done.code, done.err.as_str()), (0, ""));
     assert!(done.out.contains("node_down_after  2s to 1h, default 5s"), "{}", done.out);
@@ -56,7 +56,7 @@ fn help_is_data_and_that_of_set_lists_the_settings() {
 }
 
 #[test]
-fn completions_know_every_noun() {
+fn bash_completions_include_subcommands_and_flags() {
     let (_, done) = hooked(vec![], &["completions", "bash"]);
     assert_eq!(done.code, 0);
     assert!(done.out.contains("authorization") && done.out.contains("--trust-group"));

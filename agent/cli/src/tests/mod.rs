@@ -1,4 +1,4 @@
-//! The command line against a served API over a real unix socket, through [`super::run`].
+//! Tests the command line through [`super::run`], against an API server on a real Unix socket.
 
 mod asks;
 mod confirming;
@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use super::{Console, Demo, Hooks, run};
 use crate::style::Style;
 
-/// What a test waits for at most.
+/// The longest that a test waits for a condition.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A stream that is written by a command and read by the test.
@@ -95,7 +95,7 @@ impl Hooks for Recorded {
     }
 }
 
-/// How a command ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
 struct Done {
     code: u8,
@@ -110,7 +110,7 @@ enum Reader {
     Script,
     /// A person at a terminal.
     Person,
-    /// The same, and the terminal has 80 columns.
+    /// A person at a terminal with 80 columns.
     Terminal,
 }
 
@@ -155,7 +155,7 @@ impl Agent {
         Self { fake, socket, stop: Some(stop), server: Some(server), runtime, _folder: folder }
     }
 
-    /// A command asked at this agent by a script.
+    /// Runs a command against this agent, as a script would.
     fn ask(&self, arguments: &[&str]) -> Done {
         self.ask_as(Reader::Script, arguments)
     }
@@ -168,7 +168,7 @@ impl Agent {
         [&["--socket", self.socket.to_str().unwrap()], arguments].concat()
     }
 
-    /// A command that goes on in the background; its output and its exit code.
+    /// Runs a command in the background. Returns its stdout, its stderr and a handle for its exit code.
     fn follow(&self, arguments: &[&str]) -> (Stream, Stream, JoinHandle<u8>) {
         let (out, err) = (Stream::default(), Stream::default());
         let arguments: Vec<String> = self.at(arguments).iter().map(ToString::to_string).collect();
@@ -180,7 +180,7 @@ impl Agent {
         (out, err, command)
     }
 
-    /// The calls since the last time, without the look-ups of a peer's name.
+    /// Takes the recorded calls, without the lookup of a peer's name.
     fn calls(&self) -> Vec<(&'static str, serde_json::Value)> {
         let mut calls = self.fake.take();
         if calls.len() > 1 && calls[0].0 == "peer_list" {

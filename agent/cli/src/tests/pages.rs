@@ -1,4 +1,4 @@
-//! The pages under docs/ say what the program does.
+//! Tests that the documentation in docs/ matches the program.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter(|line| !line.starts_with("```")).flat_map(|line| line.split('`').skip(1).step_by(2))
 }
 
-/// The JSON of `shape`, a field of the outermost object a line.
+/// Formats `shape` as JSON, with one top-level field per line.
 fn json<T: Serialize>(shape: &T) -> String {
     let mut text = String::new();
     for line in serde_json::to_string_pretty(shape).unwrap().lines() {
@@ -62,7 +62,7 @@ fn example(name: &str) -> String {
 }
 
 #[test]
-fn the_examples_of_the_api_page_are_the_shapes() {
+fn api_doc_examples_match_serialized_samples() {
     let page = read("api.md");
     let (mut filled, mut inside, mut count) = (String::new(), false, 0);
     for line in page.lines() {
@@ -80,7 +80,7 @@ fn the_examples_of_the_api_page_are_the_shapes() {
 }
 
 #[test]
-fn the_description_of_the_api_is_current_and_names_commands_that_exist() {
+fn openapi_document_is_current_and_names_only_existing_commands() {
     let description = landfall_api::openapi::description();
     compare("openapi.json", &format!("{description:#}\n"));
     let landfall = super::super::command(&Recorded::default());
@@ -119,7 +119,7 @@ fn every_command_and_flag_that_the_manual_names_exists() {
     assert_eq!(unknown_word(&landfall, "site failbak"), Some("failbak"));
 }
 
-/// What follows `landfall` in a piece of a page that begins with it, or with a prompt and it.
+/// Returns the arguments if `piece` is a `landfall` command, with or without a shell prompt.
 fn command_line(piece: &str) -> Option<&str> {
     let (before, line) = piece.split_once("landfall ")?;
     let is_command = before.trim().is_empty() || before.ends_with("$ ") || before.ends_with("# ");
@@ -148,11 +148,11 @@ fn unknown_word<'a>(landfall: &clap::Command, line: &'a str) -> Option<&'a str> 
 }
 
 #[test]
-fn every_command_of_the_cmdlets_page_parses() {
+fn every_command_in_hyper_v_cmdlet_reference_parses() {
     let command = super::super::command(&Recorded::default());
     let mut count = 0;
     let page = read("reference/hyper-v-cmdlets.md");
-    // A bare noun is talked about, not given.
+    // A noun without a verb only refers to a group of commands.
     for line in code(&page).filter(|code| code.starts_with("landfall ") && code.split(' ').count() > 2) {
         let words = line.replace("TOKEN", "t");
         if let Err(error) = command.clone().try_get_matches_from(words.split(' ')) {
@@ -163,7 +163,7 @@ fn every_command_of_the_cmdlets_page_parses() {
     assert!(count > 40, "{count}");
 }
 
-/// Where the cmdlets page must say something: every replication cmdlet of Hyper-V, and the broker role.
+/// The cmdlets that the reference must cover: those of Hyper-V replication and of the broker role.
 const CMDLETS: &str = "Add-ClusterServerRole Add-ClusterGroup Add-ClusterResource Add-ClusterResourceDependency \
     Start-ClusterGroup Get-VMReplicationServer Set-VMReplicationServer Test-VMReplicationConnection \
     New-VMReplicationAuthorizationEntry Get-VMReplicationAuthorizationEntry Set-VMReplicationAuthorizationEntry \
@@ -174,7 +174,7 @@ const CMDLETS: &str = "Add-ClusterServerRole Add-ClusterGroup Add-ClusterResourc
     Set-VMNetworkAdapter";
 
 #[test]
-fn every_replication_cmdlet_has_its_row() {
+fn every_hyper_v_replication_cmdlet_is_documented() {
     let page = read("reference/hyper-v-cmdlets.md");
     let named: BTreeSet<&str> = page
         .lines()
@@ -188,7 +188,7 @@ fn every_replication_cmdlet_has_its_row() {
 }
 
 #[test]
-fn the_command_page_is_current() {
+fn cli_reference_is_up_to_date() {
     let mut page = "\
 # The command line
 

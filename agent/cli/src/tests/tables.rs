@@ -1,4 +1,4 @@
-//! What a person reads.
+//! Tests the text output.
 
 use landfall_api::shapes::samples;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::table::ToText;
 
 #[test]
-fn lists_are_aligned_columns() {
+fn lists_are_printed_as_aligned_columns() {
     let agent = Agent::start();
     let vms = "\
 NAME                     ROLE     STATE        HEALTH   PRIMARY         REPLICA         IN SYNC  LAG  RPO  UUID                                  PROVEN
@@ -35,7 +35,7 @@ replication_enabled       true
 }
 
 #[test]
-fn one_thing_is_its_facts() {
+fn single_object_is_printed_as_key_value_lines() {
     let agent = Agent::start();
     let cluster = "\
 cluster            Cluster-R
@@ -68,7 +68,7 @@ rw    9   witness  suspect  0.1.0    2      10.0.0.13:7443
 }
 
 #[test]
-fn the_places_of_files_are_shown() {
+fn vm_show_and_point_export_print_file_locations() {
     let agent = Agent::start();
     let vm = agent.ask(&["vm", "show", "web"]).out;
     assert!(vm.contains("/srv/replicas/6f1c2a52") && vm.contains("/vms/old/disk.raw on r1: no longer in use"), "{vm}");
@@ -78,7 +78,7 @@ fn the_places_of_files_are_shown() {
 }
 
 #[test]
-fn a_secret_stands_alone_and_its_explanation_goes_to_standard_error() {
+fn secret_goes_to_stdout_and_its_explanation_to_stderr() {
     let agent = Agent::start();
     let script = agent.ask(&["token", "create"]);
     assert_eq!((script.out.as_str(), script.err.as_str()), ("lf1.secret\n", ""));
@@ -88,7 +88,7 @@ fn a_secret_stands_alone_and_its_explanation_goes_to_standard_error() {
 }
 
 #[test]
-fn every_read_has_a_table() {
+fn commands_print_text_instead_of_json_by_default() {
     let agent = Agent::start();
     for line in [
         "broker status",

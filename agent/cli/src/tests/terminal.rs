@@ -1,4 +1,4 @@
-//! The short forms of a terminal, and peers by their names.
+//! Tests the short output on a terminal, and the use of peer names.
 
 use landfall_api::shapes::loss::LossIfDied;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
@@ -52,7 +52,7 @@ fn next(need: Need, sentence: &str) -> Option<NextStep> {
 }
 
 #[test]
-fn every_change_is_a_few_lines_on_a_terminal_and_wide_prints_what_a_pipe_gets() {
+fn changes_print_short_summary_on_terminal_and_wide_matches_piped_output() {
     let agent = Agent::start();
     for (line, expected) in CHANGES.split(['\n', '|']).filter_map(|entry| entry.split_once(": ")) {
         let shown = agent.ask_as(Reader::Terminal, &words(line));
@@ -80,7 +80,7 @@ fn point_list_prints_each_point_once_on_a_terminal_and_in_a_pipe() {
 }
 
 #[test]
-fn a_peer_is_accepted_by_its_name_in_any_case_wherever_its_cap_is() {
+fn peer_name_is_accepted_case_insensitively_in_place_of_dns_name() {
     let (agent, cap) = (Agent::start(), samples::peer_status().cap);
     for (line, place) in [
         ("vm enable web --to PEER", "/1/to"),
@@ -102,7 +102,7 @@ fn a_peer_is_accepted_by_its_name_in_any_case_wherever_its_cap_is() {
 }
 
 #[test]
-fn a_vm_shows_its_bandwidth_as_a_rate_and_each_sentence_once() {
+fn vm_show_prints_bandwidth_as_rate_and_does_not_repeat_advice() {
     let mut vm = samples::vm_detail();
     // 3 MiB in ten minutes.
     vm.status.last_point_at = Some(Utc(UnixMillis(samples::at().0.0 + 600_000)));
@@ -119,7 +119,7 @@ fn a_vm_shows_its_bandwidth_as_a_rate_and_each_sentence_once() {
 }
 
 #[test]
-fn a_failover_shows_the_agents_next_step_and_none_of_its_own() {
+fn failover_status_shows_only_the_next_step_reported_by_agent() {
     let mut status = samples::failover_status();
     status.next = None;
     let shown = status.text(&terminal());
@@ -168,7 +168,7 @@ fn a_long_data_loss_is_given_in_days_and_only_once_if_both_estimates_read_the_sa
 }
 
 #[test]
-fn site_protect_says_that_replicated_vms_keep_their_site_and_when_its_wait_has_ended() {
+fn site_protect_reports_unchanged_vms_and_end_of_wait() {
     let agent = Agent::start();
     let output = |line| words(&agent.ask_as(Reader::Terminal, &words(line)).out).join(" ");
     let shown = output("site protect --yes");

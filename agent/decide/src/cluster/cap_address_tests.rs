@@ -1,4 +1,4 @@
-//! When the address is whose: the figures, and what holds whatever stalls, dies or drifts.
+//! Tests the timing of the floating IP address (the CAP address) under stalls, crashes and clock drift.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ fn at(ms: u64) -> Time {
     Time(Duration::from_millis(ms))
 }
 
-/// A machine's clock that runs at `rate` of the true one: what the clock shows after a true time, and back.
+/// A clock that runs at this multiple of real time.
 #[derive(Clone, Copy, Debug)]
 struct Skewed(f64);
 
@@ -23,14 +23,14 @@ impl Skewed {
         shown.0.as_secs_f64() / self.0
     }
 
-    /// A span of this clock in true seconds.
+    /// Converts a duration on this clock to real seconds.
     fn span(self, shown: Duration) -> f64 {
         shown.as_secs_f64() / self.0
     }
 }
 
-/// One renewal of an owner, in true seconds: when it asked, how long the quorum took, and how long the process stood
-/// still between looking at the clock and doing what that allowed, and before it looked again.
+/// The timing of one renewal, in real seconds: the pause before the request, the quorum's response time, and a stall
+/// between reading the clock and acting on it.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     pause: f64,
@@ -45,8 +45,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..30)
 }
 
-/// When an owner that renews by `steps` and dies (or hangs for ever) after `alive` true seconds last has the address,
-/// and when its last quorum was asked. `late` is how late the kernel looks for what has expired.
+/// Simulates a leader that renews by `steps` and dies or hangs after `alive` real seconds. Returns when it loses the
+/// address, and when it last asked the quorum. `late` is the kernel's delay in removing expired addresses.
 fn last_held(clock: Skewed, steps: &[Step], lease: Duration, alive: f64, late: f64) -> Option<(f64, f64)> {
     let mut now = 0.0;
     let (mut held, mut asked) = (None, 0.0);
@@ -58,7 +58,7 @@ fn last_held(clock: Skewed, steps: &[Step], lease: Duration, alive: f64, late: f
             break;
         }
         asked = t0;
-        // The kernel is asked right after the clock is read; what stands still does so before or after both.
+        // The kernel is called right after the clock is read, so a stall comes before or after both.
         let may = decide_renewal(clock.shows(t0), Time::default(), lease, clock.shows(now)) == Renewal::Send;
         if may {
             held = Some(now + clock.span(LIFETIME) + late);
@@ -72,9 +72,9 @@ fn last_held(clock: Skewed, steps: &[Step], lease: Duration, alive: f64, late: f
 }
 
 proptest! {
-    /// Whatever an owner does before it is killed, stopped or hangs, the next owner has the address alone.
+    /// Two leaders never have the address at once, however the old one is killed, stopped or hung.
     #[test]
-    fn a_new_owner_adds_the_address_only_after_the_old_one_has_lost_it(
+    fn new_leader_adds_floating_ip_only_after_old_leader_has_lost_it(
         steps in steps(),
         lease_ms in 400u64..20_000,
         (old, voters, new) in (0.999..=1.001f64, 0.999..=1.001f64, 0.999..=1.001f64),
@@ -83,7 +83,7 @@ proptest! {
     ) {
         let lease = Duration::from_millis(lease_ms);
         let (old, voters, new) = (Skewed(old), Skewed(voters), Skewed(new));
-        // The first owner of all waits for nobody: its clock begins long after its election.
+        // The first leader has no predecessor to wait for: its clock starts long after its election.
         let Some((held, asked)) = last_held(old, &steps, lease, alive, late) else { return Ok(()) };
         prop_assert!(held <= asked + old.span(lease / 4 + LIFETIME) + late + 1e-9, "beyond t0 + L/4 + 2 s");
         prop_assert!(held <= old.truth(latest_expiry(old.shows(asked), lease)) + 1e-6);
@@ -95,7 +95,7 @@ proptest! {
 }
 
 #[test]
-fn the_figures_of_the_standard_lease() {
+fn default_lease_gives_expected_renewal_expiry_and_takeover_times() {
     assert_eq!(renewal_deadline(at(10_000), L), at(10_500));
     assert_eq!(latest_expiry(at(10_000), L), at(12_500));
     // 2 s - 3/4 L, drift and margin.
@@ -106,24 +106,24 @@ fn the_figures_of_the_standard_lease() {
 }
 
 #[test]
-fn when_the_quorum_was_asked_follows_from_the_end_of_the_lease() {
+fn lease_request_time_is_derived_from_lease_end() {
     assert_eq!(lease_requested_at(lease::ends_at(at(12_345), L), L), at(12_345));
 }
 
 #[test]
-fn it_is_sent_within_a_quarter_of_the_lease_and_not_before_the_predecessors_is_gone() {
+fn address_is_renewed_within_quarter_lease_and_not_before_takeover_time() {
     let from = earliest_takeover(at(9_000), L);
     assert_eq!(decide_renewal(at(9_100), from, L, at(9_200)), Renewal::Wait(from));
     assert_eq!(decide_renewal(at(10_000), from, L, at(10_499)), Renewal::Send);
     assert_eq!(decide_renewal(at(10_000), from, L, at(10_500)), Renewal::TooLate);
     assert!(!is_late(at(10_000), L, at(10_499)));
     assert!(is_late(at(10_000), L, at(10_500)));
-    // A clock that went back proves nothing.
+    // A clock that went backward counts as late.
     assert!(is_late(at(10_000), L, at(9_999)));
 }
 
 #[test]
-fn it_is_announced_at_once_and_again_and_missed_times_are_made_up_for_by_one() {
+fn address_announcements_repeat_and_missed_ones_are_coalesced() {
     let mut announcements = Announcements::new(at(1000));
     assert_eq!(announcements.next_due(), Some(at(1000)));
     assert!(announcements.is_due(at(1000)) && !announcements.is_due(at(1050)));
@@ -134,7 +134,7 @@ fn it_is_announced_at_once_and_again_and_missed_times_are_made_up_for_by_one() {
 }
 
 #[test]
-fn another_holder_is_told_once_and_answered_at_a_limited_rate() {
+fn address_conflict_alarms_once_and_is_answered_at_limited_rate() {
     let mut rival = AddressConflict::default();
     assert_eq!(rival.record_claim("aa", at(0)), ConflictResponse { alarm: true, announce: true });
     assert_eq!(rival.record_claim("aa", at(1000)), ConflictResponse::default());
@@ -143,12 +143,12 @@ fn another_holder_is_told_once_and_answered_at_a_limited_rate() {
     assert_eq!((rival.take_expired(at(9000)), rival.claimant()), (None, Some("bb")));
     assert_eq!(rival.take_expired(at(10_000)).as_deref(), Some("bb"));
     assert_eq!((rival.take_expired(at(11_000)), rival.claimant()), (None, None));
-    // One that comes back is news again.
+    // A conflict that returns raises a new alarm.
     assert!(rival.record_claim("bb", at(20_000)).alarm);
 }
 
 #[test]
-fn each_thing_in_the_way_is_named_with_what_to_do() {
+fn each_interface_problem_has_a_specific_message() {
     let interface: InterfaceName = "eth0".parse().unwrap();
     let link = Link { index: 2, up: true, running: true };
     let well = HostState { link: Some(link), permitted: true, static_address: None };
@@ -169,7 +169,7 @@ fn each_thing_in_the_way_is_named_with_what_to_do() {
 }
 
 #[test]
-fn a_node_that_listens_elsewhere_does_not_answer_at_the_address() {
+fn listen_address_must_cover_floating_ip_and_port() {
     let cap = |addresses: &[&str]| {
         let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
         CapAddress::new(addresses, "eth0".parse().unwrap(), 7443).unwrap()

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_did_not_hear_is_told_again_and_who_keeps_it_for_a_reason_is_not() {
+    fn disable_notice_is_retried_after_transient_errors_only() {
         let of = |class, code: &str| classify_response(&Err(Refusal::new(class, code, "why")));
         assert_eq!(
             (classify_response(&Ok(())), of(Class::NotFound, "not_found")),
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_who_says_that_there_is_none_has_ended_it(
+        fn only_not_found_error_means_peer_has_no_replica(
             class in prop::sample::select(vec![
                 Class::Failed, Class::Usage, Class::Refused, Class::NotFound, Class::Unreachable,
             ]),

@@ -171,11 +171,11 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_the_set_takes_over_before_anybody_copies() {
+    fn drain_prefers_in_sync_host_over_making_a_new_copy() {
         let all = [candidate(1), candidate(2), candidate(3)];
         assert_eq!(tied(&replica(1, &[1, 3]), &all, ReplicaUsage::default()), DrainAction::Hold(id(3)));
         assert_eq!(tied(&replica(2, &[2, 3]), &all, ReplicaUsage::default()), DrainAction::None);
-        // It cannot: somebody copies.
+        // If the in-sync host is unavailable, another host makes a copy.
         let ill = [candidate(1), candidate(2), Candidate { drained: true, ..candidate(3) }];
         assert_eq!(tied(&replica(1, &[1, 3]), &ill, ReplicaUsage::default()), DrainAction::Hold(id(2)));
         let down = BTreeSet::from([id(3)]);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_point_yet_is_begun_elsewhere() {
+    fn drain_restarts_unfinished_initial_replication_on_another_host() {
         let all = [candidate(1), candidate(2)];
         let begun = Replica { acknowledged: false, ..replica(1, &[1]) };
         assert_eq!(tied(&begun, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_go_stays_with_its_reason() {
+    fn replica_that_cannot_be_drained_stays_with_a_reason() {
         let all = [candidate(1), candidate(2)];
         let alone = [candidate(1), Candidate { witness: true, ..candidate(9) }];
         let usages = [
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_be_off_where_another_one_goes_on_with_each_replica_and_the_cluster_decides() {
+    fn host_may_shut_down_only_if_replicas_and_quorum_survive_without_it() {
         let all = [candidate(1), candidate(2)];
         let kept = |replica: &Replica, down: &[u64]| {
             other_healthy_holder(replica, id(1), &all, &down.iter().map(|number| id(*number)).collect())
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_its_way_is_waited_for() {
+    fn drain_waits_for_move_or_copy_in_progress() {
         let all = [candidate(1), candidate(2), candidate(3)];
         let handover = Some(Handover { to: id(3), since: UnixMillis(0), begun: Position::default() });
         assert_eq!(
@@ -252,7 +252,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_moved_away_goes_to_a_node_that_can_have_it(
+        fn drain_moves_replicas_only_to_healthy_hosts(
             holder in 1u64..5,
             others in prop::collection::btree_set(1u64..5, 0..4),
             acknowledged in any::<bool>(),

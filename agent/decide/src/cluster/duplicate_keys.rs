@@ -155,7 +155,7 @@ mod tests {
         }
     }
 
-    /// What each look hears; at which look an alarm comes.
+    /// Runs one check for each list of remote addresses, and returns the index of the first that raises an alarm.
     fn alarm(looks: &[&[&str]]) -> Option<usize> {
         let mut twins = DuplicateKeyDetector::default();
         looks.iter().enumerate().find_map(|(at, look)| {
@@ -169,7 +169,7 @@ mod tests {
     const B: &str = "10.0.0.66:40000";
 
     #[test]
-    fn a_node_that_moves_or_comes_back_is_one_and_a_key_in_two_hands_is_two() {
+    fn key_used_from_two_addresses_alarms_but_address_change_does_not() {
         assert_eq!(alarm(&[&[A], &[A], &[], &[A], &[A]]), None, "silent for a while");
         assert_eq!(
             alarm(&[&[A], &[A, B], &[B], &[B]]),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn ways_to_other_addresses_of_this_node_say_nothing_and_an_alarm_ends() {
+    fn duplicate_key_alarm_ignores_multihoming_fires_once_and_clears() {
         let mut twins = DuplicateKeyDetector::default();
         let other = ActiveLink { local_address: "192.168.0.1".into(), ..heard(B) };
         for second in 0..60 {
@@ -208,9 +208,9 @@ mod tests {
     }
 
     proptest! {
-        /// What was on its way when it moved is heard beside the new address, once.
+        /// After each move, packets in flight may arrive once more from the old address.
         #[test]
-        fn a_node_that_moves_on_and_on_is_one(stays in prop::collection::vec((1usize..5, 0usize..4, any::<bool>()), 1..12)) {
+        fn repeated_address_changes_raise_no_duplicate_key_alarm(stays in prop::collection::vec((1usize..5, 0usize..4, any::<bool>()), 1..12)) {
             let names: Vec<String> = (0..stays.len()).map(|number| format!("10.0.0.{number}:7443")).collect();
             let mut looks: Vec<Vec<&str>> = Vec::new();
             for (number, (heard, silent, late)) in stays.iter().enumerate() {
@@ -218,7 +218,7 @@ mod tests {
                 let first = if *late && number > 0 { vec![here, names[number - 1].as_str()] } else { vec![here] };
                 looks.push(first);
                 looks.extend((1..*heard).map(|_| vec![here]));
-                // Whatever came late has come before it falls silent.
+                // Late packets arrive before the node goes silent.
                 let silent = if stays.get(number + 1).is_some_and(|(_, _, late)| *late) { 0 } else { *silent };
                 looks.extend((0..silent).map(|_| Vec::new()));
             }

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_stands_once_a_majority_hears_no_leader_and_hears_it() {
+    fn node_campaigns_once_a_majority_reports_no_leader() {
         type Case = (u64, &'static [(u64, bool)], Option<bool>);
         let cases: [Case; 9] = [
             (1, &[], Some(true)),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hears_a_leader_or_does_not_vote_never_stands() {
+    fn non_voter_or_node_with_leader_never_campaigns() {
         let answers = [(2, false), (3, false)];
         assert_eq!(should_campaign(&PreVote { has_leader: true, ..hearing(3, &answers) }, LEASE), Some(false));
         let outside = PreVote { me: MemberId::from_number(9), ..hearing(3, &answers) };
@@ -187,21 +187,21 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_stands_after_three_leases_without_an_entry() {
+    fn witness_campaigns_after_three_leases_without_log_entry() {
         let witness = |still| PreVote { witness: true, log_idle: still, ..hearing(3, &[(2, false)]) };
         assert_eq!(should_campaign(&witness(LEASE * 3 - Duration::from_millis(1)), LEASE), Some(false));
         assert_eq!(should_campaign(&witness(LEASE * 3), LEASE), Some(true));
     }
 
     #[test]
-    fn a_candidate_waits_for_a_quarter_of_a_lease_and_its_draw_and_longer_after_a_vote() {
+    fn election_timeout_is_quarter_lease_plus_jitter_and_longer_after_vote() {
         let at = |ms| Time(Duration::from_millis(ms));
         let alone = |vote_term, is_behind| Ballot { vote_term, is_behind, place: (0, 1) };
         let first = |draw| ElectionTimer::next(None, at(10_000), alone(4, false), at(10_100), LEASE, draw);
         assert_eq!(first(0).fires_at, at(10_500));
         assert_eq!(first(u64::MAX / 2 + 1).fires_at, at(10_625));
         assert!(first(u64::MAX).fires_at < at(10_750));
-        // It goes on as it began, whatever is drawn, until there was a vote.
+        // The timer keeps its deadline, whatever the random value, until there is a vote.
         let again = |ballot, draw| ElectionTimer::next(Some(first(0)), at(10_000), ballot, at(10_400), LEASE, draw);
         let next = |vote_term, draw| again(alone(vote_term, false), draw);
         assert_eq!(next(4, u64::MAX), first(0));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_voters_of_a_dead_leader_stand_at_once_whatever_they_draw_and_each_is_the_first_in_some_term() {
+    fn election_timeouts_never_overlap_and_first_candidate_rotates_by_term() {
         for count in 2..=7 {
             let voters: BTreeSet<MemberId> = (1..=count).map(|number| MemberId::from_number(number * 77)).collect();
             let mut firsts = BTreeSet::new();
@@ -240,7 +240,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_decided_stands_whatever_the_others_answer(voters in 1u64..8, first in answers(), more in answers()) {
+        fn pre_vote_decision_is_not_changed_by_later_answers(voters in 1u64..8, first in answers(), more in answers()) {
             let asked = hearing(voters, &first);
             let mut later = asked.clone();
             for (voter, hears) in more {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_leader_stands_after_all_others_if_they_can_do_without_it() {
+    fn former_leader_campaigns_last_if_others_can_form_a_quorum() {
         let lease = Duration::from_secs(2);
         let now = Time(Duration::from_secs(100));
         let voters: BTreeSet<MemberId> = (1..=3).map(MemberId::from_number).collect();

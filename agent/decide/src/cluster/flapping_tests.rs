@@ -1,4 +1,4 @@
-//! What makes a node flap, and how it comes out of its quarantine.
+//! Tests when a flapping node is quarantined, and when its quarantine ends.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ fn at(seconds: u64) -> Time {
     Time(Duration::from_secs(seconds))
 }
 
-/// An agent of three, `r1`, that looks twice a second.
+/// The view of `r1` in a cluster of three, updated twice a second.
 struct Sight {
     flapping: FlapDetector,
     half_seconds: u64,
@@ -30,7 +30,7 @@ impl Sight {
         Time(Duration::from_millis(self.half_seconds * 500))
     }
 
-    /// For so many seconds it sees these.
+    /// Observes the nodes `live` as up for `seconds`.
     fn see(&mut self, seconds: u64, live: &[u64]) -> Vec<QuarantineEvent> {
         let mut changes = Vec::new();
         for _ in 0..seconds * 2 {
@@ -41,14 +41,14 @@ impl Sight {
         changes
     }
 
-    /// `r3` is lost for ten seconds and seen for twenty, so often.
+    /// Observes `r3` as down for ten seconds and up for twenty, `times` times.
     fn flap(&mut self, times: u64) -> Vec<QuarantineEvent> {
         (0..times).flat_map(|_| [self.see(10, &[2]), self.see(20, &[2, 3])].concat()).collect()
     }
 }
 
 #[test]
-fn a_node_that_is_lost_three_times_in_ten_minutes_is_quarantined_until_it_is_steady() {
+fn node_lost_three_times_in_ten_minutes_is_quarantined_until_stable() {
     let mut sight = Sight::new();
     assert_eq!(sight.flap(2), []);
     assert_eq!(sight.flap(1), [QuarantineEvent::Began(id(3))]);
@@ -56,7 +56,7 @@ fn a_node_that_is_lost_three_times_in_ten_minutes_is_quarantined_until_it_is_ste
     assert_eq!((held.len(), held[&id(3)].losses, held[&id(3)].required_uptime), (1, 3, REQUIRED_UPTIME));
     assert_eq!(held[&id(3)].until, Some(sight.now().after(REQUIRED_UPTIME - Duration::from_millis(19_500))));
     assert_eq!(sight.see(250, &[2, 3]), []);
-    // One more loss, and the time begins anew.
+    // Another failure restarts the required uptime.
     assert_eq!(sight.flap(1), []);
     assert_eq!(sight.see(275, &[2, 3]), []);
     assert_eq!(sight.see(10, &[2, 3]), [QuarantineEvent::Ended(id(3))]);
@@ -65,7 +65,7 @@ fn a_node_that_is_lost_three_times_in_ten_minutes_is_quarantined_until_it_is_ste
 }
 
 #[test]
-fn a_relapse_takes_twice_as_long_up_to_a_bound_and_is_forgotten_in_time() {
+fn repeated_quarantine_doubles_up_to_a_limit_and_resets_over_time() {
     let mut sight = Sight::new();
     let mut needs = Vec::new();
     for _ in 0..6 {
@@ -81,7 +81,7 @@ fn a_relapse_takes_twice_as_long_up_to_a_bound_and_is_forgotten_in_time() {
 }
 
 #[test]
-fn an_operator_ends_it_at_once_and_it_begins_with_nothing_against_it() {
+fn operator_reset_ends_quarantine_and_clears_failure_history() {
     let mut sight = Sight::new();
     sight.flap(3);
     assert!(sight.flapping.reset_member(id(3)));
@@ -92,11 +92,11 @@ fn an_operator_ends_it_at_once_and_it_begins_with_nothing_against_it() {
 }
 
 #[test]
-fn an_agent_that_loses_its_majority_or_stands_still_accuses_nobody() {
+fn isolated_or_stalled_agent_quarantines_no_node() {
     let mut sight = Sight::new();
     let excused = |members: &[u64]| members.iter().map(|n| QuarantineEvent::Excused(id(*n))).collect::<Vec<_>>();
     for _ in 0..5 {
-        // It is this agent that is cut off; it finds out one after the other.
+        // This agent is isolated, and loses the other nodes one after the other.
         let lost = [sight.see(3, &[2]), sight.see(10, &[]), sight.see(2, &[3]), sight.see(20, &[2, 3])];
         assert_eq!(lost.concat(), excused(&[2, 3]));
     }
@@ -104,7 +104,7 @@ fn an_agent_that_loses_its_majority_or_stands_still_accuses_nobody() {
         sight.half_seconds += 20;
         assert_eq!([sight.see(3, &[2]), sight.see(20, &[2, 3])].concat(), excused(&[3]));
     }
-    // Of two nodes neither knows which one it is.
+    // With two nodes, neither can tell which one has failed.
     let mut two = FlapDetector::default();
     for look in 0..4_000 {
         let live = BTreeMap::from([(id(1), true), (id(2), look / 40 % 2 == 0)]);
@@ -117,7 +117,7 @@ fn an_agent_that_loses_its_majority_or_stands_still_accuses_nobody() {
 }
 
 #[test]
-fn a_node_that_is_removed_is_forgotten_and_one_that_was_never_seen_was_not_lost() {
+fn removed_or_never_seen_node_is_not_quarantined() {
     let mut flapping = FlapDetector::default();
     for look in 0..100 {
         let live = BTreeMap::from([(id(1), true), (id(2), true), (id(3), false)]);
@@ -130,7 +130,7 @@ fn a_node_that_is_removed_is_forgotten_and_one_that_was_never_seen_was_not_lost(
 }
 
 #[test]
-fn people_are_told_why_and_what_to_do() {
+fn quarantine_finding_gives_cause_and_remedy() {
     let held = QuarantineReport { member: id(3), losses: 4, steady_seconds: 600, until: None };
     let found = findings(&[("r3".parse().unwrap(), held)]);
     assert_eq!((found[0].code.as_str(), found[0].about.as_str()), (codes::NODE_QUARANTINED, "r3"));
@@ -141,9 +141,8 @@ fn people_are_told_why_and_what_to_do() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// However a node comes and goes: with fewer losses in any window it is never quarantined, and steady it comes out.
     #[test]
-    fn fewer_losses_never_quarantine_and_whoever_is_steady_comes_out(
+    fn quarantine_needs_failure_threshold_and_ends_once_node_is_stable(
         spans in proptest::collection::vec((1u64..400, 1u64..60), 0..30)
     ) {
         let mut sight = Sight::new();

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_cannot_own_it_is_told_why() {
+    fn ineligible_successor_is_refused_with_reason() {
         let bad = [
             ("witness", LeaderCandidate { witness: true, ..heir(2) }),
             ("drained", LeaderCandidate { drained: true, ..heir(2) }),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_that_is_nearest_is_best() {
+    fn voter_with_least_lag_is_preferred_as_successor() {
         let (learner, late, near) =
             (LeaderCandidate { is_voter: false, ..heir(2) }, LeaderCandidate { lag: Some(3), ..heir(3) }, heir(4));
         assert_eq!(best_successor(&[learner.clone(), late.clone(), near.clone()]), Some(&near));
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(best_successor(std::slice::from_ref(&learner)), Some(&learner));
     }
 
-    /// A node as anything: a witness, drained, silent, far behind, and so on.
+    /// Generates arbitrary candidates, including witnesses and drained, down or lagging nodes.
     fn any_heir() -> impl Strategy<Value = LeaderCandidate> {
         let flags = prop::array::uniform3(prop::bool::weighted(0.2));
         (flags, any::<bool>(), prop::bool::weighted(0.8), prop::option::weighted(0.9, 0u64..200)).prop_map(
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_best_is_able_and_none_that_is_able_is_passed_over_for_a_worse_one(
+        fn chosen_successor_is_eligible_and_no_better_candidate_exists(
             heirs in prop::collection::vec(any_heir(), 0..6),
         ) {
             let able: Vec<&LeaderCandidate> = heirs.iter().filter(|heir| check_can_lead(heir).is_ok()).collect();

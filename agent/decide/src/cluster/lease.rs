@@ -42,9 +42,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// An owner whose clock is slow by the whole drift stops before a voter whose clock is fast by it votes anew.
+        /// The worst case: the leader's clock is slow by the maximum drift, and the voter's clock is fast by it.
         #[test]
-        fn the_owner_stops_before_any_vote_can_be_cast(lease_ms in 500u64..60_000) {
+        fn leader_lease_ends_before_any_new_vote_despite_clock_drift(lease_ms in 500u64..60_000) {
             let lease = Duration::from_millis(lease_ms);
             let rho = f64::from(DRIFT_PER_MILLE) / 1000.0;
             let owner_stops = ends_at(Time::default(), lease).0.as_secs_f64() / (1.0 - rho);
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vote_is_held_longer_than_the_lease_is_used() {
+    fn vote_is_withheld_longer_than_leader_uses_its_lease() {
         let lease = Duration::from_secs(2);
         assert!(vote_withheld_until(Time::default(), lease) > ends_at(Time::default(), lease));
         assert!(renewal_interval(lease) * 3 < ends_at(Time::default(), lease).0);

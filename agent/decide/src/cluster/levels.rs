@@ -77,7 +77,7 @@ mod tests {
     const NEW: Level = Level::OWN;
 
     #[test]
-    fn a_cluster_is_raised_once_every_member_speaks_more_on_a_connection_of_its_own() {
+    fn cluster_level_rises_only_when_all_members_are_connected_and_upgraded() {
         assert_eq!(raised_level(OLD, [Some(NEW), Some(NEW)]), Some(NEW));
         assert_eq!(raised_level(OLD, [Some(NEW), Some(OLD)]), None, "one is old");
         assert_eq!(raised_level(OLD, [Some(NEW), None]), None, "one is not connected");
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_member_that_is_behind_is_named_with_its_version() {
+    fn outdated_member_is_reported_with_its_version() {
         let program =
             |node: &str, level| MemberVersion { node: node.parse().unwrap(), version: "0.1.0".to_owned(), level };
         let programs = [program("r1", NEW), program("r2", OLD)];

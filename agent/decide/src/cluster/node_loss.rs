@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_down_only_after_the_time_and_only_when_nobody_reached_it() {
+    fn silent_node_is_down_only_after_timeout_and_failed_probes() {
         let mut watch = FailureDetector::default();
         let mut now = 0;
         while now < 4_750 {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_never_asked_is_not_down_however_long_it_is_silent() {
+    fn silent_node_is_not_down_without_a_probe_result() {
         let mut watch = FailureDetector::default();
         for step in 0..100 {
             let due = watch.tick(at(step * 250), &live(&[(1, true), (2, false)]), &BTreeMap::new(), DOWN_AFTER);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_counts_from_when_the_node_was_heard_and_one_failed_try_is_none() {
+    fn down_timeout_starts_at_last_contact_and_needs_several_failed_probes() {
         let (silent, since) = (live(&[(1, true), (2, false)]), BTreeMap::from([(id(2), at(8_000))]));
         let mut watch = FailureDetector::default();
         let mut failed = 0;
@@ -197,7 +197,7 @@ mod tests {
         watch.tick(at(13_000), &silent, &since, DOWN_AFTER);
         assert_eq!(watch.down_since(id(2)), Some(at(8_000)));
 
-        // An owner that has just become one finds a node silent for long: it has yet to try for itself.
+        // A new leader must probe a node itself, even one that has long been silent.
         let mut fresh = FailureDetector::default();
         for now in [60_000, 60_500, 61_000].map(at) {
             for suspect in fresh.tick(now, &silent, &since, DOWN_AFTER) {
@@ -209,8 +209,8 @@ mod tests {
         assert_eq!(fresh.down_since(id(2)), Some(at(8_000)));
     }
 
-    /// Ticks four times a second, from `begin` until before `end`, with node 2 last heard at `heard`; nobody reaches
-    /// it.
+    /// Ticks four times a second from `begin` to `end`, with node 2 last heard at `heard`. Every probe fails; returns
+    /// their number.
     fn unreached(watch: &mut FailureDetector, begin: u64, end: u64, heard: u64, missed: bool) -> u32 {
         let mut failed = 0;
         for now in (begin..end).step_by(250).map(at) {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_asked_before_gossip_misses_it_and_is_down_in_the_moment_that_its_time_is_over() {
+    fn silent_node_is_probed_early_and_declared_down_exactly_at_timeout() {
         let mut watch = FailureDetector::default();
         assert_eq!(unreached(&mut watch, 1_750, 4_000, 100, false), 3);
         assert_eq!(watch.next_deadline(DOWN_AFTER), None, "gossip still hears it");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_speaks_again_is_neither_dead_nor_blamed_for_what_failed_before() {
+    fn new_contact_discards_earlier_failed_probes() {
         let mut watch = FailureDetector::default();
         assert_eq!(unreached(&mut watch, 2_000, 5_000, 0, true), 3);
         assert_eq!(watch.next_deadline(DOWN_AFTER), Some(at(5_000)));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn one_answer_starts_the_time_anew() {
+    fn successful_probe_restarts_down_timeout() {
         let mut watch = FailureDetector::default();
         for step in 0..60 {
             let now = at(step * 250);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_stood_still_accuses_no_one() {
+    fn stalled_leader_declares_no_node_down() {
         let mut watch = FailureDetector::default();
         for now in [0, 500, 1_000].map(at) {
             for suspect in watch.tick(now, &live(&[(2, false)]), &BTreeMap::new(), DOWN_AFTER) {
@@ -270,12 +270,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_before_it_stood_still_says_nothing() {
+    fn probes_sent_before_leader_stall_are_ignored() {
         let (mut watch, silent) = (FailureDetector::default(), live(&[(2, false)]));
         let tick = |watch: &mut FailureDetector, now| watch.tick(at(now), &silent, &BTreeMap::new(), DOWN_AFTER);
         assert_eq!(tick(&mut watch, 0), [id(2)]);
         assert_eq!(tick(&mut watch, 3_000), [id(2)]);
-        // The answer to the first question fails late; only the second one counts, and one alone convicts nobody.
+        // The first probe fails late and is ignored. The second alone is not enough.
         watch.record_probe_result(at(3_000), id(2), at(0), false);
         watch.record_probe_result(at(3_800), id(2), at(3_000), false);
         for now in (3_250..9_000).step_by(250) {
@@ -284,15 +284,15 @@ mod tests {
         assert_eq!(watch.down_since(id(2)), None);
     }
 
-    /// A pause before a look, in ms: now and then this machine stands still.
+    /// Generates the time between ticks in ms, with occasional stalls of this host.
     fn pauses() -> impl Strategy<Value = u64> {
         prop_oneof![30 => 100u64..700, 1 => 1_000u64..20_000]
     }
 
     proptest! {
-        /// Gossip, pauses and answers as they come.
+        /// Gossip, stalls and probe results are arbitrary.
         #[test]
-        fn whoever_is_held_for_dead_was_silent_for_the_time_and_not_reached_twice_since(
+        fn down_node_was_always_silent_for_timeout_and_failed_two_probes(
             looks in prop::collection::vec(
                 (pauses(), prop::bool::weighted(0.9), prop::bool::weighted(0.02), prop::bool::weighted(0.05)), 1..200,
             ),

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_refused_past_a_day_without_its_list_and_served_again_with_it() {
+    fn peer_is_refused_while_its_member_list_is_older_than_a_day() {
         let mut peer = peer(1_000);
         assert_eq!(expired_error(&peer, UnixMillis(1_000 + DAY)), None);
         let refused = expired_error(&peer, UnixMillis(1_001 + DAY)).unwrap();
@@ -77,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_refuses_nobody() {
+    fn clock_set_back_does_not_expire_peer_list() {
         assert_eq!(expired_error(&peer(10 * DAY), UnixMillis(0)), None);
     }
 
     proptest! {
         #[test]
-        fn who_is_refused_stays_so_until_its_list_is_confirmed(
+        fn expired_peer_list_stays_expired_until_confirmed(
             confirmed in 0u64..10 * DAY,
             now in 0u64..10 * DAY,
             later in 0u64..10 * DAY,

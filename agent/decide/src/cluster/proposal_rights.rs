@@ -159,7 +159,7 @@ mod tests {
 
     use super::*;
 
-    /// Who may propose each command, written down a second time. A change of a right must be made here as well.
+    /// An independent record of who may propose each command. Update it whenever a right changes.
     const TABLE: &str = "
         Found owner          Claim owner          Yield owner         Mark owner           Place owner
         Copy owner           Seed owner           RotateCa owner      Join data            Readdress itself
@@ -187,7 +187,7 @@ mod tests {
         Site.Changes any
     ";
 
-    /// The messages of a file of golden bytes.
+    /// Decodes the messages in a file of golden bytes.
     fn golden<T: DeserializeOwned>(mut file: &[u8]) -> Vec<T> {
         let mut all = Vec::new();
         while let Some((length, rest)) = file.split_first_chunk::<4>() {
@@ -202,7 +202,7 @@ mod tests {
         MemberId::from_number(number)
     }
 
-    /// The one that holds the replica, or sends the VM, of every command; the one that every command is about; others.
+    /// The callers: the VM's replica host or sender, the member that each sample command is about, and two others.
     const PART: u64 = Found::FOUNDER.number();
     const ABOUT: u64 = 3;
     const OTHER: u64 = 77;
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_taken_from_exactly_those_whose_it_is() {
+    fn every_command_is_accepted_only_from_authorized_proposers() {
         let words: Vec<&str> = TABLE.split_whitespace().collect();
         let whose: std::collections::BTreeMap<&str, &str> = words.chunks(2).map(|pair| (pair[0], pair[1])).collect();
         let commands: Vec<Command> = golden(include_bytes!("../../../../proto/tests/golden/command.bin"));
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_ordered_under_a_term_that_is_over_is_not_carried_out() {
+    fn order_from_stale_term_is_refused() {
         let term = |index| Term(Position::new(0, index));
         assert_eq!((check_term(None, term(7)), check_term(Some(term(7)), term(7))), (Ok(()), Ok(())));
         assert_eq!(check_term(Some(term(7)), term(9)), Ok(()), "this host may be behind");
@@ -312,7 +312,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_the_newest_term_and_what_is_newer_is_carried_out(
+        fn order_is_accepted_only_if_its_term_is_current_or_newer(
             newest in prop::option::of((0u16..3, 0u64..5)),
             ordered in (0u16..3, 0u64..5),
         ) {

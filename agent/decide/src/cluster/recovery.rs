@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_is_left_alone_begins_the_next_life() {
+    fn cluster_recovery_is_allowed_only_on_isolated_non_witness_node() {
         let alone = RecoveryConditions { node: "r1".to_owned(), other_members: 1, ..RecoveryConditions::default() };
         assert_eq!(codes(&alone), [""; 0]);
         assert_eq!(codes(&RecoveryConditions { witness: true, ..alone.clone() }), ["witness"]);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_up_is_named() {
+    fn cluster_recovery_lists_lost_members_and_vms() {
         let given_up = GivenUp {
             members: vec![name("r2"), name("rw")],
             without_points: vec!["db".to_owned()],
@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_stands_in_the_way_of_a_host_alone_without_a_majority_and_of_nobody_else(
+        fn recovery_has_no_blockers_only_for_isolated_host_without_quorum(
             witness in any::<bool>(),
             quorate in any::<bool>(),
             others in 0usize..5,

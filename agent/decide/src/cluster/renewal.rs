@@ -47,13 +47,13 @@ mod tests {
     const DAY: u64 = 24 * 3600 * 1000;
     const NOW: u64 = 20_000 * DAY;
 
-    /// Until when a certificate is good that was made `days` before now.
+    /// Returns the expiry of a certificate that was issued `days` ago.
     fn made(days: u64) -> UnixMillis {
         UnixMillis(NOW - days * DAY + millis(LEAF_LIFE))
     }
 
     #[test]
-    fn a_certificate_is_renewed_at_half_of_its_life_and_one_from_the_future_at_once() {
+    fn certificate_is_renewed_at_half_life_or_at_once_if_dated_in_future() {
         let now = UnixMillis(NOW);
         assert!(!is_due(now, made(0)) && !is_due(now, made(3)));
         assert!(is_due(now, made(4)) && is_due(now, made(9)));
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_board_that_begins_in_1970_knows_better_and_one_wild_clock_ends_nobodys_certificate() {
+    fn committed_time_corrects_1970_clock_but_cannot_expire_certificates() {
         let floor_of = |committed| time_lower_bound(Some(UnixMillis(committed)), made(1));
         assert_eq!(floor_of(NOW), UnixMillis(NOW));
         assert_eq!(time_lower_bound(None, made(1)), UnixMillis(0));
@@ -73,7 +73,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_clock_of_another_node_ends_a_certificate_that_was_renewed_in_time(
+        fn wrong_clock_on_another_node_never_expires_renewed_certificate(
             committed in any::<u64>(),
             age in 0u64..4,
             later in 0u64..100 * DAY,

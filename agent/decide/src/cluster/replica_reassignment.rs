@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_takes_over_at_once_and_without_one_the_primary_is_not_asked_early() {
+    fn in_sync_copy_takes_over_at_once_but_reseeding_waits_for_timeout() {
         let nodes = |up: &[u64], down: &[(u64, u64)]| NodeConditions {
             up: up.iter().map(|n| id(*n)).collect(),
             down: down.iter().map(|(n, since)| (id(*n), at(*since))).collect(),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_first_copy_waits_for_its_host_like_an_only_copy() {
+    fn large_initial_replication_waits_for_its_down_host_before_restarting() {
         let nodes = NodeConditions { up: [id(2)].into(), down: [(id(1), at(0))].into(), ..NodeConditions::default() };
         for mut filling in [replica(1, &[], None, false), replica(3, &[3], Some(1), true)] {
             filling.vm.disks = vec![DiskSpec { target: "vda".parse().unwrap(), bytes: 2 << 40 }];
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_moves_only_what_has_it() {
+    fn storage_fault_reassigns_only_affected_replicas() {
         let here = replica(1, &[1, 2], None, true);
         let mut other = here.clone();
         other.vm.id = VmId(uuid::Uuid::from_u128(8));
@@ -230,7 +230,7 @@ mod tests {
         assert!(moved(&unable, &here) && moved(&unable, &other) && !moved(&unable, &elsewhere));
         unable.update(&faults(&[], &[]), at(1_000));
         assert!(!moved(&unable, &here));
-        // A fault that went and came back has not lasted.
+        // A fault that clears and returns starts a new timeout.
         unable.update(&faults(&[], &[7]), at(2_000));
         unable.update(&faults(&["fast"], &[7]), at(4_000));
         assert!(!moved(&unable, &here));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_cannot_stage_this_replica_does_not_take_it_over() {
+    fn host_that_cannot_stage_a_replica_does_not_take_it_over() {
         let two = replica(1, &[1, 2], None, true);
         let mut unable = StagingFailures::default();
         unable.update(&faults(&[], &[7]), at(0));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_comes_and_goes_takes_over_where_no_other_has_the_data() {
+    fn quarantined_host_takes_over_only_if_no_other_has_the_data() {
         let three = replica(1, &[1, 2, 3], None, true);
         let mut nodes = NodeConditions {
             up: BTreeSet::from([id(2), id(3)]),
@@ -270,9 +270,9 @@ mod tests {
     }
 
     proptest! {
-        /// R13: a new holder comes only from the in-sync set.
+        /// A new replica host must come from the in-sync set.
         #[test]
-        fn only_a_live_member_of_the_set_is_ever_assigned(
+        fn replica_is_reassigned_only_to_live_in_sync_host(
             holder in 1u64..5, set in 0u8..16, up in 0u8..16, unable in 0u8..16, seeding in 0u64..5,
             acknowledged in any::<bool>(), now in 0u64..2_000_000
         ) {

@@ -153,7 +153,7 @@ mod tests {
         RecordedPosition { committed: Some(mark(vote, index)), seen_as_leader: None }
     }
 
-    /// One of three voters, which has entry 100 and followed vote 5; the fourth member only follows.
+    /// Returns the check of one of three voters, which is at entry 100 and vote 5. The fourth member is a learner.
     fn asking(answers: &[(u64, RecordedPosition)]) -> RollbackCheck {
         RollbackCheck {
             kept: mark(5, 100),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_less_than_anybody_remembers_is_rolled_back() {
+    fn node_behind_its_position_recorded_by_peers_is_rolled_back() {
         let verdict = |answer: RecordedPosition| detect_rollback(&asking(&[(4, answer)]), LEASE);
         assert_eq!(verdict(noted(5, 101)), Verdict::RolledBack(mark(5, 101)));
         assert_eq!(verdict(noted(6, 100)), Verdict::RolledBack(mark(6, 100)), "it has forgotten a vote");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_lost_nothing_goes_on_once_a_majority_and_then_all_or_half_a_lease_have_said_so() {
+    fn rollback_check_passes_with_all_answers_or_majority_after_half_lease() {
         let late = |asking: RollbackCheck| RollbackCheck { waited: LEASE / 2, ..asking };
         let (two, three, four) = ((2, noted(5, 100)), (3, RecordedPosition::default()), (4, noted(1, 1)));
         assert_eq!(detect_rollback(&asking(&[]), LEASE), Verdict::Open);
@@ -196,14 +196,14 @@ mod tests {
         assert_eq!(detect_rollback(&asking(&[two, three]), LEASE), Verdict::Open);
         assert_eq!(detect_rollback(&late(asking(&[two])), LEASE), Verdict::Whole);
         assert_eq!(detect_rollback(&asking(&[two, three, four]), LEASE), Verdict::Whole);
-        // One that does not vote needs two of two.
+        // A learner needs answers from both voters.
         let follows = |answers: &[_]| RollbackCheck { is_voter: false, ..late(asking(answers)) };
         assert_eq!(detect_rollback(&follows(&[two]), LEASE), Verdict::Open);
         assert_eq!(detect_rollback(&follows(&[two, three]), LEASE), Verdict::Whole);
     }
 
     #[test]
-    fn people_are_told_what_to_do() {
+    fn rollback_message_gives_log_positions_and_remedy() {
         let loss = LogLoss { kept: mark(5, 100), had: Some(mark(7, 180)) };
         let told = message_with_remedy(&"r3".parse().unwrap(), &loss);
         for word in ["r3", "entry 180 in vote term 7", "entry 100 in vote term 5", "leave --force", "--replaces r3"] {
@@ -215,7 +215,7 @@ mod tests {
     proptest! {
         /// An admitted node has at least what each that answered has seen committed, and a majority has answered.
         #[test]
-        fn nobody_goes_on_who_lacks_what_was_answered(
+        fn rollback_check_never_passes_if_a_peer_recorded_a_later_position(
             kept in (0u64..4, 0u64..4), answers in proptest::collection::btree_map(2u64..6, (0u64..4, 0u64..4), 0..5),
             asked in 0u64..2_000
         ) {

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_key_survives_the_loss_of_any_minority_of_issuers() {
+    fn new_ca_key_survives_loss_of_any_minority_of_issuers() {
         assert!(check_issuers(1, &[]).is_ok());
         assert!(check_issuers(2, &names(&["r2"])).is_err());
         assert!(check_issuers(3, &names(&["r3"])).is_ok());
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_voters_stays_in() {
+    fn ca_rotation_must_keep_a_majority_of_voters() {
         let voters: BTreeSet<MemberId> = (1..=3).map(MemberId::from_number).collect();
         let behind = |ids: &[u64]| ids.iter().copied().map(MemberId::from_number).collect::<Vec<_>>();
         assert!(check_voters(&voters, &behind(&[])).is_ok());
@@ -90,13 +90,13 @@ mod tests {
     }
 
     #[test]
-    fn without_a_rotation_nothing_is_done() {
+    fn no_step_is_due_without_ca_rotation() {
         assert_eq!(next_step(&State::default(), UnixMillis(0)), Step::None);
     }
 
     proptest! {
         #[test]
-        fn whatever_minority_is_lost_afterwards_the_key_and_a_majority_are_left(all in 1u64..12, without in 0u64..12) {
+        fn accepted_ca_rotation_keeps_quorum_and_key_survives_minority_loss(all in 1u64..12, without in 0u64..12) {
             let without = without.min(all);
             let minority = (all - 1) / 2;
             let missed = names(&vec!["r9"; without as usize]);

@@ -126,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_group_settles_on_the_wanted_voters_one_step_at_a_time(
+        fn membership_changes_converge_on_target_voter_count(
             members in 1u8..=255, voters in 1u8..=255
         ) {
             let bits = |mask: u8| (1..9u64).filter(|n| mask >> (n - 1) & 1 == 1).collect::<Vec<_>>();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_is_gone_for_long_is_replaced_by_one_that_is_up_and_does_not_return() {
+    fn long_down_voter_is_replaced_by_stable_learner_and_returns_as_learner() {
         let four = || ConsensusGroup {
             members: ids(&[1, 5, 7, 9]),
             voters: ids(&[1, 5, 9]),

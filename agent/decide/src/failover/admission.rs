@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_is_to_come_admits_nothing_and_a_host_without_trials_warns() {
+    fn pending_preflight_check_blocks_start_but_unsupported_one_only_warns() {
         let mut together = GroupAdmission::new(true);
         assert_eq!(code(&mut together, "r1", &Verdict::pending("busy")), "trial_pending");
         let mut verdict = Verdict::default();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_hosts_warns_of_the_snapshots_that_it_ends() {
+    fn host_change_warns_that_snapshots_will_be_lost() {
         let code = codes::SNAPSHOTS_END_WITH_MOVE.to_owned();
         let note = Note { vm: Note::HOST, code, message: "snapshots end".to_owned(), remedy: String::new() };
         let mut verdict = Verdict::default();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn another_host_may_lack_only_the_networks_that_the_present_one_lacks() {
+    fn new_host_may_lack_only_networks_that_current_host_also_lacks() {
         let lacks = |network: &str| Note {
             vm: Note::HOST,
             code: codes::ADAPTER_UNCONNECTED.to_owned(),

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn no_stage_of_a_boot_replaces_the_recorded_addresses() {
+    fn partial_reports_during_boot_do_not_replace_recorded_addresses() {
         let booted = with_adapters(&[1, 2]);
         let mut without_gateway = booted.clone();
         without_gateway.adapters[0].fixed.gateways.clear();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_address_counts_immediately_and_the_guest_is_asked_until_no_more_come() {
+    fn new_guest_address_is_recorded_at_once_and_polled_until_stable() {
         let [booting, booted] = [with_adapters(&[2]), with_adapters(&[1, 2])];
         let mut answers = GuestNetworkReports::default();
         assert_eq!(answers.add(booting.clone(), None), Record(booting.clone()));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_keep_changing_replace_the_record_in_the_end() {
+    fn unstable_guest_reports_eventually_replace_recorded_addresses() {
         let recorded = with_adapters(&[1]);
         let mut answers = GuestNetworkReports::default();
         let changing = [with_adapters(&[2]), with_adapters(&[2, 3])].into_iter().cycle().take(11);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_counts_at_its_third_answer_and_silence_keeps_the_addresses() {
+    fn address_removal_needs_three_reports_and_silent_guest_keeps_addresses() {
         let recorded = with_adapters(&[1, 2]);
         let third = |answer: GuestNetwork| {
             let mut answers = GuestNetworkReports::default();

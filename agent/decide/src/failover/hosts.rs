@@ -106,7 +106,7 @@ mod tests {
     use crate::replica_host::copies::tests::replica;
 
     #[test]
-    fn a_vm_is_off_only_if_its_last_host_says_so_and_no_other_runs_it() {
+    fn vm_is_off_only_if_last_host_reports_off_and_no_other_runs_it() {
         let [last, other] = [1, 2].map(MemberId::from_number);
         let runs = |runs_on: &[MemberId], off_on: &[MemberId]| {
             ObservedHosts { runs_on: runs_on.to_vec(), off_on: off_on.to_vec() }.is_running(Some(last))

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_may_fit_gets_a_warning_and_one_that_cannot_a_refusal() {
+    fn low_log_space_warns_and_far_too_little_is_refused() {
         let host = "p1".parse().unwrap();
         let judged = |gibibytes: u64| {
             let warned = space_warning(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30);
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_estimate_is_not_blamed_on_the_size_of_the_disks() {
+    fn log_space_warning_says_when_change_size_is_unknown() {
         let warning = space_warning(&"p1".parse().unwrap(), None, Path::new("/srv"), 1 << 20).unwrap();
         assert!(warning.starts_with("the size of the changes is not known in advance, and p1"), "{warning}");
     }

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_change_set_that_was_begun_after_the_stop_is_the_last() {
+    fn final_point_must_be_captured_after_vm_stopped() {
         assert_eq!(final_point(5, None, None), None);
         assert_eq!(final_point(5, None, Some(&point(6, Consistency::Off))), None);
         assert_eq!(final_point(5, None, Some(&point(7, Consistency::Crash))), None);
@@ -225,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_is_the_age_of_the_point_and_what_came_after_it() {
+    fn data_loss_is_point_age_and_size_of_later_points() {
         let points: Vec<Point> = (1..=4).map(|sequence| point(sequence, Consistency::Crash)).collect();
         assert_eq!(estimate_loss(&points, &points[1], 9_500), Loss { millis: 7_500, bytes: 200 });
         assert_eq!(estimate_loss(&points, &points[3], 0), Loss { millis: 0, bytes: 0 });
     }
 
     #[test]
-    fn a_command_finds_its_images_wherever_it_names_them() {
+    fn image_paths_are_replaced_everywhere_in_launch_command() {
         let image = |target: &str, path: &str| LaunchImage {
             target: target.parse().unwrap(),
             path: path.to_owned(),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_learned_moves_a_departure_forward_only() {
+    fn handover_response_never_repeats_a_completed_step() {
         let (id, point) = (PromotionId(1), PointName { sequence: 1, root: Root([0; 32]) });
         assert_eq!(request_for_state(DepartureState::Preparing), None);
         assert_eq!(step_after_response(id, DepartureState::Released(point), HandOff::Open), None);
@@ -289,7 +289,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_whole_path_is_replaced_and_no_part_of_another(
+        fn only_whole_image_paths_are_replaced_in_launch_command(
             parts in prop::collection::vec((0usize..4, prop::sample::select(vec![" ", "=", ",", "'", ":"])), 1..12),
         ) {
             let text = |disk: &str| -> String {

@@ -31,7 +31,7 @@ fn origins(plan: &AdapterPlan) -> [Origin; 2] {
 }
 
 #[test]
-fn what_is_set_goes_before_rules_and_each_family_by_itself() {
+fn explicit_addresses_override_subnet_rules_per_address_family() {
     let primary = network(&["10.1.0.5/16", "fd00:1::5/64"], &["10.1.0.1", "fe80::1"], &["10.1.0.53", "192.0.2.1"]);
     let rules = [rule("10.1.0.0/16", "10.9.0.0/16"), rule("fd00:1::/48", "fd00:9::/48")];
     let synthetic = || adapter(AdapterKind::Synthetic, primary.clone());
@@ -54,7 +54,7 @@ fn what_is_set_goes_before_rules_and_each_family_by_itself() {
 }
 
 #[test]
-fn a_vm_that_comes_home_gets_back_what_it_had_there_unless_something_else_was_given() {
+fn failback_restores_original_addresses_unless_setting_or_rule_applies() {
     let away = || adapter(AdapterKind::Synthetic, network(&["10.9.0.5/24", "fd00:9::5/64"], &["10.9.0.1"], &[]));
     let back = |home: Addresses, set: &Addresses, rules: &[SubnetRule]| {
         let set = [("eth0", set)].into_iter().filter(|(_, set)| !set.is_empty()).collect();
@@ -64,11 +64,11 @@ fn a_vm_that_comes_home_gets_back_what_it_had_there_unless_something_else_was_gi
     let plan = back(had.clone(), &none, &[]);
     assert_eq!((origins(&plan), plan.has_changes(), plan.needs_dhcp()), ([Origin::Home, Origin::Home], true, false));
     assert_eq!(plan.planned_adapter().network, had);
-    // It had none that is known: it asks for one, and is told so.
+    // Without a known original address, the guest is configured for DHCP.
     let plan = back(none.clone(), &none, &[]);
     assert_eq!((plan.planned_adapter().network, plan.has_changes(), plan.needs_dhcp()), (none.clone(), true, true));
     assert_eq!(plan.unmapped_families().count(), 0);
-    // The same at both sites: there is nothing to tell.
+    // The addresses are the same at both sites, so nothing changes.
     assert!(!back(away().network, &none, &[]).has_changes());
     let set = network(&["fd00:1::7/64"], &[], &[]);
     let rules = [rule("10.9.0.0/16", "10.1.0.0/16")];
@@ -80,7 +80,7 @@ fn a_vm_that_comes_home_gets_back_what_it_had_there_unless_something_else_was_gi
 }
 
 #[test]
-fn the_longest_rule_wins_and_a_gateway_goes_with_its_address() {
+fn longest_prefix_rule_wins_and_gateway_follows_its_address() {
     let rules =
         [rule("10.0.0.0/8", "11.0.0.0/8"), rule("10.1.0.0/16", "10.9.0.0/16"), rule("10.1.0.128/25", "192.0.2.128/25")];
     let of = |addresses: &[&str], gateways: &[&str], dns: &[&str]| {
@@ -101,7 +101,7 @@ fn the_longest_rule_wins_and_a_gateway_goes_with_its_address() {
     assert_eq!(of(&["172.16.0.5/24"], &[], &["10.1.0.53"]), dns_only);
 }
 
-/// An address of either family, a rule over it, and where that leads.
+/// Generates an IPv4 or IPv6 address and a rule that covers it.
 fn cases() -> impl Strategy<Value = (HostAddress, SubnetRule)> {
     (any::<bool>(), any::<u128>(), any::<u128>(), 1..=128u8, 1..=128u8).prop_filter_map(
         "addresses that hosts can have",
@@ -126,7 +126,7 @@ fn cases() -> impl Strategy<Value = (HostAddress, SubnetRule)> {
 
 proptest! {
     #[test]
-    fn a_rule_keeps_the_host_bits_and_leads_back((address, (from, to)) in cases()) {
+    fn subnet_rule_keeps_host_bits_and_is_reversible((address, (from, to)) in cases()) {
         let primary = Addresses { addresses: vec![address], ..Addresses::default() };
         let there = one(adapter(AdapterKind::Synthetic, primary.clone()), None, &[(from, to)]).planned_adapter();
         let moved = there.network.addresses[0];
@@ -155,7 +155,7 @@ fn reported(kind: AdapterKind, fixed: Addresses, leased: &[&str]) -> (State, Rep
 }
 
 #[test]
-fn cloud_init_repeats_a_reported_address_only_if_that_is_known_to_be_no_lease() {
+fn cloud_init_keeps_reported_address_only_if_known_to_be_static() {
     let given = |fixed: Addresses, leased: &[&str]| {
         let (state, replica) = reported(AdapterKind::Synthetic, fixed, leased);
         let plan = plan_for_replica(&state, &replica).remove(0);
@@ -169,7 +169,7 @@ fn cloud_init_repeats_a_reported_address_only_if_that_is_known_to_be_no_lease() 
 }
 
 #[test]
-fn an_emulated_adapter_that_a_rule_covers_is_named() {
+fn emulated_adapter_covered_by_subnet_rule_gets_warning() {
     let warnings = |kind, address| {
         let (state, replica) = reported(kind, network(&[address], &[], &[]), &[]);
         emulated_adapter_warnings(&state, &replica).len()

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_is_barred_before_it_departs() {
+    fn vm_start_is_blocked_before_planned_failover_proceeds() {
         let free = HostFacts { is_locked: Some(false), ..HostFacts::default() };
         assert_eq!(due(&Sites::new().states[0], free), []);
         let [home, _] = Sites::new().given(0, Action::Planned).unwrap().states;
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failover_is_brought_up_once_and_taken_back_after_a_cancel() {
+    fn failover_starts_vm_once_and_is_rolled_back_after_cancel() {
         let sites = Sites::new().given(1, Action::Unplanned).unwrap();
         let settled = HostFacts { run: RunProgress::Settled, ..HostFacts::default() };
         assert_eq!(due(&sites.states[1], HostFacts::default()), [Task::BringUp]);
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_success_of_another_task_ends_no_fault() {
+    fn task_error_is_not_cleared_by_success_of_unrelated_task() {
         for other in [Task::Lock, Task::Watch, Task::BringUpTest, Task::Upkeep] {
             assert!(!other.replaces_fault_of(Task::Reverse, false), "{other:?}");
         }

@@ -1,4 +1,4 @@
-//! What becomes of each disk, for each purpose.
+//! Tests the plan for each disk in a restore and in a failback.
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::VmSpec;
@@ -38,7 +38,7 @@ fn planned(purpose: Purpose, disks: &[(Disk, DiskInspection)]) -> Result<Plan, S
 }
 
 #[test]
-fn images_share_their_file_system_and_leave_some_of_it_whatever_they_are_written_for() {
+fn images_on_one_file_system_must_fit_together_with_headroom() {
     for purpose in [restore(), Purpose::Homecoming, Purpose::HomecomingOfCommand] {
         let fits = |disks: &[(Disk, DiskInspection)]| planned(purpose.clone(), disks).map(drop);
         assert_eq!(fits(&[disk("vda", 100)]), Ok(()));
@@ -58,7 +58,7 @@ fn images_share_their_file_system_and_leave_some_of_it_whatever_they_are_written
 }
 
 #[test]
-fn a_restore_writes_only_disks_that_the_point_has_and_names_the_others() {
+fn restore_writes_only_disks_in_the_point_and_lists_skipped_ones() {
     let added = changed("vdb", |disk, _| disk.wanted = None);
     let gone = changed("vdb", |disk, _| disk.image = None);
     let excluded = changed("vdc", |disk, _| disk.is_excluded = true);
@@ -70,7 +70,7 @@ fn a_restore_writes_only_disks_that_the_point_has_and_names_the_others() {
 }
 
 #[test]
-fn only_a_vm_that_is_defined_here_gets_a_new_image_for_one_that_cannot_be_written() {
+fn unwritable_image_is_replaced_only_on_failback_of_locally_defined_vm() {
     let used = changed("vda", |_, found| found.write_blocker = Some(unusable_image_error("it is in use".to_owned())));
     let plan = planned(Purpose::Homecoming, &[used.clone(), disk("vdb", 0)]).unwrap();
     assert_eq!(
@@ -88,7 +88,7 @@ fn only_a_vm_that_is_defined_here_gets_a_new_image_for_one_that_cannot_be_writte
 }
 
 #[test]
-fn a_plan_warns_if_only_changes_that_are_close_together_fit() {
+fn plan_warns_if_scattered_changes_might_not_fit() {
     const MIB: u64 = 1 << 20;
     let image = Image { bytes: 1000 * MIB, ..disk("vda", 0).0.image.unwrap() };
     let overlap = Overlap { kept_bytes: 0, differing_bytes: 100 * LEAF_BYTES, new_bytes: 0 };
@@ -104,7 +104,7 @@ fn a_plan_warns_if_only_changes_that_are_close_together_fit() {
 }
 
 #[test]
-fn a_report_with_an_unmeasured_disk_is_retried_but_one_with_an_unreadable_disk_is_planned() {
+fn unmeasured_disk_is_retried_but_unreadable_disk_does_not_block_planning() {
     let report = |code: &str| VmReport {
         vm: VmSpec {
             id: VmId(uuid::Uuid::nil()),

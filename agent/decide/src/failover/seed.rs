@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adapter_that_gets_no_other_address_keeps_the_static_one_that_its_guest_has_reported() {
+    fn unmapped_adapter_keeps_static_address_reported_by_guest() {
         let adapters = ["changed", "fixed", "leased"].map(|name| adapter(name, &[], &[], &[]));
         let set = adapter("", &["10.9.0.5/24"], &[], &[]).network;
         let mut plans = plan_adapters(&adapters, &[("changed", &set)].into(), &[], &[]);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_yaml_that_says_what_the_adapters_have() {
+    fn cloud_init_seed_is_valid_yaml_with_adapter_addresses() {
         let adapters = [
             adapter("eth0", &["10.9.0.5/24", "fd00:9::5/64"], &["10.9.0.1", "fe80::1"], &["10.9.0.53", "fd00:9::53"]),
             adapter("a: \"b\" #1", &["fd00:9::6/64"], &[], &[]),
@@ -198,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_the_adapters_are_called_the_seed_can_be_read(
+        fn cloud_init_seed_is_valid_yaml_for_any_adapter_names(
             names in prop::collection::btree_set(prop_oneof!["eth[0-9]", "nic[0-9]", ".{1,20}"], 1..6),
         ) {
             let adapters: Vec<Adapter> = names.iter().map(|name| adapter(name, &["10.9.0.5/24"], &[], &[])).collect();

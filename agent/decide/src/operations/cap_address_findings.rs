@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_of_the_address_is_one_finding() {
+    fn each_floating_ip_problem_gives_one_finding() {
         assert_eq!(findings(&well()), []);
         assert_eq!(findings(&CapAddressFact { owner: None, ..well() }), [], "that nobody owns it is told elsewhere");
         let unfit = vec![("r2".to_owned(), "there is no interface eth0".to_owned())];
@@ -122,7 +122,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_fault_is_told_and_nothing_else(
+        fn floating_ip_finding_count_equals_problem_count(
             held in any::<bool>(),
             foreign in any::<bool>(),
             unannounced in any::<bool>(),

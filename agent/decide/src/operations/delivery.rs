@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failing_channel_is_one_event_and_a_finding_until_that_channel_works() {
+    fn failing_channel_logs_one_event_and_stays_a_finding_until_it_works() {
         let mut deliveries = Deliveries::default();
         let mut record = |channel, error: Option<&str>| {
             let event = deliveries.record(&DeliveryAttempt::new(channel, error.map(str::to_owned)), UnixMillis(1));

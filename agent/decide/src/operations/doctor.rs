@@ -327,14 +327,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_found_where_all_is_well() {
+    fn healthy_cluster_has_no_findings() {
         assert_eq!(findings(&well()), []);
         assert!(well().check_count() > 10);
         let alone = ClusterFact { voters: 1, live_voters: 1, ..well().cluster };
         assert_eq!(findings(&Facts { cluster: alone, ..well() }), [], "a standalone server is no fault");
     }
 
-    /// One thing made wrong, and the one finding that it gives.
+    /// Introduces one problem, and returns the single finding that it causes.
     fn one(spoil: impl FnOnce(&mut Facts)) -> (Level, String, String) {
         let mut facts = well();
         spoil(&mut facts);
@@ -353,7 +353,7 @@ mod tests {
     type Spoil = Box<dyn FnOnce(&mut Facts)>;
 
     #[test]
-    fn each_fault_is_one_finding_with_its_level() {
+    fn each_problem_gives_one_finding_with_expected_severity() {
         use Level::{Critical, Warning};
         let detail = |severity| HealthDetail {
             code: "point_late".into(),
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_first() {
+    fn findings_are_sorted_by_severity() {
         let mut facts = well();
         facts.timed_out = vec!["a".into()];
         facts.nodes[1].live = false;
@@ -438,7 +438,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_wrong_is_told_once_and_the_worst_first(
+        fn any_set_of_problems_is_reported_once_each_in_severity_order(
             down in prop::collection::vec(any::<bool>(), 1..6),
             silent in 0usize..4,
             clocks in prop::collection::vec(-20_000i64..20_000, 0..5),

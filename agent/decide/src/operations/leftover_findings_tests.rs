@@ -18,7 +18,7 @@ fn a_folder_of_another_installation_gets_advice_to_import_and_never_to_delete() 
 }
 
 #[test]
-fn an_ended_replica_is_called_a_possible_only_copy_before_its_removal_is_offered() {
+fn leftover_replica_finding_warns_of_only_copy_before_offering_removal() {
     let folder = Leftover { has_writes: true, ..leftover(LeftoverKind::Ended, "r1:default", "web") };
     let Finding { message, remedy, .. } = findings(&[folder]).remove(0);
     assert!(message.contains("including branches"), "{message}");
@@ -26,7 +26,7 @@ fn an_ended_replica_is_called_a_possible_only_copy_before_its_removal_is_offered
 }
 
 #[test]
-fn doctor_reports_each_kind_in_each_location_separately() {
+fn doctor_groups_leftovers_by_kind_and_storage_location() {
     let leftovers = vec![
         leftover(LeftoverKind::Ended, "r1:default", "old"),
         leftover(LeftoverKind::Importable, "r1:default", "web"),

@@ -166,7 +166,8 @@ mod tests {
         }
     }
 
-    /// For each notice: its minute, how much is new, and how much is over. Every hour another node is the owner.
+    /// Returns the minute of each notification, and its numbers of new and resolved problems. The leader changes every
+    /// hour.
     fn notices(minutes: u64, delivered_from: u64, found: impl Fn(u64) -> Vec<Finding>) -> Vec<(u64, usize, usize)> {
         let (mut watcher, mut all) = (AlertTracker::default(), Vec::new());
         for minute in 0..minutes {
@@ -187,42 +188,42 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_is_reported_then_after_one_two_and_four_days_and_when_it_is_over() {
+    fn lasting_alert_repeats_after_1_2_and_4_days_and_reports_resolution() {
         let found = notices(12_000, 0, |minute| down(minute < 11_000));
         assert_eq!(found, [(5, 1, 0), (1445, 0, 0), (4325, 0, 0), (10_085, 0, 0), (11_005, 0, 1)]);
     }
 
     #[test]
-    fn what_passes_is_not_reported_and_what_flaps_only_once() {
+    fn brief_problem_is_not_alerted_and_flapping_one_only_once() {
         assert_eq!(notices(200, 0, |minute| down(minute % 5 != 0)), []);
         assert_eq!(notices(200, 0, |minute| down(minute % 10 < 7)), [(5, 1, 0)]);
     }
 
     #[test]
-    fn a_trail_that_is_short_or_damaged_is_reported_although_it_is_only_a_warning() {
+    fn short_or_damaged_rewind_journal_alerts_despite_warning_severity() {
         let warned = |code| notices(10, 0, |_| vec![Finding { level: Level::Warning, ..finding(code, 1) }]).len();
         assert_eq!(["trail_short", "trail_damaged", "slow_line"].map(warned), [1, 1, 0]);
     }
 
     #[test]
-    fn an_obstacle_at_a_site_is_not_resolved_while_that_site_is_unreachable() {
+    fn alert_about_peer_site_is_not_resolved_while_that_site_is_unreachable() {
         let code = |minute| if (20..50).contains(&minute) { "peer_silent" } else { "missing_here" };
         assert_eq!(notices(59, 0, |minute| vec![finding(code(minute), 1)]), [(5, 1, 0), (25, 1, 0), (55, 0, 1)]);
     }
 
     #[test]
-    fn a_notice_that_reaches_nobody_comes_again() {
+    fn undelivered_notification_is_retried() {
         assert_eq!(notices(20, 6, |_| down(true)), [(5, 1, 0), (6, 1, 0)]);
     }
 
     #[test]
-    fn new_trouble_each_minute_makes_a_notice_each_quarter_of_an_hour() {
+    fn continuous_new_problems_are_batched_every_15_minutes() {
         let found = notices(40, 0, |minute| (0..=minute).map(|vm| finding("cannot_send", vm)).collect());
         assert_eq!(found, [(5, 1, 0), (20, 15, 0), (35, 15, 0)]);
     }
 
     #[test]
-    fn a_thousand_conditions_make_no_storm_and_hide_no_damage() {
+    fn thousand_problems_cause_no_alert_storm_and_do_not_delay_damage_alert() {
         let late = || (0..1000).map(|vm| finding("point_late", vm));
         let found =
             notices(90, 0, |minute| late().chain((minute >= 12).then(|| finding("point_damaged", 7))).collect());

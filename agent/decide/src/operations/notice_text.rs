@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_site_with_500_vms_is_one_cause_in_three_lines() {
+    fn lost_site_with_500_vms_is_reported_as_one_cause_in_three_lines() {
         let open = [vec![finding(codes::PEER_SILENT, "home", "gone")], each_vm(codes::PRIMARY_SILENT)].concat();
         let Notice { subject, text, .. } = notice(open, Vec::new());
         assert_eq!(subject, "[R] home (500 VMs): gone");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn many_long_problems_stay_below_the_limits_of_ntfy_and_the_environment() {
+    fn notification_with_many_long_problems_stays_within_size_limits() {
         let long = "ü".repeat(5000);
         let open = (0..200).map(|n| finding(&format!("code{}", n % 40), &format!("{n}{long}"), &long)).collect();
         let notice = notice(open, (0..200).map(|n| (format!("code{n} vm{n}"), 60)).collect());

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_keeps_a_rotation_from_ending_is_named_with_what_to_do() {
+    fn stalled_ca_rotation_names_pending_hosts_and_peers_with_remedy() {
         let fact = RotationFact {
             begun_at: UnixMillis(1_000),
             ends_by: "2026-12-07".to_owned(),
@@ -86,7 +86,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_is_waited_for_is_named_once_it_takes_long(nodes in 0usize..5, peers in 0usize..5, waited in 0u64..120_000) {
+        fn each_pending_host_and_peer_is_reported_after_one_minute(nodes in 0usize..5, peers in 0usize..5, waited in 0u64..120_000) {
             let fact = RotationFact {
                 begun_at: UnixMillis(1_000),
                 ends_by: "2026-12-07".to_owned(),

@@ -36,12 +36,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rewind_is_switched_off_by_that_word() {
+    fn rewind_value_off_clears_the_setting() {
         assert_eq!(normalize([("rewind".to_owned(), Some("Off".to_owned()))].into())["rewind"], None);
     }
 
     #[test]
-    fn only_lengths_of_time_change() {
+    fn only_duration_settings_are_normalized() {
         for (key, typed, committed) in [
             ("point_interval", "1h 30 min", "5400s"),
             ("keep_days", "35d", "35"),

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_silent_only_if_it_neither_answers_nor_is_heard() {
+    fn peer_is_unreachable_only_if_it_neither_answers_nor_sends() {
         let judged =
             |heard: Option<u64>, now| classify_peer(at(100), heard.map(|at| Duration::from_secs(now - at)), at(now));
         for heard in [None, Some(98), Some(100)] {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_of_a_dead_site_ends_when_it_fell_silent() {
+    fn data_loss_of_failed_site_is_counted_until_last_contact() {
         assert_eq!(loss_if_died(at(85), at(100)), Some(LossIfDied { at: at(100), millis: 15_000 }));
         assert_eq!(loss_if_died(at(101), at(100)), None);
     }

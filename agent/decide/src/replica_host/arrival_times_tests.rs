@@ -27,7 +27,7 @@ fn away() -> State {
     away
 }
 
-/// Commits what is due at `now`, and says whether anything was.
+/// Commits the arrival times that are due at `now`. Returns true if there were any.
 fn date(state: &mut State, seen: &[SeenPoint], now: u64) -> bool {
     let replica = state.replicas.get(&VM).unwrap().clone();
     let Some(dating) = dates_to_commit(state, &replica, seen, UnixMillis(now), MINUTE) else { return false };
@@ -44,7 +44,7 @@ fn before(state: &State, points: &[Point], time: u64) -> Option<u64> {
 }
 
 #[test]
-fn a_point_that_is_dated_back_is_not_taken_for_an_older_one_also_without_kept_points() {
+fn points_are_selected_by_arrival_time_despite_false_capture_time() {
     let (mut state, points) = (away(), [point(1, 1, 100), point(2, 2, 1), point(3, 3, u64::MAX)]);
     date(&mut state, &[arrived(&points[0], 100), arrived(&points[1], 200), arrived(&points[2], 300)], 300);
     assert_eq!([50, 150, 250, 350].map(|time| before(&state, &points, time)), [None, Some(1), Some(2), Some(3)]);
@@ -52,7 +52,7 @@ fn a_point_that_is_dated_back_is_not_taken_for_an_older_one_also_without_kept_po
 }
 
 #[test]
-fn a_number_that_is_used_again_does_not_inherit_a_date() {
+fn reused_point_number_does_not_inherit_arrival_time() {
     let (mut state, first, again) = (away(), [point(1, 1, 1), point(2, 2, 1)], [point(1, 1, 1), point(2, 9, 1)]);
     date(&mut state, &[arrived(&first[0], 100), arrived(&first[1], 200)], 200);
     assert_eq!(before(&state, &again, 500), Some(1));
@@ -62,7 +62,7 @@ fn a_number_that_is_used_again_does_not_inherit_a_date() {
 }
 
 #[test]
-fn what_an_older_version_knew_counts_for_its_own_replica_alone() {
+fn arrival_times_from_older_version_apply_only_to_same_replica() {
     let (mut state, points) = (away(), [point(5, 5, 0), point(7, 7, 0)]);
     // The replica was made at 1: the VM has left and come back since number 9 was the newest.
     state.site.arrive(VM, (5, UnixMillis(0)), None, &[]);
@@ -74,7 +74,7 @@ fn what_an_older_version_knew_counts_for_its_own_replica_alone() {
 }
 
 #[test]
-fn points_that_replace_each_other_cost_no_commit_until_one_lasts() {
+fn arrival_times_of_short_lived_points_are_not_committed() {
     let (mut state, first) = (away(), arrived(&point(1, 1, 0), 0));
     assert!(date(&mut state, &[first], 0));
     let head = |sequence: u64| arrived(&Point { stays: false, ..point(sequence, 2, 0) }, sequence * 5000);

@@ -1,4 +1,4 @@
-//! What the owner does about copies, and what it never does.
+//! Tests how the leader adds and removes copies of a replica.
 
 use landfall_proto::id::{Epoch, Position, UnixMillis};
 use landfall_proto::model::{Frequency, Joiner, VmSpec};
@@ -69,7 +69,7 @@ impl Around {
 }
 
 #[test]
-fn a_replica_with_too_few_copies_gets_one_by_the_rules_of_placement() {
+fn missing_copy_is_added_according_to_placement_rules() {
     let mut around = Around::of(4);
     around.candidates[1].witness = true;
     around.candidates[2].locations[0].free_bytes = 0;
@@ -87,7 +87,7 @@ fn a_replica_with_too_few_copies_gets_one_by_the_rules_of_placement() {
 }
 
 #[test]
-fn nothing_is_begun_before_the_first_point_nor_while_the_replica_goes_elsewhere() {
+fn no_copy_starts_before_first_point_or_during_replica_move() {
     let around = Around::of(3);
     let not = |change: &dyn Fn(&mut Replica)| {
         let mut replica = replica(&[1]);
@@ -101,7 +101,7 @@ fn nothing_is_begun_before_the_first_point_nor_while_the_replica_goes_elsewhere(
 }
 
 #[test]
-fn a_promoted_replica_keeps_the_copies_it_has_and_gets_none() {
+fn failed_over_replica_keeps_its_copies_and_gets_no_new_ones() {
     let around = Around::of(3);
     let Around { candidates, down, unfit, resting } = &around;
     let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
@@ -113,7 +113,7 @@ fn a_promoted_replica_keeps_the_copies_it_has_and_gets_none() {
 }
 
 #[test]
-fn a_dead_copy_leaves_unless_the_holder_is_dead_too() {
+fn down_copy_leaves_in_sync_set_unless_replica_host_is_down_too() {
     let mut around = Around::of(3);
     around.down = set(&[2]);
     assert_eq!(around.next(&replica(&[1, 2]), 2), Some(Step::Leave(id(2))));
@@ -125,7 +125,7 @@ fn a_dead_copy_leaves_unless_the_holder_is_dead_too() {
 }
 
 #[test]
-fn a_copy_that_could_not_take_over_is_replaced_and_leaves_only_then() {
+fn unfit_copy_is_removed_only_after_its_replacement_is_in_sync() {
     let mut around = Around::of(3);
     around.candidates[1].vm_service_fault = Some("is stopped".to_owned());
     around.unfit = set(&[2]);
@@ -136,7 +136,7 @@ fn a_copy_that_could_not_take_over_is_replaced_and_leaves_only_then() {
 }
 
 #[test]
-fn a_node_that_copies_is_given_up_when_it_dies_or_is_not_needed() {
+fn copy_in_progress_is_aborted_if_host_is_down_drained_or_not_needed() {
     let mut around = Around::of(3);
     let joining = Replica { joiner: Some(Joiner { member: id(2), begun: Position::default() }), ..replica(&[1]) };
     assert_eq!(around.next(&joining, 2), None);
@@ -149,7 +149,7 @@ fn a_node_that_copies_is_given_up_when_it_dies_or_is_not_needed() {
 }
 
 #[test]
-fn who_left_rests_for_a_while_and_who_is_out_of_order_is_so_only_after_a_while() {
+fn removed_host_gets_cooldown_and_host_is_unfit_only_after_delay() {
     let at = |seconds| Time(Duration::from_secs(seconds));
     let (mut ledger, one) = (CopyHistory::default(), replica(&[1, 2]));
     let vm = one.vm.id;
@@ -160,7 +160,7 @@ fn who_left_rests_for_a_while_and_who_is_out_of_order_is_so_only_after_a_while()
     assert_eq!(ledger.members_in_cooldown(vm), set(&[2]));
     ledger.update([&replica(&[1])], at(11));
     assert_eq!(ledger.members_in_cooldown(vm), set(&[]));
-    // A joiner that becomes a member has not left; one that is given up has.
+    // A host that finishes joining gets no cooldown; one whose copy is aborted does.
     let joining = Replica { joiner: Some(Joiner { member: id(2), begun: Position::default() }), ..replica(&[1]) };
     ledger.update([&joining], at(12));
     ledger.update([&one], at(13));
@@ -182,9 +182,9 @@ fn who_left_rests_for_a_while_and_who_is_out_of_order_is_so_only_after_a_while()
 }
 
 proptest! {
-    /// The set never loses its holder or a node that is well and wanted, and never gets one that cannot take a replica.
+    /// The in-sync set never loses the replica host or a needed healthy host, and never gains an ineligible one.
     #[test]
-    fn steps_never_cost_a_copy_that_is_wanted(
+    fn copy_management_never_removes_a_needed_healthy_copy(
         count in 1u64..6, members in 0u8..32, down in 0u8..32, unfit in 0u8..32, faults in 0u8..32, wanted in 1usize..3,
         seed in any::<u64>(),
     ) {

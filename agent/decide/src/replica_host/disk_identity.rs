@@ -97,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn points_without_identities_match_by_name_unless_one_between_them_lacks_it() {
+    fn disks_without_identity_match_by_name_unless_missing_in_between() {
         let both = [("vda", 9), ("vdb", 9)];
         assert_eq!(same_by_name(&[point(1, &both), point(3, &both)], 0), ["vda", "vdb"]);
         assert_eq!(same_by_name(&[point(1, &both), point(2, &both[..1]), point(3, &both)], 0), ["vda"]);
     }
 
     #[test]
-    fn nor_does_a_name_match_that_has_another_size_and_other_data() {
+    fn disks_with_same_name_but_different_size_and_data_do_not_match() {
         let points = [point(1, &[("vda", 9)]), point(2, &[("vda", 20)])];
         assert_eq!(same_by_name(&points, 10), ["vda"]);
         assert_eq!(same_by_name(&points, 9), [""; 0]);

@@ -118,7 +118,7 @@ fn the_store_accepts_the_defaults_of_a_folder_without_a_record() {
 }
 
 #[test]
-fn only_points_of_the_folder_are_held_and_for_one_to_seven_days() {
+fn import_keeps_holds_only_on_existing_points_for_one_to_seven_days() {
     let hold = |point, at, until| ChangeHold { point, arrived_at: UnixMillis(at), until: UnixMillis(until) };
     let other_content = PointName { root: Root([1; 32]), ..point(5) };
     let mut record = record(false);
@@ -171,7 +171,7 @@ fn a_failover_without_usable_images_continues_from_a_point_with_a_warning() {
 }
 
 #[test]
-fn a_vm_that_has_left_its_images_continues_from_its_newest_own_point() {
+fn vm_whose_disks_moved_out_of_folder_resumes_from_its_newest_point() {
     let resumption = |path: &str| {
         let mut record = record(true);
         record.points.fork = Some(ForkRecord { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
@@ -184,7 +184,7 @@ fn a_vm_that_has_left_its_images_continues_from_its_newest_own_point() {
 }
 
 #[test]
-fn started_images_are_a_failover_only_in_a_folder_without_a_record() {
+fn started_images_imply_a_failover_only_if_folder_has_no_record() {
     let (import, _) = plan(&folder(None, &[stored_run()]));
     let failover = import.record.failover.unwrap();
     assert_eq!((failover.promotion.id, failover.run_point, failover.is_home_suspect), (RUN, Some(POINT), true));
@@ -195,7 +195,7 @@ fn started_images_are_a_failover_only_in_a_folder_without_a_record() {
 }
 
 #[test]
-fn a_start_command_anywhere_in_the_record_needs_trust() {
+fn importing_record_with_start_command_requires_trust() {
     let program = VmSpec { launch: Launch { command: vec!["guest".into()], images: Vec::new() }, ..record(true).vm };
     let mut records = [record(true), record(true), record(true)];
     records[0].vm = program.clone();
@@ -221,7 +221,7 @@ fn the_start_command_of_the_home_site_replaces_the_stored_one() {
 }
 
 #[test]
-fn marks_of_missing_points_are_dropped_and_expired_marks_last_another_day() {
+fn import_drops_labels_of_missing_points_and_extends_expired_ones_by_a_day() {
     let mut record = record(false);
     let marked = [point(2), point(3), PointName { sequence: 4, root: Root([1; 32]) }];
     record.points.kept = marked.map(|point| KeptRecord { point, at: UnixMillis(1), vm: None }).into();
@@ -261,7 +261,7 @@ fn a_stale_folder_keeps_its_points_for_35_days_and_continues_no_failover() {
 }
 
 #[test]
-fn a_vm_that_had_become_local_continues_only_if_its_images_are_in_the_folder() {
+fn import_resumes_reversed_vm_only_if_its_images_are_in_the_folder() {
     let resumption = |runs: &[StoredRun]| {
         plan(&FolderFacts { standing: Standing::Local, ..folder(Some(record(true)), runs) }).0.resumption
     };
@@ -269,7 +269,7 @@ fn a_vm_that_had_become_local_continues_only_if_its_images_are_in_the_folder() {
 }
 
 #[test]
-fn a_failover_is_not_continued_if_the_placing_site_has_the_vm_back() {
+fn import_does_not_resume_failover_if_primary_site_has_vm_back() {
     let resumption = |standing, lineage| {
         let request = ImportRequest { placed: Some((record(true).vm, lineage)), ..request() };
         plan_for(&request, &FolderFacts { standing, ..folder(Some(record(true)), &[stored_run()]) })
@@ -286,7 +286,7 @@ fn a_failover_is_not_continued_if_the_placing_site_has_the_vm_back() {
 }
 
 #[test]
-fn a_run_is_not_continued_if_the_record_names_a_snapshot_beside_its_images() {
+fn import_resumes_from_point_if_record_names_external_snapshot() {
     let resumption = |file: &str| {
         let (mut record, mut run) = (record(true), stored_run());
         let path = format!("/srv/{VM}/run-{RUN}/images/{file}");

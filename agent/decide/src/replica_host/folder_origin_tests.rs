@@ -48,7 +48,7 @@ fn assert_wins(better: FoundFolder, worse: FoundFolder) {
 }
 
 #[test]
-fn copies_of_one_installation_rank_by_standing_then_epoch_then_images_then_point_number() {
+fn folder_copies_rank_by_status_then_epoch_then_images_then_point_number() {
     let later_epoch = Epoch::from_number(11);
     assert_wins(folder(4, 4), FoundFolder { standing: Standing::Moved, epoch: later_epoch, ..folder(5, 5) });
     assert_wins(FoundFolder { epoch: later_epoch, ..folder(4, 4) }, FoundFolder { has_images: true, ..folder(5, 5) });
@@ -70,7 +70,7 @@ fn a_readable_copy_wins_over_a_damaged_one() {
 }
 
 #[test]
-fn a_folder_of_this_installation_is_judged_by_the_state() {
+fn status_of_own_folder_comes_from_committed_state() {
     let [_, away] = Sites::new().states;
     let record = record_of(&away);
     assert_eq!(standing(&away, HOLDER, VM, Some(&record)), Standing::Current);
@@ -94,7 +94,7 @@ fn the_folder_of_a_failed_over_vm_that_became_a_primary_is_local() {
 }
 
 #[test]
-fn a_folder_of_another_installation_has_its_recorded_standing() {
+fn status_of_foreign_folder_comes_from_its_record() {
     let [_, away] = Sites::new().states;
     for recorded in [Standing::Current, Standing::Ended] {
         let record = ReplicaRecord { installation: Some(1), standing: recorded, ..record_of(&away) };

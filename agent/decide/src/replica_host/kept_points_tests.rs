@@ -49,7 +49,7 @@ fn ages(site: &SiteState, now: u64) -> Vec<u64> {
 }
 
 #[test]
-fn there_is_one_point_a_day_for_a_week_and_then_one_a_week_whatever_the_sender_claims() {
+fn retention_keeps_daily_then_weekly_points_regardless_of_sender_clock() {
     for claimed in [0, u64::MAX] {
         let mut site = SiteState::default();
         offered(&mut site, 35, (0..=200 * DAY).step_by(10), claimed);
@@ -59,7 +59,7 @@ fn there_is_one_point_a_day_for_a_week_and_then_one_a_week_whatever_the_sender_c
 }
 
 #[test]
-fn a_clock_that_jumps_by_years_takes_two_points_and_only_the_setting_takes_all() {
+fn clock_jump_prunes_only_two_points_and_zero_keep_days_prunes_all() {
     let mut site = SiteState::default();
     offered(&mut site, 35, (0..=40 * DAY).step_by(100), 0);
     let before = site.kept_of(VM).count();
@@ -70,7 +70,7 @@ fn a_clock_that_jumps_by_years_takes_two_points_and_only_the_setting_takes_all()
 }
 
 #[test]
-fn points_are_still_kept_when_their_numbers_begin_lower_again() {
+fn points_are_still_retained_after_sequence_numbers_restart() {
     let (mut site, keeping) = (SiteState::default(), RetentionPolicy { days: 35, day_ms: DAY });
     offered(&mut site, 35, [DAY].into_iter(), 0);
     let keeps =

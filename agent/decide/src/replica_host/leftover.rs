@@ -172,7 +172,7 @@ mod tests {
         ReplicaFiles { epoch: Epoch::from_number(10), registered: false, in_use: false, has_branches: false };
 
     #[test]
-    fn only_what_another_holder_has_superseded_is_not_kept() {
+    fn leftover_files_are_kept_unless_superseded_on_another_host() {
         assert_eq!(keep_reason(Some(&moved_on()), ME, FILES), None);
         assert_eq!(keep_reason(None, ME, FILES), Some(KeepReason::Unknown));
         let kept = |change: &dyn Fn(&mut Replica)| {
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_may_remove_only_what_nobody_can_need() {
+    fn operator_may_remove_only_unused_replica_files() {
         let of = |replica: Option<&Replica>, files, uses| file_status(replica, ME, files, uses);
         let told = FileUses { vms_reported: true, ..FileUses::default() };
         assert_eq!(of(None, Some(FILES), told), FileStatus::Ended);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn they_go_after_a_day_and_not_before() {
+    fn grace_period_for_leftover_files_ends_after_one_day() {
         let since = Time(Duration::from_secs(500));
         assert!(!is_grace_over(since, since));
         assert!(!is_grace_over(since, since.after(GRACE_PERIOD - Duration::from_millis(1))));
@@ -237,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn files_go_only_where_another_node_has_every_acknowledged_byte(
+        fn files_are_deleted_only_if_another_host_has_all_acknowledged_data(
             holder in 2u64..5,
             in_sync in prop::collection::btree_set(2u64..5, 0..4),
             acknowledged in prop::bool::weighted(0.9),

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A member that will do, called `r` and its number.
+/// Returns an eligible host named `r{id}`.
 pub(crate) fn candidate(id: u64) -> Candidate {
     Candidate {
         member: MemberId::from_number(id),
@@ -45,7 +45,7 @@ fn seed(request: u64) -> [u8; 32] {
 }
 
 #[test]
-fn each_reason_keeps_a_node_out_and_is_told() {
+fn ineligible_host_is_never_chosen_and_its_reason_is_reported() {
     let bad: [(&str, Candidate); 9] = [
         ("witness", Candidate { witness: true, ..candidate(2) }),
         ("down", Candidate { state: NodeState::Down, ..candidate(3) }),
@@ -76,7 +76,7 @@ fn each_reason_keeps_a_node_out_and_is_told() {
 }
 
 #[test]
-fn a_thin_disk_needs_room_for_what_it_holds_and_for_growing_and_never_more_than_its_size() {
+fn thin_disk_needs_space_for_data_plus_growth_up_to_its_size() {
     let thin = |held, free: u64| {
         let mut one = candidate(1);
         one.locations[0].free_bytes = free;
@@ -92,7 +92,7 @@ fn a_thin_disk_needs_room_for_what_it_holds_and_for_growing_and_never_more_than_
 }
 
 #[test]
-fn a_replica_is_measured_anew_in_the_committed_state_before_its_room_to_grow_is_used_up() {
+fn replica_size_is_recommitted_before_growth_allowance_is_used_up() {
     for committed in [0, 1 << 20, 10 << 30, 1 << 40] {
         let counted = add_growth_allowance(committed);
         assert!(!is_size_outdated(Some(committed), committed) && is_size_outdated(Some(committed), counted));
@@ -106,7 +106,7 @@ fn a_replica_is_measured_anew_in_the_committed_state_before_its_room_to_grow_is_
 }
 
 #[test]
-fn a_quarantined_node_is_taken_for_what_is_there_already_where_no_other_will_do_and_for_nothing_new() {
+fn quarantined_host_is_last_resort_and_only_for_existing_replicas() {
     let held = Candidate { quarantine: Some("was lost 3 times".to_owned()), ..candidate(2) };
     let even = PlacementRequest { allow_quarantined: true, ..wish() };
     for request in 0..50 {
@@ -122,13 +122,13 @@ fn a_quarantined_node_is_taken_for_what_is_there_already_where_no_other_will_do_
     assert_eq!(choose_node(alone, &even, seed(1)).0, Some(held.member));
     let full = [Candidate { locations: vec![], ..candidate(1) }, held.clone()];
     assert_eq!(choose_node(&full, &even, seed(1)).0, Some(held.member));
-    // One that has stopped answering too is not free once it answers.
+    // If the host is also unreachable, the reason still mentions the quarantine.
     let (_, report) = choose_node(&[Candidate { state: NodeState::Suspect, ..held }], &even, seed(1));
     assert_eq!(report[0].reason, "has stopped answering, and is quarantined because it was lost 3 times");
 }
 
 #[test]
-fn room_is_promised_to_what_is_on_its_way_and_to_nothing_else() {
+fn space_is_reserved_only_for_incoming_replicas() {
     let (here, other) = (MemberId::from_number(1), MemberId::from_number(2));
     let storage: StorageName = "default".parse().unwrap();
     let vm = |number: u128| VmId(uuid::Uuid::from_u128(number));
@@ -172,7 +172,7 @@ fn room_is_promised_to_what_is_on_its_way_and_to_nothing_else() {
 }
 
 #[test]
-fn a_disk_goes_only_where_one_file_can_hold_it() {
+fn disk_is_placed_only_where_maximum_file_size_allows() {
     let mut ext4 = candidate(1);
     ext4.locations[0].max_file_size = Some((16 << 40) - 4096);
     let huge = PlacementRequest { largest_disk: 20 << 40, ..wish() };
@@ -185,7 +185,7 @@ fn a_disk_goes_only_where_one_file_can_hold_it() {
 
 /// Pearson's statistic for 3,000 placements on four nodes; 16.27 is the 0.1 % point for three degrees of freedom.
 #[test]
-fn placements_are_even_by_chi_square() {
+fn placement_is_uniform_by_chi_square_test() {
     let candidates: Vec<Candidate> = (1..=4).map(candidate).collect();
     let mut counts: BTreeMap<MemberId, f64> = BTreeMap::new();
     for request in 0..3_000 {
@@ -199,7 +199,7 @@ fn placements_are_even_by_chi_square() {
 
 proptest! {
     #[test]
-    fn the_same_seed_chooses_the_same_node_and_everyone_else_is_accounted_for(
+    fn placement_is_deterministic_per_seed_and_explains_unchosen_hosts(
         count in 0u64..8, down in any::<u8>(), request in any::<u64>()
     ) {
         let candidates: Vec<Candidate> = (0..count)

@@ -93,7 +93,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn a_point_stays_an_hour_after_the_last_one_to_half_a_cycle() {
+    fn point_is_retained_once_per_interval_with_half_cycle_tolerance() {
         let stays = |since: u64, frequency: u64| {
             should_retain(Some(Duration::from_secs(since)), HOUR, Duration::from_secs(frequency))
         };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_a_point_whole_where_it_lists_that_content_and_no_damage() {
+    fn copy_is_intact_only_if_it_lists_the_same_point_undamaged() {
         let (damaged, listed) = (PointState::Damaged, PointState::Listed);
         let other_content = Point { root: Root([2; 32]), ..point(3, listed) };
         let copies = [
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_lost_is_counted_from_the_newest_point_that_can_be_brought_up() {
+    fn rpo_is_measured_from_newest_recoverable_point() {
         let lost = |states: &[PointState]| {
             let points: Vec<Point> = (1..).zip(states).map(|(sequence, state)| point(sequence, *state)).collect();
             recoverable_rpo(&points, UnixMillis(200_000))
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_holder_goes_on_from_what_the_points_say_and_never_waits_for_more_than_an_interval() {
+    fn estimated_point_age_is_clamped_between_zero_and_interval() {
         let at = |seconds: u64| UnixMillis(seconds * 1000);
         assert_eq!(estimated_age(at(5000), at(4000), HOUR), Duration::from_secs(1000));
         assert_eq!(estimated_age(at(50_000), at(4000), HOUR), HOUR);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_is_due_after_one_interval_and_overdue_after_two() {
+    fn verification_is_due_after_one_interval_and_overdue_after_two() {
         let (vm, hours) = (|number| VmId(uuid::Uuid::from_u128(number)), |hours: u64| UnixMillis(hours * 3_600_000));
         let read = [(1, 9), (2, 5), (3, 10), (4, 99)].map(|(number, at)| (vm(number), hours(at)));
         assert_eq!(due_for_verification(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);

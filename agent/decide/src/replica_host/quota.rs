@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_room_is_for_the_primaries_that_take_less_than_the_average() {
+    fn last_free_space_is_reserved_for_sites_with_below_average_usage() {
         assert!(!must_leave_reserve(900, &[]));
         assert!(must_leave_reserve(900, &[100]) && !must_leave_reserve(100, &[900]));
         assert!(must_leave_reserve(500, &[600, 10, 10]), "the second largest as well");

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_primary_sends_until_its_points_are_late_through_its_own_doing() {
+    fn primary_counts_as_sending_until_its_points_are_late_by_its_own_fault() {
         assert!(is_still_sending(Some(false), false, false), "its line is down for a moment");
         assert!(!is_still_sending(Some(true), false, true), "the VM has left a site that lives");
         assert!(is_still_sending(Some(true), true, true), "it waits for its quota");
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_point_of_a_replaced_primary_stays_for_a_week() {
+    fn point_of_replaced_primary_is_retained_for_a_week() {
         let day = |number: u64| UnixMillis(number * 86_400_000);
         assert_eq!(retained_until(day(10)), day(17));
     }

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_change_set_is_no_silence_and_a_silence_excuses_only_its_own_data() {
+    fn slow_transfer_still_warns_and_outage_excuses_only_its_own_backlog() {
         let mut vm = Vm::new(RULE);
         vm.work(8, 2 * GIB);
         vm.receive(600, 20 * GIB, false);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_unusual_in_the_first_week_below_the_floor_or_when_switched_off() {
+    fn no_change_rate_warning_in_first_week_below_minimum_or_when_disabled() {
         let warns = |rule, days, bytes| {
             let mut vm = Vm::new(rule);
             vm.work(days, 0);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn an_imported_vm_learns_for_a_week_from_its_first_window() {
+    fn imported_vm_gets_no_change_rate_warning_in_its_first_week() {
         for (days, warnings) in [(0, 0), (6, 0), (8, 1)] {
             let mut vm = Vm { now: 100 * DAY, meter: ChangeMeter::new(UnixMillis(100 * DAY)), ..Vm::new(RULE) };
             vm.work(days, 0);
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_usual_for_35_days() {
+    fn change_rate_peak_stays_in_baseline_for_35_days() {
         for (days, warnings) in [(31, 0), (37, 1)] {
             let mut vm = Vm::new(RULE);
             vm.work(1, 9 * GIB);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_warning_and_its_hold_survive_a_reversal() {
+    fn change_rate_warning_and_held_point_survive_reverse_replication() {
         let [_, mut away] = Sites::new().states;
         away.level = feature::UNUSUAL_CHANGE;
         let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), PromotionId(1));
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn the_held_point_is_an_hour_older_than_the_window_or_else_the_oldest_before_it() {
+    fn held_point_precedes_unusual_change_by_an_hour_or_is_the_oldest() {
         let points =
             [10, 11, 12].map(|hour| (PointName { sequence: hour, root: Root([0; 32]) }, UnixMillis(hour * HOUR)));
         let held = |since| RULE.point_to_hold(&points, UnixMillis(since)).map(|(point, _)| point.sequence);

@@ -50,7 +50,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// The minutes of three hours at which a guest is asked, and those at which a point is overdue.
+    /// Simulates three hours. Returns the minutes with a freeze attempt, and those in which a point is overdue.
     fn run(answers: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
         let (mut history, mut asked, mut overdue) = (FreezeHistory::default(), Vec::new(), Vec::new());
         for minute in 0..180 {
@@ -66,13 +66,13 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_asked_once_an_interval_and_again_soon_after_a_failure() {
+    fn guest_freeze_is_attempted_once_per_interval_and_retried_soon_on_failure() {
         assert_eq!(run(|_| true), (vec![0, 60, 120], vec![]));
         assert_eq!(run(|minute| !(60..68).contains(&minute)), (vec![0, 60, 65, 70, 130], vec![]));
     }
 
     #[test]
-    fn it_is_overdue_from_the_second_missing_point_until_one_succeeds() {
+    fn application_consistent_point_is_overdue_from_second_miss_until_success() {
         assert_eq!(run(|minute| !(60..123).contains(&minute)).1, [120, 121, 122, 123, 124]);
     }
 }

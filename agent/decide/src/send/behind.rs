@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advised_point_is_intact_and_stays_the_same_until_somebody_has_chosen() {
+    fn advised_restore_point_is_intact_and_stable_until_operator_decides() {
         let now = term(5, true);
         let damaged = Point { state: PointState::Damaged, ..point(9, 9) };
         assert_eq!(newer(since(now), now, &[point(8, 8), damaged]), Some(8));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_resync_request_is_a_choice() {
+    fn only_a_new_resync_request_counts_as_operator_decision() {
         let requested = |index| SenderTerm { resync: Some(Position::new(0, index)), ..term(5, true) };
         assert!(!is_resync_chosen(&since(requested(7)), requested(7), None));
         assert!(is_resync_chosen(&since(requested(7)), requested(9), None));

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sender_that_fails_itself_keeps_its_holder_and_so_needs_no_broker() {
+    fn local_send_failure_does_not_trigger_replica_host_lookup() {
         let asks = |how| (1..100).any(|failures| plan_retry(failures, how, 0).ask_cap);
         assert_eq!([Failure::NoNode, Failure::AtNode, Failure::Here].map(asks), [true, true, false]);
     }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn vms_that_start_together_are_spread_over_the_interval_and_miss_nothing() {
+    fn vms_started_together_are_staggered_without_missing_cycles() {
         let (interval, ended) = (Duration::from_secs(5), Time(Duration::from_secs(2)));
         let mut in_second = [0; 5];
         for number in 0..100 {
@@ -140,7 +140,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn waits_are_bounded_and_the_cap_is_asked_in_the_end(failures in 1u32..1_000, jitter in any::<u8>()) {
+        fn retry_delay_is_bounded_and_repeated_failures_trigger_host_lookup(failures in 1u32..1_000, jitter in any::<u8>()) {
             let at_node = plan_retry(failures, Failure::AtNode, jitter);
             let no_node = plan_retry(failures, Failure::NoNode, jitter);
             prop_assert_eq!(at_node.delay, no_node.delay);

@@ -24,7 +24,7 @@ mod tests {
     use crate::vms::two_sites_tests::{Sites, VM, commit};
 
     #[test]
-    fn the_resync_that_ends_a_split_brain_does_not_choose_a_hosts_disks() {
+    fn automatic_resync_after_split_brain_is_not_an_operator_request() {
         let [mut home, _] = Sites::new().after(1, Action::Unplanned).after(0, Action::KeepHere).states;
         home.level = feature::BEHIND_REPORTS;
         let primary = home.primaries.get(&VM).unwrap();

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_its_guest_has_disguised_is_noticed_by_what_is_committed() {
+    fn disk_format_changed_by_guest_is_detected_against_committed_format() {
         // A format of a later version is not known here, and a disk that was removed has none.
         let primary = primary(&["vda", "vdb"], &[("vda", "raw"), ("vdb", "qcow9"), ("vdc", "raw")]);
         let known = committed_images(&primary);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_formats_that_are_not_committed_yet_are_recorded_and_none_of_a_vm_with_a_fault() {
+    fn only_new_disk_formats_of_healthy_vms_are_recorded() {
         let primary = primary(&["vda", "vdb"], &[("vda", "raw")]);
         let both = ["vda", "vdb", "vdx"].map(|disk| (disk, ImageFormat::Qcow2));
         let found = uncommitted_formats(&primary, &report(&both));

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_grew_needs_nobody_and_one_that_shrank_does() {
+    fn grown_disk_is_handled_automatically_but_shrunk_disk_is_refused() {
         let check = |disk| check_matches_replica(&"vda".parse().unwrap(), 4096, disk);
         assert_eq!(check(4096), Ok(()));
         let (grown, shrunk) = (check(4097).unwrap_err(), check(4095).unwrap_err());
@@ -107,7 +107,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn another_size_is_told_with_both_and_only_a_smaller_disk_waits_for_somebody(
+        fn size_mismatch_reports_both_sizes_and_remedy_only_if_disk_shrank(
             replica in 1000u64..1010,
             disk in 1000u64..1010,
         ) {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_past_a_limit_is_refused_in_tebibytes() {
+    fn oversized_disk_is_refused_with_its_size_in_tebibytes() {
         let refused = |bytes, level| {
             let disks = [DiskSpec { target: "vda".parse().unwrap(), bytes }];
             check_limits(&disks, &"dr.example.com".parse().unwrap(), Level(level)).err().map(|refusal| refusal.message)

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exclusion_follows_its_disk() {
+    fn exclusion_follows_disk_through_resize_snapshot_copy_and_rename() {
         let first: &[&str] = &["vdb 8 swap"];
         for (states, name) in [
             (&[first, &["vdb 0 swap"], &["vdb 16 swap"]][..], "vdb"),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn another_disk_with_the_name_is_replicated_and_reported() {
+    fn new_disk_reusing_excluded_name_is_replicated_and_reported() {
         let first: &[&str] = &["vdb 8 swap template"];
         for (states, excluded) in [
             (&[first, &["vdb 8 data"]][..], ""),

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_sent_again_only_where_its_base_is() {
+    fn change_set_is_resent_only_if_replica_has_its_base() {
         let (based, disks) = (flight(Some(4)), [disk(4096)]);
         assert_eq!(action_on_reconnect(&based, Some(tip(5)), None, &disks), InFlightAction::Listed);
         assert_eq!(action_on_reconnect(&based, Some(tip(4)), None, &disks), InFlightAction::Resend);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_upon_a_fill_belongs_to_the_node_that_was_filled() {
+    fn first_change_set_is_resent_only_to_host_that_staged_it() {
         let (unbased, disks) = (flight(None), [disk(4096)]);
         let staged = |sequence| Some(Staged { tip: tip(sequence), extents: 1 });
         assert_eq!(action_on_reconnect(&unbased, None, staged(5), &disks), InFlightAction::Resend);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_does_not_get_its_root_leads_to_a_comparison() {
+    fn root_hash_mismatch_triggers_resync() {
         assert_eq!(recovery_for(Some(Code::RootMismatch)), RejectionRecovery::Compare);
         assert_eq!(recovery_for(Some(Code::BaseMismatch)), RejectionRecovery::Recapture);
         assert_eq!(recovery_for(Some(Code::DiskFull)), RejectionRecovery::Resend);
@@ -129,7 +129,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_is_sent_again_only_to_who_has_what_it_begins_with(
+        fn change_set_is_resent_only_if_base_and_disk_sizes_match(
             base in prop::option::of(3u64..5),
             newest in prop::option::of(3u64..6),
             begun in prop::option::of(4u64..6),

@@ -39,7 +39,7 @@ impl DutyCycle {
 mod tests {
     use super::*;
 
-    /// How long 100 jobs of 8 s take, if sending takes `sending` seconds after each.
+    /// Returns the seconds that 100 jobs of 8 s take, if each is followed by `sending` seconds of transfer.
     fn seconds(sending: u64) -> u64 {
         let mut sharing = DutyCycle::default();
         let mut now = Time::default();
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_minute_the_vm_is_free_half_of_the_time_and_a_slow_line_never_waits_for_that() {
+    fn backup_jobs_use_half_the_time_after_a_minute_without_delaying_slow_links() {
         assert_eq!(seconds(0), 64 + 92 * 16);
         assert_eq!(seconds(170), 100 * 178);
     }

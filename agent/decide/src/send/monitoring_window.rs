@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn enabled_at_two_in_the_afternoon_the_first_window_ends_at_six_and_the_next_one_in_the_morning() {
+    fn first_statistics_window_is_partial_and_next_one_resets_counters() {
         let enabled = UnixMillis(MIDNIGHT + 14 * HOUR);
         let first = window_at(enabled, at(6, 0), hours(12));
         let statistics = empty_statistics(enabled, first);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cycle_counts_once() {
+    fn statistics_accumulate_each_cycle_once() {
         let cycle = |bytes, seconds| CompletedCycle { missed: 1, bytes, latency: Duration::from_secs(seconds) };
         let counted = [cycle(5, 2), cycle(3, 4)].iter().fold(Statistics::default(), |sum, one| add_cycle(&sum, one));
         let expected = Statistics {
@@ -121,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_moment_is_in_its_window_and_windows_follow_one_another(
+        fn monitoring_windows_are_contiguous_and_contain_their_timestamps(
             now in 0u64..4_000_000_000_000, hour in 0u8..24, minute in 0u8..60, length in 1u64..=168,
         ) {
             let of = |now| window_at(UnixMillis(now), at(hour, minute), hours(length));

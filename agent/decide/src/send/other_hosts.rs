@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_local_front_is_trusted_across_a_restart_only_if_no_other_host_could_run_the_vm() {
+    fn local_overlay_is_trusted_after_restart_only_if_no_other_host_could_run_vm() {
         let alone = Observation {
             run: 1,
             is_running: true,

@@ -72,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    /// Sends in virtual time for `seconds`, woken up to `late` ms late; the bytes that were written within that time.
+    /// Returns the bytes sent in `seconds` of virtual time. `late` gives the delay of each wakeup in ms.
     fn sent(rate: u64, senders: usize, seconds: u64, late: &mut dyn FnMut() -> u64) -> u64 {
         let (mut bucket, end) = (TokenBucket::default(), Duration::from_secs(1000 + seconds));
         let begin = Time(Duration::from_secs(1000));
@@ -93,18 +93,18 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_line_is_free_and_a_pause_is_caught_up_only_a_little() {
+    fn token_bucket_allows_only_a_small_burst_after_idle_time() {
         let at = |ms| Time(Duration::from_millis(ms));
         let mut bucket = TokenBucket::default();
         assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::ZERO);
-        // 250 ms are caught up: two more pieces of 100 ms, and the next one begins where the third has ended.
+        // The burst is 250 ms: two more chunks of 100 ms pass, and the fourth waits for the end of the third.
         assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::ZERO);
         assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::ZERO);
         assert_eq!(bucket.reserve(at(5000), 1000, 10_000), Duration::from_millis(50));
     }
 
     #[test]
-    fn a_piece_keeps_the_line_for_twenty_milliseconds_within_bounds() {
+    fn chunk_size_is_20_ms_of_bandwidth_and_hosts_share_the_limit() {
         assert_eq!([chunk_size(12_500), chunk_size(625_000), chunk_size(1 << 30)], [2048, 12_500, 65_536]);
         assert_eq!((node_rate(Some(900), 3), node_rate(Some(2), 3), node_rate(None, 3)), (Some(300), Some(1), None));
         assert_eq!(node_rate(Some(900), 0), Some(900));
@@ -113,7 +113,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
         #[test]
-        fn ten_seconds_of_steady_sending_hold_the_limit_within_five_per_cent(
+        fn steady_sending_stays_within_five_percent_of_bandwidth_limit(
             mbit in 1u64..2000,
             senders in 1usize..6,
             late in prop::collection::vec(0u64..40, 1..50),

@@ -71,7 +71,7 @@ mod tests {
     use super::Speed::{Full, Yielding as Slow};
     use super::*;
 
-    /// The speeds for a guest whose requests have taken 1 ms, and then take these times.
+    /// Returns the read speeds for a guest whose I/O latency starts at 1 ms and then has these values.
     fn speeds<const N: usize>(millis: [u64; N]) -> [Speed; N] {
         let mut waits = DiskWaits { requests: 100, nanos: 100_000_000 };
         let mut yielding = ReadThrottle::new(waits);
@@ -82,17 +82,17 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_yields_while_the_guest_is_slow_and_takes_the_disk_back_step_by_step() {
+    fn reads_are_throttled_while_guest_io_is_slow_and_recover_gradually() {
         assert_eq!(speeds([1, 2, 9, 9, 9, 1, 1, 1]), [Full, Full, Slow(0), Slow(1), Slow(3), Slow(1), Slow(0), Full]);
     }
 
     #[test]
-    fn a_guest_that_is_slow_by_itself_does_not_hold_the_reader_back_for_long() {
+    fn permanently_slow_guest_throttles_reads_only_briefly() {
         assert_eq!(speeds([30; 9])[3..], [Slow(7), Slow(7), Slow(3), Slow(1), Slow(0), Full]);
     }
 
     #[test]
-    fn a_guest_without_requests_leaves_the_disk_to_the_reader_only_after_a_while() {
+    fn read_throttle_is_lifted_gradually_when_guest_is_idle() {
         let (mut yielding, slow) =
             (ReadThrottle::new(DiskWaits::default()), DiskWaits { requests: 1, nanos: 9 * BASELINE_NANOS_MIN });
         assert_eq!([(); 8].map(|()| yielding.update(slow))[5..], [Slow(0), Slow(0), Full]);

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ordinary_never_waits_and_what_should_not_have_happened_does() {
+    fn only_unexpected_resyncs_wait_for_the_resync_window() {
         let whole = IndexState::Whole;
         let cases = [
             (true, tip(3, 3), tip(3, 3), whole, Some(ResyncReason::Asked), false),
@@ -177,12 +177,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_took_the_replica_over_with_older_files_is_brought_up_at_once() {
+    fn new_replica_host_with_older_files_is_resynced_immediately() {
         let at_new_home = |own, newest, indexes| resync_reason(false, own, newest, true, true, true, indexes).unwrap();
         for (own, newest, indexes, expected) in [
             (tip(4, 4), tip(3, 3), IndexState::Lost, ResyncReason::NewHome),
             (tip(3, 3), tip(3, 9), IndexState::Lost, ResyncReason::NewHome),
-            // The one before took more, which does not count: the index is of that.
+            // The previous host received more data, which was not acknowledged but is in the index.
             (tip(3, 3), tip(3, 3), IndexState::Lost, ResyncReason::NewHome),
             (tip(3, 3), tip(3, 3), IndexState::Reshaped, ResyncReason::Reshaped),
             (tip(2, 2), tip(3, 3), IndexState::Lost, ResyncReason::SentElsewhere),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_may_go_over_midnight_and_its_end_is_outside() {
+    fn resync_window_may_span_midnight_and_excludes_its_end() {
         let at = |hour: u64, minute: u64| UnixMillis(20_000 * DAY_MS + (hour * 60 + minute) * MINUTE_MS + 59_999);
         let time = |hour, minute| TimeOfDay { hour, minute };
         let resync_due = |now, windows| is_in_resync_window(now, Zoned { windows, ..Zoned::default() });
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_night_is_a_night_where_the_cluster_is() {
+    fn resync_window_uses_cluster_time_zone() {
         let time = |hour, minute| TimeOfDay { hour, minute };
         let night = AutoResync::Between(time(18, 30), time(6, 0));
         let at = |zone: &str, hour: u64| {
@@ -224,7 +224,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_window_and_what_it_leaves_are_the_whole_day(from in 0u8..144, until in 0u8..144, now in any::<u64>()) {
+        fn resync_window_and_its_inverse_cover_the_whole_day(from in 0u8..144, until in 0u8..144, now in any::<u64>()) {
             prop_assume!(from != until);
             let [from, until] = [from, until].map(|tenth| TimeOfDay { hour: tenth / 6, minute: tenth % 6 * 10 });
             let window = |from, until| Zoned { windows: AutoResync::Between(from, until), ..Zoned::default() };

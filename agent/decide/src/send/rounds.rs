@@ -160,7 +160,7 @@ mod tests {
     const LARGEST: SpoolLimit = SpoolLimit::Largest(40 * GIB / 16 * 15);
     const VM: VmId = VmId(uuid::Uuid::nil());
 
-    /// After rounds of so many GiB over a line of 50 Mbit/s.
+    /// Returns the history after rounds of these sizes in GiB over a link of 50 Mbit/s.
     fn after(sizes: &[u64]) -> RoundHistory {
         let mut rounds = RoundHistory::default();
         for size in sizes {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_follows_the_room_and_not_the_data() {
+    fn batch_size_is_limited_by_free_space_and_vm_size() {
         assert_eq!(part_bytes(40 * GIB, 3 << 40, 0), GIB);
         assert_eq!(part_bytes(GIB, 3 << 40, 3 << 40), GIB / 8);
         assert!(can_read_ahead(GIB) && !can_read_ahead(2 * SPOOL_BYTES_MIN));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn new_data_takes_fewer_parts_and_no_more_space_on_the_replica_host() {
+    fn new_data_needs_fewer_batches_without_more_space_on_replica_host() {
         for (vm_bytes, data_bytes, expected_parts) in
             [(GIB, GIB * 7 / 8, 3), (4 * GIB, 2 * GIB, 3), (8 * GIB, 8 * GIB, 8)]
         {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_that_shrink_go_on_until_an_ordinary_cycle_fits() {
+    fn shrinking_rounds_continue_until_a_normal_cycle_fits() {
         let mut rounds = after(&[500, 100, 20]);
         assert_eq!(
             (rounds.next_spool_limit(40 * GIB), rounds.convergence_error(VM, GIB)),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_that_stop_shrinking_are_closed_with_all_room_until_the_guest_calms_down() {
+    fn rounds_that_stop_shrinking_use_largest_spool_until_writes_decrease() {
         let mut rounds = after(&[500, 30, 30]);
         assert_eq!((rounds.next_spool_limit(40 * GIB), rounds.convergence_error(VM, 40 * GIB)), (LARGEST, None));
         rounds.record_point(30 * GIB, 40 * GIB);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_outruns_the_line_is_named_with_both_rates() {
+    fn guest_writing_faster_than_link_is_reported_with_both_rates() {
         let fault = after(&[50, 100]).convergence_error(VM, 40 * GIB).unwrap();
         assert!(fault.message.contains("least 100.0 Mbit/s") && fault.message.contains("carries only 50.0"), "{fault}");
     }

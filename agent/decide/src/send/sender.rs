@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_gives_way_to_the_node_that_runs_the_vm() {
+    fn host_running_the_vm_takes_over_from_host_that_only_defines_it() {
         let definition = |running| Some(VmPresence { since: Time::default(), running, is_definition: true });
         let step = |primary: Primary, me, running| next_step(&primary, id(me), definition(running), false, at(60_000));
         assert_eq!(step(primary(Some(1), &[]), 2, false), None, "it is no rival");
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_on_two_live_nodes_becomes_a_conflict_and_ends_when_one_lets_go() {
+    fn vm_on_two_live_hosts_is_a_conflict_until_one_releases_it() {
         assert_eq!(
             next_step(&primary(Some(1), &[]), id(2), here(true), false, at(5_000)),
             Some(Step::Claim { down: false })
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_to_which_a_live_sender_is_silent_waits_for_the_owners_judgement_before_it_is_a_rival() {
+    fn host_that_cannot_reach_sender_waits_for_leader_before_claiming_vm() {
         let down_after = Duration::from_secs(5);
         let at = |ms| next_step_if_overruled(&primary(Some(1), &[]), id(2), here(true), down_after, at(ms));
         assert_eq!((at(9_999), at(10_000)), (None, Some(Step::Claim { down: false })));
@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_vm_is_claimed_only_where_it_is_and_from_a_dead_sender_only_while_it_runs(
+        fn vm_is_claimed_only_where_present_and_from_dead_sender_only_if_running(
             sender in prop::option::of(1u64..4),
             rivals in prop::collection::btree_set(1u64..4, 0..3),
             seen in prop::option::of((0u64..20_000, any::<bool>())),

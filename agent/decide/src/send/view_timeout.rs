@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_that_lasts_names_what_to_look_at() {
+    fn persistent_transient_error_gets_troubleshooting_advice() {
         let remedy =
             |code| persistent_error(Refusal::new(Class::Failed, code, "why").remedy("see the job")).remedy.unwrap();
         for passing in [codes::VM_BUSY, codes::INDEX_LOST, codes::VM_FROZEN] {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_expiry_makes_the_next_hold_longer_and_names_the_time() {
+    fn view_timeout_doubles_only_after_it_expires() {
         let mut patience = ViewTimeout::default();
         let closed = || Refusal::new(Class::Failed, "nbd", "the connection was closed");
         let first = patience.timeout_for(&[]);

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn six_terabytes_take_two_weeks_on_50_mbit_and_fit_into_nine() {
+    fn estimate_for_6_tib_at_50_mbit_gives_15_days_and_space_per_host() {
         let sums = estimate(&vms(), Some(50_000), Some(&room(9 << 40)));
         assert_eq!((sums.daily_bytes, sums.needed_kbit), (100 * GIB, 9943));
         assert_eq!(sums.first_copy_seconds.map(|seconds| seconds / DAY_SECONDS), Some(15));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn doctor_counts_only_the_room_that_is_not_taken_yet() {
+    fn capacity_advice_ignores_space_already_used_by_replicas() {
         let vms = Vec::from_iter(vms().into_iter().map(|vm| CountedVm { is_replicated: true, ..vm }));
         let codes = |line_kbit, free_gib| {
             let sums = estimate(&vms, line_kbit, Some(&room(free_gib * GIB)));

@@ -395,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_names_a_vm_that_started_unplugged() {
+    fn run_summary_names_vms_that_started_with_warnings() {
         let well = Progress { step: RunStep::Booted, ..Progress::default() };
         let unplugged = Progress { note: Some("an adapter is not connected".to_owned()), ..well.clone() };
         let waiting = Progress { step: RunStep::Waiting, ..unplugged.clone() };

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_adds_up_on_each_file_system_and_what_passes_counts_once() {
+    fn permanent_space_needs_add_up_per_file_system_and_temporary_count_once() {
         let need = |node: &str, file_system, gibibytes: u64| RoomNeed {
             log_bytes: 0,
             node: node.parse().unwrap(),

@@ -95,14 +95,14 @@ mod tests {
     }
 
     #[test]
-    fn more_than_a_fifth_of_the_cycles_is_too_many() {
+    fn missing_more_than_a_fifth_of_cycles_is_excessive() {
         let of = |cycles, misses| excessive_misses(&Statistics { cycles, missed: misses, ..Statistics::default() });
         assert_eq!((of(8, 2), of(7, 2)), (None, Some((2, 9))));
         assert_eq!((of(1, 1), of(0, 4), of(0, 5)), (None, None, Some((5, 5))), "few cycles say nothing");
     }
 
     #[test]
-    fn an_average_of_more_than_an_interval_is_slow() {
+    fn average_latency_above_one_interval_is_excessive() {
         let of = |latency_s: u64, interval| {
             let statistics = Statistics { cycles: 2, latency_ms: latency_s * 2000, ..Statistics::default() };
             excessive_latency(&statistics, interval).is_some()
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_may_stand_still_for_a_second() {
+    fn vm_pause_longer_than_one_second_is_excessive() {
         let of = |frozen_micros, freeze: &str| {
             excessive_pause(&SenderFigures {
                 frozen_micros,
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_may_be_ten_seconds_apart() {
+    fn clock_skew_above_ten_seconds_is_excessive() {
         assert_eq!([-10_001, -10_000, 10_000, 10_001].map(excessive_skew), [Some(-10_001), None, None, Some(10_001)]);
         assert_eq!(skew_from_point(UnixMillis(NOW.0 + 11_000), NOW), Some(11_000));
         assert_eq!(skew_from_point(UnixMillis(NOW.0 - 3_600_000), NOW), None, "a point may be old for other reasons");
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reset_makes_every_rule_of_the_window_normal_and_worse_never_better(
+        fn worse_statistics_never_clear_a_health_warning(
             cycles in 0u64..1_000, misses in 0u64..1_000, latency_ms in 0u64..1_000_000_000, more in 0u64..1_000,
         ) {
             prop_assert_eq!(excessive_misses(&Statistics::default()), None);

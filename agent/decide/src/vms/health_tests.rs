@@ -1,4 +1,4 @@
-//! How well replication is, rule by rule.
+//! Tests each rule of replication health.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +86,7 @@ fn holding(points: Vec<Point>) -> HolderFigures {
 }
 
 #[test]
-fn a_fresh_point_is_normal_a_late_one_a_warning_and_a_fault_critical() {
+fn fresh_point_is_normal_late_point_warns_and_fault_is_critical() {
     assert_eq!(of_primary(&primary(), Some(&sender(20)), NOW).health, Health::Normal);
     assert_eq!(of_primary(&primary(), Some(&sender(200)), NOW).health, Health::Warning);
     assert_eq!(of_primary(&primary(), None, NOW).health, Health::Critical);
@@ -102,7 +102,7 @@ fn codes(verdict: &Verdict) -> Vec<(&str, Health)> {
 }
 
 #[test]
-fn each_rule_of_the_primary_is_a_reason_with_its_code_and_the_worst_comes_first() {
+fn primary_health_lists_each_problem_code_in_severity_order() {
     let of = |sender: SenderFigures| of_primary(&primary(), Some(&sender), NOW);
     assert_eq!(codes(&of(sender(20))), []);
     let fault = |code: &str| Some(Refusal::new(Class::Unreachable, code, "why"));
@@ -134,7 +134,7 @@ fn each_rule_of_the_primary_is_a_reason_with_its_code_and_the_worst_comes_first(
 }
 
 #[test]
-fn what_cannot_be_sent_says_what_mends_it() {
+fn send_failure_includes_a_remedy() {
     let of = |fault| of_primary(&primary(), Some(&SenderFigures { fault: Some(fault), ..sender(1) }), NOW);
     let mended = |verdict: &Verdict| verdict.details[0].remedy.clone().unwrap_or_default();
     let blocked = of(Refusal::new(Class::Unreachable, "connection_lost", "no answer").remedy("look again later"));
@@ -151,7 +151,7 @@ fn what_cannot_be_sent_says_what_mends_it() {
 }
 
 #[test]
-fn a_vm_that_stands_still_for_seconds_is_a_warning() {
+fn vm_paused_for_seconds_during_capture_is_a_warning() {
     let slow = SenderFigures { frozen_micros: 2_340_000, freeze: Some("stopped".to_owned()), ..sender(1) };
     let verdict = of_primary(&primary(), Some(&slow), NOW);
     assert_eq!(codes(&verdict), [("stood_still", Health::Warning)]);
@@ -159,7 +159,7 @@ fn a_vm_that_stands_still_for_seconds_is_a_warning() {
 }
 
 #[test]
-fn a_broken_vm_is_found_before_it_is_replicated_and_one_in_use_is_not() {
+fn unreplicated_vm_warns_if_broken_but_not_if_image_is_locked() {
     let of = |code: &str| {
         unreplicated_health(vm().id, Some(&Refusal::new(Class::Usage, code, "vm.toml:1: no").remedy("correct it")))
     };
@@ -173,7 +173,7 @@ fn a_broken_vm_is_found_before_it_is_replicated_and_one_in_use_is_not() {
 }
 
 #[test]
-fn a_disk_that_grows_is_a_warning_while_it_is_followed_and_one_that_shrank_is_critical() {
+fn grown_disk_is_a_warning_and_shrunk_disk_is_critical() {
     let sized = |disk| {
         let fault = crate::send::disk_size::check_matches_replica(&"vda".parse().unwrap(), 4096, disk).err();
         of_primary(&primary(), Some(&SenderFigures { fault, ..sender(1) }), NOW)
@@ -189,7 +189,7 @@ fn a_disk_that_grows_is_a_warning_while_it_is_followed_and_one_that_shrank_is_cr
 }
 
 #[test]
-fn a_paused_or_unfinished_primary_is_a_warning() {
+fn paused_or_incomplete_initial_replication_is_a_warning() {
     let paused = Primary { paused: Some(NOW), ..primary() };
     let verdict = of_primary(&paused, Some(&sender(1)), NOW);
     assert_eq!((verdict.state, codes(&verdict)), (ReplicationState::Suspended, vec![("paused", Health::Warning)]));
@@ -234,7 +234,7 @@ fn replica() -> Replica {
 }
 
 #[test]
-fn a_copy_that_could_be_had_and_is_not_complete_is_a_warning_and_one_that_could_not_be_is_none() {
+fn missing_copy_warns_only_if_enough_hosts_exist() {
     let one = Replica { seeding: None, ..replica() };
     let holder = holding(vec![point(5, PointState::Listed)]);
     assert_eq!(codes(&replica_health(&one, &told(holder.clone(), 1), NOW)), []);
@@ -252,7 +252,7 @@ fn a_copy_that_could_be_had_and_is_not_complete_is_a_warning_and_one_that_could_
 }
 
 #[test]
-fn what_is_only_on_a_silent_node_is_not_counted_as_the_newest() {
+fn point_on_unreachable_host_is_not_counted_as_newest() {
     let holder = holding(vec![point(5, PointState::Unreachable)]);
     let verdict = replica_health(&replica(), &told(holder.clone(), 1), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Seeding, Health::Warning));
@@ -260,7 +260,7 @@ fn what_is_only_on_a_silent_node_is_not_counted_as_the_newest() {
 }
 
 #[test]
-fn what_is_wrong_with_another_copy_is_shown_whichever_node_is_asked() {
+fn damage_and_faults_of_second_copy_appear_in_replica_health() {
     let holder = holding(vec![point(5, PointState::Listed)]);
     let damage = Some("point 2 is damaged: disk vda, bytes 0 to 65536".to_owned());
     let other = HolderFigures { damage, fault: Some("the disk is full".to_owned()), ..holder.clone() };

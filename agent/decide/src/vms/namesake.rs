@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_older_of_two_replicas_has_a_namesake_and_only_its_outage_is_questioned() {
+    fn only_older_of_two_same_named_replicas_warns_before_failover() {
         let [_, mut away] = Sites::new().states;
         let old = away.vm(VM).replica.unwrap().clone();
         let command = Command::Place {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreplicated_namesake_does_not_discourage_the_failover_of_a_lost_site() {
+    fn unreplicated_vm_with_same_name_does_not_suppress_failover_advice() {
         let [_, mut away] = Sites::new().states;
         let report = SiteChange::Unprotected(name("home.test"), vec![name("web")]);
         commit(&mut away, Command::Site(Form, Box::new(report))).unwrap();

@@ -1,4 +1,4 @@
-//! Every combination of rows that two sites can reach for one VM, and what each site says and suggests in it.
+//! Explores every state that two sites can reach for one VM, and checks each site's status and advice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -36,7 +36,7 @@ impl Sites {
     }
 }
 
-/// All that any verbs at any moment, and one `cluster recover`, lead to.
+/// Returns all states that any sequence of commands, with at most one `cluster recover`, can reach.
 fn reachable() -> Vec<Sites> {
     let (mut open, mut known, mut all) = (VecDeque::from([Sites::new()]), BTreeSet::new(), Vec::new());
     while let Some(sites) = open.pop_front() {
@@ -50,7 +50,7 @@ fn reachable() -> Vec<Sites> {
             let is_branch = vm.promotion.is_some_and(|promotion| promotion.order.is_none());
             let can_resolve = is_branch || vm.rival.is_some() || vm.unknown_right.is_some();
             let verbs = VERBS.into_iter().filter(|verb| can_resolve || verb.request().unwrap().1.is_none());
-            // Tests beside a recovery would double the time, and meet no other code.
+            // Test failovers combined with a recovery would double the time without covering more code.
             let verbs = verbs.filter(|verb| !sites.recovered || *verb != Action::Test);
             open.extend(verbs.filter_map(|verb| sites.given(at, verb).ok()));
             open.extend(
@@ -63,7 +63,7 @@ fn reachable() -> Vec<Sites> {
     all
 }
 
-/// What nodes may report, if the other site says `way_back` or nothing.
+/// Returns the possible host reports, if the other site answers `way_back` or is unreachable.
 fn observations(way_back: &ReversalStatus) -> Vec<Observed> {
     let quiet = Observed { reversal: way_back.clone(), ..Observed::default() };
     let steps = [Step::Preparing, Step::Running, Step::Stopping, Step::Sending];
@@ -77,12 +77,12 @@ fn observations(way_back: &ReversalStatus) -> Vec<Observed> {
 }
 
 #[test]
-fn in_every_reachable_combination_of_rows_each_suggested_action_is_accepted() {
+fn every_suggested_action_is_accepted_in_every_reachable_state() {
     let all = reachable();
     each_phase_has_its_step_its_state_and_its_reasons(&all);
     let (mut suggested, mut wrong) = (Vec::new(), dead_ends(&all));
     for (sites, at) in all.iter().flat_map(|sites| [(sites, 0), (sites, 1)]) {
-        // Of the other site it can know only what has arrived, and one that was recovered says nothing.
+        // A site knows only what it has received from the other, and a recovered site reports nothing.
         let is_at_rest = !sites.states[1 - at].is_right_unknown(VM) && sites.moves().is_empty();
         let mut tried = Vec::new();
         for seen in observations(&sites.seen(at).reversal) {
@@ -109,7 +109,7 @@ fn in_every_reachable_combination_of_rows_each_suggested_action_is_accepted() {
     assert!(all.len() > 10_000 && VERBS.iter().all(|verb| suggested.contains(verb)), "{}", all.len());
 }
 
-/// Where the steps that are due do not lead to a protected VM.
+/// Returns the states in which following the advice does not lead to a protected VM.
 fn dead_ends(all: &[Sites]) -> BTreeMap<String, String> {
     let mut ends = BTreeMap::new();
     for (first, start) in all.iter().filter(|sites| !sites.decided).flat_map(|sites| [(0, sites), (1, sites)]) {
@@ -170,7 +170,7 @@ fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
 }
 
 #[test]
-fn a_site_that_knows_runs_names_the_failback_instead_of_its_single_steps() {
+fn site_with_run_support_advises_site_failback_instead_of_single_steps() {
     let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
     away.level = feature::RUNS;
     for (silent_since, expected) in [
@@ -183,7 +183,7 @@ fn a_site_that_knows_runs_names_the_failback_instead_of_its_single_steps() {
 }
 
 #[test]
-fn both_sites_name_the_way_home_in_one_order() {
+fn both_sites_advise_failback_steps_in_the_same_order() {
     let (home, away) = (0, 1);
     let branched = Sites::new().after(away, Action::Unplanned);
     assert!(branched.sentence(away).ends_with("(away.test): `landfall failover complete web`"));
@@ -207,21 +207,21 @@ fn both_sites_name_the_way_home_in_one_order() {
 }
 
 #[test]
-fn an_ordinary_old_copy_demands_no_choice() {
+fn old_copy_alert_after_failover_does_not_ask_to_choose_a_version() {
     let home = &Sites::new().after(1, Action::Unplanned).states[0];
     let alert = build_view(home, &home.vm(VM), &Reports::default(), well()).verdict.details.remove(0);
     assert!(alert.message.ends_with("and this site still has the old copy"), "{}", alert.message);
 }
 
 #[test]
-fn a_choice_does_not_promise_that_the_other_site_follows_it() {
+fn split_brain_resolution_is_shown_as_waiting_for_other_site() {
     let chosen = Sites::new().after(1, Action::Unplanned).given(0, Action::KeepHere).unwrap();
     let step = chosen.next(0, &Observed::default()).unwrap();
     assert_eq!(step.sentence, "waiting for away.test to accept the choice and stop its version of the VM");
 }
 
 #[test]
-fn a_missing_permission_for_the_way_home_is_named_at_both_sites() {
+fn missing_authorization_for_failback_is_reported_at_both_sites() {
     let mut left = Sites::new().after(0, Action::Planned);
     commit(&mut left.states[0], Command::Deauthorize(name("away.test"))).unwrap();
     for at in 0..2 {
@@ -239,7 +239,7 @@ fn a_planned_failover_says_what_it_waits_for() {
 }
 
 #[test]
-fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
+fn outdated_disks_are_never_shown_as_protected_or_offered_for_failover() {
     let reversing = Sites::new().after(0, Action::Planned).given(1, Action::Reverse).unwrap();
     let unsent = reversing.moves().into_iter().find(|sites| sites.states[1].vm(VM).primary.is_some()).unwrap();
     assert_eq!(unsent.next(1, &Observed { may_be_down: true, ..Observed::default() }).unwrap().need, Need::Waiting);
@@ -256,7 +256,7 @@ fn old_disks_are_never_called_protected_nor_offered_for_a_failover() {
 }
 
 #[test]
-fn a_failed_over_vm_that_does_not_run_or_whose_node_is_silent_is_critical() {
+fn failed_over_vm_is_critical_if_stopped_or_host_is_unreachable() {
     let away = &Sites::new().after(1, Action::Unplanned).states[1];
     let shown =
         |run, replication| build_view(away, &away.vm(VM), &Reports { run, ..Reports::default() }, replication).verdict;

@@ -166,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_worst_reason_is_the_first_and_none_is_lost(critical in prop::collection::vec(any::<bool>(), 0..20)) {
+        fn all_health_reasons_are_kept_and_sorted_by_severity(critical in prop::collection::vec(any::<bool>(), 0..20)) {
             let mut reasons = Reasons::new(VmId(uuid::Uuid::from_u128(7)));
             for (number, critical) in critical.iter().enumerate() {
                 let code = format!("code_{number}");

@@ -25,7 +25,7 @@ fn stored_log() -> RunLog {
 }
 
 #[test]
-fn a_vm_that_outlasts_the_failover_has_run_through_it_even_after_a_shutdown() {
+fn vm_running_during_failover_is_recorded_even_after_shutdown() {
     let mut log = stored_log();
     watch(&mut log, 5000..5010, "second", None);
     let activity = log.activity(VM, FailoverTime::At(at(80)));
@@ -34,7 +34,7 @@ fn a_vm_that_outlasts_the_failover_has_run_through_it_even_after_a_shutdown() {
 }
 
 #[test]
-fn an_old_copy_that_starts_with_its_host_has_not_run_through_the_failover() {
+fn old_copy_started_at_host_boot_does_not_count_as_running_during_failover() {
     let mut log = stored_log();
     // The numbers of a VM service may repeat after a reboot.
     watch(&mut log, 5000..5061, "second", Some(1));
@@ -52,7 +52,7 @@ fn an_old_copy_that_starts_with_its_host_has_not_run_through_the_failover() {
 }
 
 #[test]
-fn the_last_write_to_its_images_shows_how_long_an_unobserved_vm_ran() {
+fn last_image_write_shows_how_long_an_unobserved_vm_ran() {
     for (last_write, ran_through, has_gaps) in [(120, false, false), (3000, true, false), (4999, false, true)] {
         let mut log = stored_log();
         watch(&mut log, 5000..5002, "second", None);
@@ -65,7 +65,7 @@ fn the_last_write_to_its_images_shows_how_long_an_unobserved_vm_ran() {
 }
 
 #[test]
-fn a_vm_that_outlives_the_agent_is_recognized_by_its_run_or_its_uptime() {
+fn vm_surviving_agent_restart_is_recognized_by_run_id_or_uptime() {
     let mut log = stored_log();
     watch(&mut log, 5000..5001, "first", Some(1));
     assert!(log.activity(VM, FailoverTime::At(at(2000))).ran_through);
@@ -80,7 +80,7 @@ fn a_vm_that_outlives_the_agent_is_recognized_by_its_run_or_its_uptime() {
 }
 
 #[test]
-fn a_vm_that_stopped_while_nothing_observed_it_leaves_a_gap() {
+fn vm_that_stopped_unobserved_leaves_gap_in_run_log() {
     let mut log = stored_log();
     watch(&mut log, 5000..5001, "first", None);
     let activity = log.activity(VM, FailoverTime::At(at(2000)));
@@ -89,7 +89,7 @@ fn a_vm_that_stopped_while_nothing_observed_it_leaves_a_gap() {
 }
 
 #[test]
-fn without_the_time_of_the_failover_only_an_unbroken_run_counts() {
+fn only_uninterrupted_run_counts_if_failover_time_is_unknown() {
     let mut log = stored_log();
     assert!(log.activity(VM, FailoverTime::Before(at(90))).ran_through);
     watch(&mut log, 101..103, "first", None);
@@ -110,7 +110,7 @@ fn only_writes_that_were_not_replicated_are_counted() {
 }
 
 #[test]
-fn the_log_is_bounded() {
+fn run_log_size_is_bounded() {
     let mut log = RunLog::default();
     for second in 0..1000 {
         watch(&mut log, second..second + 1, "first", (second % 2 == 0).then_some(second));

@@ -114,7 +114,7 @@ impl Sites {
         verb::failover_step(&self.states[at].vm(self.vm), verb, &choice)
     }
 
-    /// An operator gives `action` at `at`, and both sites answer.
+    /// Runs the operator command `action` at the site `at`, with both sites reachable.
     pub fn given(&self, at: usize, action: Action) -> Result<Self, Refusal> {
         let (step, mut next) = (self.step_of(at, action)?, Self { ids: self.ids + 1, ..self.clone() });
         if let FailoverStep::Start { id } = step {
@@ -137,7 +137,7 @@ impl Sites {
         Rival { id, parent, from, point: POINT, since, keep: None, yielded: false }
     }
 
-    /// What the other site has against a reversal at `at`. An old copy runs until it has given way.
+    /// Returns the other site's objections to a reversal at `at`. An old copy runs until it has yielded.
     pub fn blockers(&self, at: usize) -> Vec<Refusal> {
         let (Rival { id, parent, from, .. }, there) = (self.rival(at), &self.states[1 - at]);
         if there.vm(self.vm).replica.is_some() && there.lineage(self.vm) == Some(id) {
@@ -221,7 +221,7 @@ impl Sites {
         moves
     }
 
-    /// What the agents of both sites can make of it without an operator.
+    /// Returns the states that the agents can reach in one step without an operator.
     pub fn moves(&self) -> Vec<Self> {
         let all = (0..2).flat_map(|at| [self.primary_moves(at), self.replica_moves(at)]).flatten().flatten();
         let key = self.key();

@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn the_day_is_counted_over_all_hosts() {
+    fn old_copy_runtime_is_summed_over_all_hosts() {
         let half = Some(ran(DAY_MS / 2));
         assert_eq!(judge(&sum_activities([half, half]), DAY_MS), None);
         assert_eq!(judge(&sum_activities([half, half, Some(ran(1))]), DAY_MS), Some(SecondVersion::RanLong));
     }
 
     #[test]
-    fn a_description_claims_only_what_was_observed() {
+    fn activity_description_states_only_what_was_observed() {
         let site = "home.example.com".parse().unwrap();
         let text = |hosts: &[Option<VersionActivity>]| describe_activity(&site, &sum_activities(hosts.iter().copied()));
         assert_eq!(

@@ -1,15 +1,15 @@
-//! Past a bound the caller gets an error, and the agent goes on.
+//! Tests the server's limits: a request over a limit gets an error, and the agent keeps running.
 
 use super::super::limits::{BODY_MAX, CONNECTIONS_MAX, FEEDS_MAX, REJECTED_MAX, REPORT_MAX};
 use super::*;
 use crate::shapes::samples;
 
 #[tokio::test]
-async fn a_connection_too_many_is_told_so_and_the_next_after_one_ends_is_served() {
+async fn connection_over_limit_gets_503_until_a_slot_is_free() {
     let served = Served::start();
     let mut open = Vec::new();
     for _ in 0..CONNECTIONS_MAX {
-        // Answered, so it has its place for certain; kept open.
+        // A response proves that the connection occupies a slot. It stays open.
         let mut stream = served.connect().await;
         stream.write_all(b"GET /v1/broker HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
         assert!(soon(stream.read(&mut [0; 12])).await.unwrap() > 0);
@@ -19,7 +19,7 @@ async fn a_connection_too_many_is_told_so_and_the_next_after_one_ends_is_served(
     assert_eq!((status, body["error"]["code"].as_str()), (503, Some("busy")));
     assert!(body["error"]["message"].as_str().unwrap().contains("64 local connections"), "{body}");
 
-    // More than get an answer: closed without one, and without harm.
+    // Connections beyond the limit for error responses are closed without a response.
     let idle = soon(async {
         let mut idle = Vec::new();
         for _ in 0..=REJECTED_MAX {
@@ -32,12 +32,12 @@ async fn a_connection_too_many_is_told_so_and_the_next_after_one_ends_is_served(
     assert_eq!(soon(last.read(&mut [0; 1])).await.unwrap_or(0), 0);
 
     drop((open, idle));
-    // The server frees a place when it sees the end of a connection.
+    // The server frees a slot once it notices that a connection is closed.
     soon(async { while !answers(&served).await {} }).await;
     served.stop().await;
 }
 
-/// Whether a request is answered now; until places are free it may be turned away, or closed without a word.
+/// Returns true if a request succeeds. Until a slot is free, it may be refused or closed without a response.
 async fn answers(served: &Served) -> bool {
     let (mut stream, mut text) = (served.connect().await, Vec::new());
     let asked = stream.write_all(b"GET /v1/broker HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
@@ -45,7 +45,7 @@ async fn answers(served: &Served) -> bool {
 }
 
 #[tokio::test]
-async fn a_body_too_long_is_refused_and_a_report_may_be_longer() {
+async fn oversized_body_gets_413_but_status_reports_may_be_larger() {
     let served = Served::start();
     let long = format!(r#"{{"token": "{}"}}"#, "x".repeat(BODY_MAX));
     let (status, body) = served.ask("POST", "/v1/cluster/join", &long).await;
@@ -61,7 +61,7 @@ async fn a_body_too_long_is_refused_and_a_report_may_be_longer() {
 }
 
 #[tokio::test]
-async fn a_feed_too_many_is_refused_and_commands_go_on() {
+async fn event_stream_over_limit_gets_503_while_other_requests_succeed() {
     let served = Served::start();
     let mut feeds = Vec::new();
     for _ in 0..FEEDS_MAX {
@@ -80,7 +80,7 @@ async fn a_feed_too_many_is_refused_and_commands_go_on() {
 }
 
 #[tokio::test]
-async fn what_was_asked_is_done_though_the_caller_hangs_up() {
+async fn operation_completes_after_client_disconnects() {
     let served = Served::start();
     served.fake.gate.forget_permits(1000);
     let mut stream = served.connect().await;
@@ -94,7 +94,7 @@ async fn what_was_asked_is_done_though_the_caller_hangs_up() {
     })
     .await;
     drop(stream);
-    // Served after the hang-up, so the server has had its chance to see it.
+    // This request follows the disconnect, so the server has had a chance to notice it.
     assert_eq!(served.ask("GET", "/v1/broker", "").await.0, 200);
     served.fake.gate.add_permits(1);
     drop(soon(served.fake.moved.acquire()).await.unwrap());
@@ -102,7 +102,7 @@ async fn what_was_asked_is_done_though_the_caller_hangs_up() {
 }
 
 #[tokio::test]
-async fn a_panic_costs_one_answer() {
+async fn handler_panic_returns_500_and_server_keeps_running() {
     let served = Served::start();
     let (status, body) = served.ask("GET", "/v1/vms/panic", "").await;
     assert_eq!((status, body["error"]["code"].as_str()), (500, Some("internal")));
@@ -111,7 +111,7 @@ async fn a_panic_costs_one_answer() {
 }
 
 #[tokio::test]
-async fn idle_connections_do_not_delay_the_end() {
+async fn idle_connections_do_not_delay_shutdown() {
     let served = Served::start();
     let mut idle = served.connect().await;
     idle.write_all(b"GET /v1/broker HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();

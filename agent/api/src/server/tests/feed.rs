@@ -1,4 +1,4 @@
-//! Server-sent events, read by the command line's own client.
+//! Tests server-sent events with the client that the command line uses.
 
 use landfall_proto::id::Revision;
 use landfall_proto::{Class, Refusal};
@@ -14,7 +14,7 @@ async fn watch(served: &Served, path: &str) -> crate::client::Feed {
 }
 
 #[tokio::test]
-async fn events_come_in_order_with_the_mark_to_come_back_with() {
+async fn settings_events_arrive_in_order_with_resume_ids() {
     let served = Served::start();
     let (events, feed) = mpsc::channel(8);
     *served.fake.feed.lock().unwrap() = Some(feed);
@@ -42,7 +42,7 @@ async fn events_come_in_order_with_the_mark_to_come_back_with() {
 }
 
 #[tokio::test]
-async fn a_feed_ends_with_the_agent() {
+async fn event_stream_ends_when_agent_stops() {
     let served = Served::start();
     let (_events, feed) = mpsc::channel(1);
     *served.fake.feed.lock().unwrap() = Some(feed);
@@ -52,7 +52,7 @@ async fn a_feed_ends_with_the_agent() {
 }
 
 #[tokio::test]
-async fn a_quiet_feed_says_that_it_lives() {
+async fn idle_event_stream_sends_keepalives() {
     let served = Served::start();
     let mut stream = served.connect().await;
     stream.write_all(b"GET /v1/settings/watch HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
@@ -70,7 +70,7 @@ async fn a_quiet_feed_says_that_it_lives() {
 }
 
 #[tokio::test]
-async fn a_feed_that_is_refused_is_an_ordinary_failure() {
+async fn refused_event_stream_returns_normal_error() {
     let served = Served::start();
     *served.fake.refusal.lock().unwrap() = Some(Refusal::new(Class::Refused, "no_cluster", "no site yet"));
     let refusal = soon(Client::new(served.socket.clone()).feed("/v1/events")).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! The API over a real socket, with an agent behind it that only remembers what it was asked.
+//! Tests the API over a real socket, with a fake agent that records its calls.
 
 mod bounds;
 mod feed;
@@ -19,15 +19,15 @@ use tokio::task::JoinHandle;
 use super::{LocalSocket, serve};
 use crate::shapes::fake::Fake;
 
-/// What a test may take at most; a condition that has not come by then never comes.
+/// The longest that a test waits for a condition.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// `work`, which must be done within the deadline.
+/// Awaits `work`, and panics after [`DEADLINE`].
 async fn soon<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, work).await.expect("not done within the deadline")
 }
 
-/// A served API.
+/// A running API server.
 struct Served {
     fake: Arc<Fake>,
     socket: PathBuf,
@@ -50,7 +50,7 @@ impl Served {
         UnixStream::connect(&self.socket).await.unwrap()
     }
 
-    /// Sends a request whose body is `body`; gives status and JSON.
+    /// Sends a request, and returns the response's status and JSON.
     async fn ask(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let mut stream = self.connect().await;
         soon(exchange(&mut stream, method, path, body)).await
@@ -63,7 +63,7 @@ impl Served {
     }
 }
 
-/// One request on `stream` and its answer.
+/// Sends one request on `stream`, and returns the response.
 async fn exchange(stream: &mut UnixStream, method: &str, path: &str, body: &str) -> (u16, Value) {
     let length = body.len();
     let request =
@@ -74,7 +74,7 @@ async fn exchange(stream: &mut UnixStream, method: &str, path: &str, body: &str)
     answer(stream).await
 }
 
-/// The status and the JSON of the answer that ends with the connection.
+/// Reads until the connection closes, and returns the response's status and JSON.
 async fn answer(stream: &mut UnixStream) -> (u16, Value) {
     let mut text = Vec::new();
     let read = stream.read_to_end(&mut text).await;

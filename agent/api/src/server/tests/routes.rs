@@ -1,4 +1,4 @@
-//! Each route reaches its operation with what was sent; whatever is wrong has one form.
+//! Tests that each route passes its arguments to its operation, and that all errors have one format.
 
 use landfall_proto::{Class, Refusal};
 use serde_json::json;
@@ -7,7 +7,7 @@ use super::*;
 use crate::shapes::samples;
 
 #[tokio::test]
-async fn every_route_reaches_its_operation() {
+async fn every_route_calls_its_operation_with_the_request_arguments() {
     let served = Served::start();
     let report = serde_json::to_value(samples::vm_service_status()).unwrap();
     let enable = json!({
@@ -129,7 +129,7 @@ async fn every_route_reaches_its_operation() {
 }
 
 #[tokio::test]
-async fn a_change_of_settings_knows_who_asked() {
+async fn settings_change_includes_caller_uid_and_pid() {
     let served = Served::start();
     let body = r#"{"settings": {"replication_enabled": true, "node_down_after": null}, "expect": 11}"#;
     assert_eq!(served.ask("PATCH", "/v1/settings", body).await.0, 200);
@@ -142,7 +142,7 @@ async fn a_change_of_settings_knows_who_asked() {
 }
 
 #[tokio::test]
-async fn the_class_of_a_refusal_is_the_status_of_its_answer() {
+async fn error_class_determines_http_status() {
     let served = Served::start();
     let classes = [
         (Class::Failed, 500, "failed"),
@@ -163,7 +163,7 @@ async fn the_class_of_a_refusal_is_the_status_of_its_answer() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_request_is_named_and_nothing_is_asked() {
+async fn invalid_request_gets_specific_error_and_calls_no_operation() {
     let served = Served::start();
     // method, path, body, status, code, field, a word of the message or the remedy
     let wrong = [

@@ -1,4 +1,4 @@
-//! Who gets the socket, and who may open it.
+//! Tests the ownership and permissions of the socket file.
 
 use std::os::unix::net::UnixListener as StdListener;
 
@@ -7,7 +7,7 @@ use landfall_proto::Class;
 use super::*;
 
 #[tokio::test]
-async fn only_its_own_user_can_open_it_and_it_goes_with_its_agent() {
+async fn socket_has_mode_0600_and_is_removed_on_shutdown() {
     let served = Served::start();
     assert_eq!(mode(&served.socket), 0o600);
     assert_eq!(served.ask("GET", "/v1/broker", "").await.0, 200);
@@ -16,7 +16,7 @@ async fn only_its_own_user_can_open_it_and_it_goes_with_its_agent() {
 }
 
 #[tokio::test]
-async fn a_missing_folder_is_made_for_its_own_user() {
+async fn missing_socket_directory_is_created_with_mode_0700() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("run/landfall.sock");
     let socket = LocalSocket::bind(&path).unwrap();
@@ -24,10 +24,10 @@ async fn a_missing_folder_is_made_for_its_own_user() {
 }
 
 #[tokio::test]
-async fn a_dead_agents_socket_is_replaced() {
+async fn stale_socket_file_is_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("landfall.sock");
-    // A listener that goes without removing its file: what a killed agent leaves.
+    // Leave a stale socket file, as a killed agent does.
     drop(StdListener::bind(&path).unwrap());
     assert!(UnixStream::connect(&path).await.is_err());
     let socket = LocalSocket::bind(&path).unwrap();
@@ -40,7 +40,7 @@ async fn a_dead_agents_socket_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_live_agents_socket_is_not_taken() {
+async fn bind_fails_while_another_agent_uses_the_socket() {
     let served = Served::start();
     let refusal = LocalSocket::bind(&served.socket).unwrap_err();
     assert_eq!((refusal.class, refusal.code.as_str()), (Class::Refused, "socket_in_use"));
@@ -51,7 +51,7 @@ async fn a_live_agents_socket_is_not_taken() {
 }
 
 #[tokio::test]
-async fn another_programs_socket_or_file_is_not_taken() {
+async fn bind_does_not_replace_foreign_socket_or_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("landfall.sock");
     let foreign = StdListener::bind(&path).unwrap();
@@ -64,14 +64,14 @@ async fn another_programs_socket_or_file_is_not_taken() {
 }
 
 #[tokio::test]
-async fn a_path_that_the_kernel_cannot_take_is_named() {
+async fn overlong_socket_path_is_rejected_with_the_length_limit() {
     let refusal = LocalSocket::bind(Path::new(&format!("/tmp/{}", "x".repeat(200)))).unwrap_err();
     assert_eq!((refusal.class, refusal.field.as_deref()), (Class::Usage, Some("socket")));
     assert!(refusal.remedy.unwrap().contains("107"));
 }
 
 #[tokio::test]
-async fn dropping_a_socket_leaves_one_that_took_its_place() {
+async fn dropping_socket_does_not_unlink_its_replacement() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("landfall.sock");
     let socket = LocalSocket::bind(&path).unwrap();

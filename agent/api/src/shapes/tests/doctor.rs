@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{golden, samples};
 
 #[test]
-fn a_report_and_its_findings() {
+fn doctor_report_json_is_stable() {
     golden(
         &samples::doctor_report(),
         &json!({

@@ -6,7 +6,7 @@ use super::{golden, samples};
 use crate::shapes::network::*;
 
 #[test]
-fn failover_addresses_and_rules() {
+fn failover_address_and_rule_json_is_stable() {
     golden(
         &samples::network_status(),
         &json!({
@@ -35,7 +35,7 @@ fn failover_addresses_and_rules() {
 }
 
 #[test]
-fn requests_refuse_what_no_adapter_can_have() {
+fn network_requests_reject_invalid_addresses_and_fields() {
     let set: NetworkSet = serde_json::from_value(json!({"adapter": "eth0", "addresses": ["10.9.0.5/24"]})).unwrap();
     assert_eq!((set.addresses.len(), set.gateways.len(), set.dns.len()), (1, 0, 0));
     for (bad, says) in [

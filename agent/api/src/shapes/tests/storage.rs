@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{golden, samples};
 
 #[test]
-fn what_is_stored_and_what_was_removed() {
+fn storage_list_and_removal_json_is_stable() {
     let path = format!("/srv/replicas/{}", samples::VM);
     golden(
         &samples::storage_list(),

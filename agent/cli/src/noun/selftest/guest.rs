@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_tells_its_starts_and_whether_the_last_writes_arrived() {
+    fn guest_log_reports_boot_count_and_clean_shutdown() {
         let bytes = disk(&[(1, false), (1, true), (2, false)]);
         let log = Log::parse(&bytes).unwrap();
         assert_eq!(Log::disk_bytes(&bytes), bytes.len() as u64);

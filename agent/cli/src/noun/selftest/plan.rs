@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_below_the_level_of_the_self_test_is_refused_by_name() {
+    fn selftest_refusal_names_the_site_that_is_too_old() {
         let site = "away.example.com".parse().unwrap();
         assert_eq!(require_level(&site, feature::SELFTESTS), Ok(()));
         let refusal = require_level(&site, Level(8)).unwrap_err();

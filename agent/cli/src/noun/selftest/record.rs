@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_outlives_its_command_and_the_lock_does_not() {
+    fn selftest_record_persists_after_lock_is_released() {
         let data_dir = tempfile::tempdir().unwrap();
         let record = Record { number: 7, place: Place::Pool("vms".to_owned()) };
         let state = StateDir::lock(data_dir.path()).unwrap();

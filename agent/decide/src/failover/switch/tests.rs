@@ -57,7 +57,7 @@ fn is_answered(switch: &mut Switch, frame: &[u8]) -> bool {
 }
 
 #[test]
-fn it_stands_in_only_for_a_gateway_that_no_copy_claims() {
+fn switch_answers_arp_only_for_gateway_that_no_vm_claims() {
     let mut switch = switch();
     let mut answers = |from, wanted| [(); 3].map(|()| is_answered(&mut switch, &who_has(0, from, wanted)));
     assert_eq!(answers(Ipv4Addr::UNSPECIFIED, GATEWAY), [false; 3], "a guest checks whether an address is free");
@@ -68,7 +68,7 @@ fn it_stands_in_only_for_a_gateway_that_no_copy_claims() {
 }
 
 #[test]
-fn it_routes_between_segments_and_nowhere_else() {
+fn switch_routes_between_segments_but_not_to_outside_addresses() {
     let mut switch = switch();
     let mut routed = |number, from, to| {
         switch.receive(number, &sent_by(number as u8, packets::tcp_syn(from, SWITCH_MAC, SocketAddrV4::new(to, 22))))
@@ -86,7 +86,7 @@ fn it_routes_between_segments_and_nowhere_else() {
 }
 
 #[test]
-fn frames_stay_in_their_segment_and_never_go_back_to_the_other_nodes() {
+fn frames_stay_in_their_segment_and_are_not_echoed_to_other_hosts() {
     let (mut switch, all) = (switch(), frame(0, [0xff; 6]));
     assert_eq!(
         switch.receive(0, &all),
@@ -102,7 +102,7 @@ fn frames_stay_in_their_segment_and_never_go_back_to_the_other_nodes() {
     assert_eq!(switch.receive_from_node("other", &remote), []);
 }
 
-/// The adapter of a guest that is smoltcp.
+/// The network device of a guest that is simulated with smoltcp.
 #[derive(Default)]
 struct Cable {
     incoming: Vec<Vec<u8>>,
@@ -186,7 +186,7 @@ fn offer() -> Vec<u8> {
 }
 
 #[test]
-fn a_guest_gets_and_keeps_what_it_has_at_its_own_site_unless_a_vm_leases() {
+fn dhcp_leases_guest_its_original_address_unless_a_vm_serves_dhcp() {
     let mut switch = switch();
     let (own, elsewhere) = leases(&mut switch, 0, 0);
     let [own] = &own[..] else { panic!("it is renewed, and never lost: {own:?}") };
@@ -241,7 +241,7 @@ proptest! {
 
     /// Its neighbours and its gateway may be other copies, and the switch may know neither its mask nor its gateway.
     #[test]
-    fn a_guest_is_proven_whatever_its_address_and_mask(
+    fn port_probe_reaches_guest_with_any_address_and_netmask(
         host in any::<u16>(),
         length in prop_oneof![8..=32_u8, 24..=32_u8],
         (has_gateway, knows_gateway, is_crowded) in any::<(bool, bool, bool)>(),
@@ -271,7 +271,7 @@ proptest! {
     }
 
     #[test]
-    fn no_frame_of_a_guest_breaks_the_switch(kind in 0..5_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
+    fn malformed_guest_frames_cause_no_panic_and_stay_in_segment(kind in 0..5_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
         let mut ping = packets::tcp_syn(FIRST, SWITCH_MAC, SocketAddrV4::new(GATEWAY, 22));
         (ping[23], ping[34]) = (1, 8);
         let mut discover = packets::dhcp_discover(1).unwrap();

@@ -213,7 +213,7 @@ fn an_unprotected_vm_under_a_protection_rule_is_reported_once() {
 }
 
 #[test]
-fn an_initial_replication_or_a_failed_over_direction_is_not_ready_without_an_alert() {
+fn initial_replication_or_failback_is_not_ready_but_sends_no_alert() {
     let returning = |site: &mut Site| {
         site.vm.phase = Some(Phase::Returning);
         site.remove_network();

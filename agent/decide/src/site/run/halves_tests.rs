@@ -1,19 +1,20 @@
-//! A model of both halves of a run: silence, death and cancel at every step, in an order of events that a seed decides.
+//! Model-checks both sites' halves of a run. Link failures, site failures and cancellations are injected at every step,
+//! in a seeded order of events.
 //!
-//! No VM runs twice unless a person chose it, every run ends, and each command that is advised is accepted.
+//! No VM runs at both sites unless an operator chose that, every run ends, and each advised command is accepted.
 
 use landfall_api::shapes::site::SiteAction;
 
 use super::world_tests::{MINUTE, Owner, VMS, World};
 use super::*;
 
-/// What befalls a run.
+/// A fault or operator action that is injected into a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Blow {
     Cut,
     Death(usize),
     Cancel(usize),
-    /// Another node becomes the owner.
+    /// Another host becomes the leader.
     NewOwner(usize),
     /// The other site dies, and an operator fails over at once.
     Failover(usize),
@@ -40,7 +41,7 @@ const BLOWS: [Blow; 12] = {
     ]
 };
 
-/// How a history begins.
+/// The scenario with which a history starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Opening {
     Move,
@@ -53,10 +54,10 @@ enum Opening {
     FailbackAtHome,
 }
 
-/// No limit of a run is longer, also one after the other.
+/// Longer than all timeouts of a run together.
 const PATIENCE: u64 = 45 * MINUTE;
 
-/// What is wrong with a history: a kind, and the details.
+/// A violated invariant: its kind and the details.
 type Wrong = (String, String);
 
 #[derive(Clone)]
@@ -85,7 +86,7 @@ impl History {
         answer.or_else(|refusal| self.require(false, &format!("{what} is advised, and refused: {}", refusal.code)))
     }
 
-    /// One of the things happens that can. Returns whether there was any.
+    /// Executes one enabled event. Returns false if there is none.
     fn step(&mut self) -> Result<bool, Wrong> {
         let (first, choice) = (self.draw(10), self.draw(2));
         let world = &mut self.world;
@@ -110,7 +111,7 @@ impl History {
         !self.world.troubles.is_dead[at] && self.world.state(at).site.active().next().is_some()
     }
 
-    /// Lets `millis` pass, or less once nothing is under way.
+    /// Advances time by `millis`, or until no run is active.
     fn live(&mut self, millis: u64) -> Result<(), Wrong> {
         let (until, mut pause) = (self.world.now + millis, MINUTE / 8);
         loop {
@@ -171,7 +172,7 @@ impl History {
         self.check_refusals()
     }
 
-    /// A command that meets a run names `site cancel` only if that takes the run back.
+    /// Checks that a command refused because of an active run advises `site cancel` only if that would succeed.
     fn check_refusals(&self) -> Result<(), Wrong> {
         for at in (0..2).filter(|at| self.has_run(*at)) {
             let refusal =
@@ -187,7 +188,7 @@ impl History {
         Ok(())
     }
 
-    /// The troubles have lasted. A run may still wait for them to end, but only if it harms nothing and can be ended.
+    /// Checks the state under persistent faults. A run may still wait only if that is harmless and it can be canceled.
     fn check_lasting(&mut self) -> Result<(), Wrong> {
         for at in (0..2).filter(|at| !self.world.troubles.is_dead[*at]) {
             let mut other = self.clone();
@@ -242,7 +243,7 @@ impl History {
         self.require(self.has_failed_over || (runs(0) && runs(1) == self.both_run), "a VM runs nowhere")
     }
 
-    /// `blow` strikes now, and in every other history a second one some steps later.
+    /// Injects `blow` now, and in half of the histories a second fault some steps later.
     fn suffer(mut self, blow: Blow) -> Result<(), Wrong> {
         self.strike(blow)?;
         if self.draw(2) == 0 {
@@ -264,7 +265,7 @@ impl History {
     }
 }
 
-/// Strikes each blow at each step of the run, and requires that nothing is wrong.
+/// Injects each fault at each step of the run, and asserts that no invariant is violated.
 fn explore(opening: Opening) {
     let rounds = if std::env::var_os("LANDFALL_LONG").is_some() { 40 } else { 1 };
     let (mut wrong, mut count) = (BTreeMap::<String, String>::new(), 0);
@@ -290,18 +291,18 @@ fn explore(opening: Opening) {
 }
 
 #[test]
-fn a_move_survives_every_blow_at_every_step() {
+fn site_move_survives_every_fault_at_every_step() {
     explore(Opening::Move);
     explore(Opening::HalfMove);
 }
 
 #[test]
-fn a_failover_survives_every_blow_at_every_step() {
+fn site_failover_survives_every_fault_at_every_step() {
     explore(Opening::Failover);
 }
 
 #[test]
-fn a_failback_survives_every_blow_at_every_step() {
+fn site_failback_survives_every_fault_at_every_step() {
     explore(Opening::FailbackOfMove);
     explore(Opening::FailbackOfFailover);
     explore(Opening::FailbackAtHome);

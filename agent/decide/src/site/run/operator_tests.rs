@@ -106,7 +106,7 @@ impl World {
         self.change(at, SiteChange::Begin(Box::new(own)))
     }
 
-    /// `site cancel` of the run that is under way.
+    /// `site cancel` of the active run.
     pub fn cancel(&mut self, at: usize) -> Result<(), Refusal> {
         self.story.push(format!("CANCEL at {at}"));
         let state = self.state(at).clone();
@@ -119,7 +119,7 @@ impl World {
         self.change(at, SiteChange::Cancel(number, None))
     }
 
-    /// The command that `site status` calls due.
+    /// Returns the command that `site status` advises.
     pub fn due_for_site(&self, at: usize) -> Option<SiteAction> {
         let (state, there) = (self.state(at), self.state(1 - at).found.clone().unwrap());
         let failed_over = state.promotions.len() as u32;
@@ -141,7 +141,7 @@ impl World {
         next_step_for_peer(state, &peer, false).filter(|step| step.need == Need::Due).map(|step| step.action)
     }
 
-    /// Gives the command that `failover status` calls due for a VM, if there is one.
+    /// Runs the command that `failover status` advises for a VM, if there is one.
     pub fn follow_vm(&mut self, at: usize, vm: VmId) -> Option<Result<(), Refusal>> {
         let (sites, state) = (self.about(vm), self.state(at));
         let way_back = if ReversalStatus::is_relevant(&state.vm(vm)) {

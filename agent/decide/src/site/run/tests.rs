@@ -39,7 +39,7 @@ fn run(goal: Goal, vms: Vec<RunVm>) -> SiteRun {
     }
 }
 
-/// The orders at `minutes`, if every guest says `guest`.
+/// Returns the actions that are due at `minutes` if every guest reports `guest`.
 fn orders(state: &State, run: &SiteRun, other: &PeerRun, guest: &GuestSigns, minutes: u64) -> Vec<RunAction> {
     let signs = run
         .vms
@@ -86,7 +86,7 @@ fn a_passed_drill_covers_lost_cpu_features_until_they_change() {
 }
 
 #[test]
-fn an_order_waits_for_the_one_before_it_but_only_for_five_minutes() {
+fn boot_group_waits_at_most_five_minutes_for_previous_group() {
     let run =
         run(Goal::Drill, vec![row(1, 1, RunStep::Booting), row(2, 2, RunStep::Waiting), row(3, 3, RunStep::Waiting)]);
     let at = |minutes| {
@@ -96,7 +96,7 @@ fn an_order_waits_for_the_one_before_it_but_only_for_five_minutes() {
 }
 
 #[test]
-fn a_vm_that_libvirt_still_tries_to_start_has_not_come_up() {
+fn vm_is_not_counted_as_booting_while_libvirt_is_starting_it() {
     let (state, run) = (State::default(), run(Goal::Failover, vec![row(1, 5, RunStep::Starting)]));
     let orders_at = |step: Step| {
         let signs = Signs { running: Some(true), step: step.word().to_owned(), ..Signs::default() };
@@ -111,7 +111,7 @@ fn a_vm_that_libvirt_still_tries_to_start_has_not_come_up() {
 }
 
 #[test]
-fn a_silent_guest_has_failed_only_if_it_has_a_port() {
+fn unresponsive_guest_fails_boot_check_only_if_port_is_configured() {
     for (port, fails) in [(None, false), (Some(443), true)] {
         let (state, mut run) = (State::default(), run(Goal::Drill, vec![row(1, 5, RunStep::Booting)]));
         run.vms[0].boot.port = port;
@@ -123,7 +123,7 @@ fn a_silent_guest_has_failed_only_if_it_has_a_port() {
 }
 
 #[test]
-fn vms_are_released_only_when_both_sites_have_all_of_them_stopped_and_not_after_their_time() {
+fn vms_are_released_only_when_stopped_at_both_sites_before_deadline() {
     let half = |arrives, steps: [RunStep; 2]| SiteRun {
         arrives,
         ..run(Goal::Failback, vec![row(1, 1, steps[0]), row(2, 2, steps[1])])
@@ -206,7 +206,7 @@ fn a_move_that_fails_after_its_vms_have_started_says_where_they_are() {
 }
 
 #[test]
-fn the_site_that_a_vm_has_left_records_its_start_by_its_own_clock() {
+fn source_site_records_remote_vm_start_by_its_own_clock() {
     // The VM is released at minute 100, starts within the next minute, and takes two minutes to boot.
     for (remote_start, local_start) in [(40.5, 100.0), (100.5, 100.5), (160.5, 101.0)] {
         let at = |minutes: f64| UnixMillis((minutes * MINUTE as f64) as u64);
@@ -228,7 +228,7 @@ fn the_site_that_a_vm_has_left_records_its_start_by_its_own_clock() {
 }
 
 #[test]
-fn a_drill_that_is_kept_ends_after_a_day() {
+fn drill_with_keep_option_ends_after_a_day() {
     let mut run = run(Goal::Drill, vec![row(1, 5, RunStep::Done)]);
     run.options.keep = true;
     let at = |minutes| orders(&State::default(), &run, &PeerRun::Missing, &GuestSigns::Unknown, minutes);
@@ -252,7 +252,7 @@ fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
 }
 
 #[test]
-fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
+fn command_attaches_to_active_run_only_if_options_match() {
     use super::repeated_commands::{EXCEPTED, RunSelection, check_same_request};
 
     let failing = |number, step, code| {
@@ -292,7 +292,7 @@ fn a_command_watches_a_run_only_if_it_asks_for_the_same() {
 }
 
 #[test]
-fn a_percentage_that_restarts_is_labelled_as_that_of_one_pass() {
+fn multi_pass_progress_is_labelled_per_pass() {
     let words = |goal, step| {
         let mut run = run(goal, vec![row(1, 5, step)]);
         run.vms[0].progress.percent = Some(25);
@@ -304,7 +304,7 @@ fn a_percentage_that_restarts_is_labelled_as_that_of_one_pass() {
 }
 
 #[test]
-fn the_preview_of_a_cancellation_says_what_would_happen_instead_of_the_result_of_the_run() {
+fn cancel_preview_describes_the_cancellation_instead_of_run_result() {
     let summary = |goal| cancel_summary(&run(goal, vec![row(1, 5, RunStep::Booted)]));
     assert_eq!(summary(Goal::Failover), "After the cancellation, start the VMs at home.test if they are off there.");
     assert_eq!(summary(Goal::Drill), "The drill would be cancelled, and its test copies deleted.");

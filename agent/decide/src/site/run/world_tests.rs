@@ -1,6 +1,6 @@
-//! For the model of runs: two sites with two VMs, and each step that their nodes and owners can take.
+//! For the model of runs: two sites with two VMs, and each step that their hosts and leaders can take.
 //!
-//! The states and the decisions are the real ones. This file plays what `failover` and `site::run` do with them.
+//! The states and the decisions are the real ones. This file simulates what `failover` and `site::run` do with them.
 
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::HandOffRequest;
@@ -29,7 +29,7 @@ pub struct Guest {
     is_sent: bool,
 }
 
-/// What goes wrong at present.
+/// The currently active faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Troubles {
     pub is_cut: bool,
@@ -42,14 +42,14 @@ pub struct Troubles {
     pub is_broken: bool,
 }
 
-/// What an owner keeps in memory.
+/// A leader's in-memory state.
 #[derive(Clone, Debug, Default)]
 pub struct Owner {
     /// The run, what it has learned of the other half, and when it last got an answer.
     view: Option<(u64, PeerRun, u64)>,
     /// Orders that are decided and not committed yet.
     orders: Vec<(u64, RunAction)>,
-    /// What was refused or changed nothing, and waits for time to pass.
+    /// The VMs whose action was refused or had no effect, and is retried once time has passed.
     paused: Vec<Option<VmId>>,
 }
 
@@ -60,7 +60,7 @@ pub struct World {
     pub owners: [Owner; 2],
     pub troubles: Troubles,
     pub now: u64,
-    /// What has happened, for a failure's message.
+    /// The event log, for failure messages.
     pub story: Vec<String>,
     ids: u128,
 }
@@ -282,7 +282,7 @@ impl World {
         }
     }
 
-    /// The owner asks for the other half. Returns whether it has learned anything.
+    /// The leader fetches the other site's half of the run. Returns true if it has changed.
     pub fn owner_asks(&mut self, at: usize) -> bool {
         let Some((number, run)) = self.state(at).site.active().next() else { return false };
         let known = self.owners[at].view.clone().filter(|(of, ..)| *of == number);
@@ -313,7 +313,7 @@ impl World {
         }))
     }
 
-    /// The owner decides, for each VM that has no order under way. Returns whether there are new orders.
+    /// The leader decides for each VM that has no pending action. Returns true if there are new actions.
     pub fn owner_decides(&mut self, at: usize) -> bool {
         let Some((number, _)) = self.state(at).site.active().next() else { return false };
         let mut orders = self.decide(at, number, |situation| situation.due_actions()).unwrap();
@@ -325,7 +325,7 @@ impl World {
         !orders.is_empty()
     }
 
-    /// The owner carries out one of its orders, however much has happened since it was decided.
+    /// The leader executes one pending action, however outdated it is.
     pub fn owner_commits(&mut self, at: usize, choice: usize) -> bool {
         let orders = &mut self.owners[at].orders;
         let Some(place) = choice.checked_rem(orders.len()) else { return false };
