@@ -20,7 +20,7 @@ fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(shape: 
     assert_eq!(&serde_json::from_str::<T>(&text).unwrap(), shape);
 }
 
-fn merged(mut into: Value, more: Value) -> Value {
+fn merge_objects(mut into: Value, more: Value) -> Value {
     let (Some(into_map), Value::Object(more)) = (into.as_object_mut(), more) else { panic!("objects only") };
     into_map.extend(more);
     into
@@ -82,7 +82,7 @@ fn node_json_is_stable() {
         "data_address": "10.0.0.11:7444", "version": "0.1.0", "applied": 40,
         "storage": [{"name": "default", "path": "/srv/replicas", "free_bytes": 5_368_709_120_u64, "fault": null}],
     });
-    golden(&samples::node_detail(), &merged(node_row(), more));
+    golden(&samples::node_detail(), &merge_objects(node_row(), more));
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn vm_json_is_stable() {
         "stale_images": [{"node": "r1", "path": "/vms/old/disk.raw"}],
         "silent_nodes": [{"node": "r2", "reason": "does not answer"}],
     });
-    golden(&samples::vm_detail(), &merged(merged(vm_row(), more), places));
+    golden(&samples::vm_detail(), &merge_objects(merge_objects(vm_row(), more), places));
     golden(&samples::location(), &json!({"uuid": samples::VM, "node": "r2", "address": "10.0.0.12:7444", "epoch": 31}));
 }
 

@@ -11,9 +11,9 @@ fn shape<T: Serialize>(shape: T) -> Value {
 }
 
 /// A command line, its operation, the operation's arguments, and the expected output.
-type Ask = (&'static str, &'static str, Value, Value);
+type CommandCase = (&'static str, &'static str, Value, Value);
 
-fn reads() -> Vec<Ask> {
+fn reads() -> Vec<CommandCase> {
     let none = || Value::Null;
     vec![
         ("cluster status", "cluster_status", none(), shape(samples::cluster_status())),
@@ -36,7 +36,7 @@ fn reads() -> Vec<Ask> {
     ]
 }
 
-fn foundings() -> Vec<Ask> {
+fn cluster_inits() -> Vec<CommandCase> {
     let cluster = shape(samples::cluster_status());
     let init = |address: &[&str], interface: Option<&str>| {
         json!({
@@ -67,7 +67,7 @@ fn foundings() -> Vec<Ask> {
     ]
 }
 
-fn cluster_changes() -> Vec<Ask> {
+fn cluster_changes() -> Vec<CommandCase> {
     let (cluster, token) = (shape(samples::cluster_status()), shape(samples::token_created()));
     let plain = json!({"witness": false, "ttl_seconds": null, "replaces": null});
     let witness = json!({"witness": true, "ttl_seconds": 900, "replaces": "r2"});
@@ -136,7 +136,7 @@ fn cluster_changes() -> Vec<Ask> {
     ]
 }
 
-fn vm_changes() -> Vec<Ask> {
+fn vm_changes() -> Vec<CommandCase> {
     let enable = |frequency, points, start: Option<&str>, wait: Option<u64>| {
         let mut request = json!({"to": "r-broker-cap.contoso.com", "frequency_seconds": frequency});
         request["recovery_points"] = json!(points);
@@ -195,7 +195,7 @@ fn vm_changes() -> Vec<Ask> {
     ]
 }
 
-fn failovers() -> Vec<Ask> {
+fn failovers() -> Vec<CommandCase> {
     let asked = |action: &str, more: Value| {
         let mut request = json!({
             "action": action, "point": null, "name": null, "yes": false, "force": false, "skip_verify": false, "keep": null,
@@ -241,7 +241,7 @@ fn failovers() -> Vec<Ask> {
     ]
 }
 
-fn networks() -> Vec<Ask> {
+fn networks() -> Vec<CommandCase> {
     let (status, rule) = (shape(samples::network_status()), shape(samples::network_rule()));
     let set = json!({
         "adapter": "eth0", "addresses": ["10.9.0.5/24", "fd00:9::5/64"], "gateways": ["10.9.0.1"], "dns": ["10.9.0.53"],
@@ -268,7 +268,7 @@ fn networks() -> Vec<Ask> {
 fn every_command_calls_its_operation_and_prints_the_json_response() {
     let agent = Agent::start();
     for (line, operation, arguments, printed) in
-        [reads(), foundings(), cluster_changes(), vm_changes(), failovers(), networks()].concat()
+        [reads(), cluster_inits(), cluster_changes(), vm_changes(), failovers(), networks()].concat()
     {
         let done = agent.ask(&[&line.split(' ').collect::<Vec<_>>()[..], &["-o", "json"]].concat());
         assert_eq!((done.code, done.err.as_str()), (0, ""), "{line}");

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::*;
 
-fn error(done: &Done) -> Value {
+fn error(done: &CommandOutput) -> Value {
     assert_eq!((done.out.as_str(), done.err.lines().count()), ("", 1), "{done:?}");
     serde_json::from_str::<Value>(&done.err).unwrap()["error"].clone()
 }
@@ -148,6 +148,6 @@ fn broken_pipe_on_stdout_is_not_an_error() {
     let mut console =
         Console::new(Box::new(Cursor::new(vec![])), Box::new(Closed), Box::new(err.clone()), (false, false));
     let arguments = [&["landfall"], &agent.at(&["vm", "list"])[..]].concat();
-    let code = run(arguments.into_iter().map(OsString::from), &mut console, &Recorded::default());
+    let code = run(arguments.into_iter().map(OsString::from), &mut console, &RecordingHooks::default());
     assert_eq!((code, err.text().as_str()), (0, ""));
 }

@@ -51,7 +51,7 @@ const LINES: &str = "
 
 #[test]
 fn every_supported_command_line_parses() {
-    let command = super::super::command(&Recorded::default());
+    let command = super::super::command(&RecordingHooks::default());
     let mut count = 0;
     for line in LINES.lines().flat_map(|line| line.split('|')).map(str::trim).filter(|line| !line.is_empty()) {
         let words = ["landfall"].into_iter().chain(line.split_whitespace());
@@ -65,7 +65,7 @@ fn every_supported_command_line_parses() {
 
 #[test]
 fn cli_definition_is_valid_and_every_flag_documents_example_or_default() {
-    let command = super::super::command(&Recorded::default());
+    let command = super::super::command(&RecordingHooks::default());
     command.clone().debug_assert();
     let socket = command.get_arguments().find(|argument| argument.get_id() == "socket").unwrap();
     assert_eq!(socket.get_env().unwrap(), "LANDFALL_SOCKET");
@@ -95,7 +95,7 @@ fn walk(command: &clap::Command, look: &mut impl FnMut(&str, &clap::Arg)) {
 fn completion_finds_next_positional_after_options_and_values() {
     let next = |line: &str| {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        crate::noun::completion::next_value_name(crate::command(&Recorded::default()), &words).unwrap_or_default()
+        crate::noun::completion::next_value_name(crate::command(&RecordingHooks::default()), &words).unwrap_or_default()
     };
     let lines = ["-o json failover unplanned --yes --point 3", "vm move web --to", "node drain", "vm show web", "vm"];
     assert_eq!(lines.map(next), ["VM", "HOST", "HOST", "", ""]);

@@ -4,11 +4,11 @@ use landfall_proto::Class;
 
 use super::*;
 
-fn hooked(faults: Vec<Refusal>, arguments: &[&str]) -> (Vec<String>, Done) {
-    let hooks = Recorded { faults, ..Recorded::default() };
+fn run_with_hooks(faults: Vec<Refusal>, arguments: &[&str]) -> (Vec<String>, CommandOutput) {
+    let hooks = RecordingHooks { faults, ..RecordingHooks::default() };
     let (out, err) = (Stream::default(), Stream::default());
     let code = start(Reader::Script, "", arguments, &hooks, &out, &err);
-    (hooks.calls.into_inner().unwrap(), Done { code, out: out.text(), err: err.text() })
+    (hooks.calls.into_inner().unwrap(), CommandOutput { code, out: out.text(), err: err.text() })
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn daemon_demo_and_guest_commands_call_their_hooks() {
         ),
         (&["guest", "write", "--rate", "5", "-o", "x"], "guest [\"write\", \"--rate\", \"5\", \"-o\", \"x\"]"),
     ] {
-        let (calls, done) = hooked(vec![], arguments);
+        let (calls, done) = run_with_hooks(vec![], arguments);
         assert_eq!((calls, done.code, done.err.as_str()), (vec![call.to_owned()], 0, ""), "{arguments:?}");
     }
 }
@@ -34,30 +34,30 @@ fn config_check_reports_all_errors_in_one_run() {
         Refusal::new(Class::Usage, "unknown_key", "line 3: there is no key 'nod'").field("nod"),
         Refusal::invalid("listen", "x", "use ADDRESS:PORT"),
     ];
-    let (_, done) = hooked(faults, &["config", "check", "r1.toml"]);
+    let (_, done) = run_with_hooks(faults, &["config", "check", "r1.toml"]);
     assert_eq!((done.code, done.out.as_str(), done.err.lines().count()), (2, "", 2));
     for line in done.err.lines() {
         assert!(serde_json::from_str::<serde_json::Value>(line).unwrap()["error"]["code"].is_string());
     }
-    let (calls, done) = hooked(vec![], &["config", "check", "r1.toml"]);
+    let (calls, done) = run_with_hooks(vec![], &["config", "check", "r1.toml"]);
     assert_eq!((calls[0].as_str(), done.out.as_str()), ("config check r1.toml", "r1.toml: no fault found\n"));
-    let (_, done) = hooked(vec![], &["config", "check", "r1.toml", "-o", "json"]);
+    let (_, done) = run_with_hooks(vec![], &["config", "check", "r1.toml", "-o", "json"]);
     assert_eq!(done.out, "{\"file\":\"r1.toml\",\"valid\":true}\n");
 }
 
 #[test]
 fn help_goes_to_stdout_and_settings_set_help_lists_settings() {
-    let (_, done) = hooked(vec![], &["settings", "set", "--help"]);
+    let (_, done) = run_with_hooks(vec![], &["settings", "set", "--help"]);
     assert_eq!((done.code, done.err.as_str()), (0, ""));
     assert!(done.out.contains("node_down_after  2s to 1h, default 5s"), "{}", done.out);
-    let (_, done) = hooked(vec![], &["--help"]);
+    let (_, done) = run_with_hooks(vec![], &["--help"]);
     assert!(done.out.contains("Exit codes: 0 done") && !done.out.contains("guest"), "{}", done.out);
-    assert_eq!(hooked(vec![], &["--version"]).1.out, format!("landfall {}\n", env!("CARGO_PKG_VERSION")));
+    assert_eq!(run_with_hooks(vec![], &["--version"]).1.out, format!("landfall {}\n", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]
 fn bash_completions_include_subcommands_and_flags() {
-    let (_, done) = hooked(vec![], &["completions", "bash"]);
+    let (_, done) = run_with_hooks(vec![], &["completions", "bash"]);
     assert_eq!(done.code, 0);
     assert!(done.out.contains("authorization") && done.out.contains("--trust-group"));
 }

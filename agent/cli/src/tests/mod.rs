@@ -62,19 +62,19 @@ impl Stream {
 
 /// Hooks that record their calls.
 #[derive(Default)]
-struct Recorded {
+struct RecordingHooks {
     calls: Mutex<Vec<String>>,
     faults: Vec<Refusal>,
 }
 
-impl Recorded {
+impl RecordingHooks {
     fn call(&self, call: String) -> Result<(), Vec<Refusal>> {
         self.calls.lock().unwrap().push(call);
         if self.faults.is_empty() { Ok(()) } else { Err(self.faults.clone()) }
     }
 }
 
-impl Hooks for Recorded {
+impl Hooks for RecordingHooks {
     fn agent(&self, config: &Path) -> Result<(), Vec<Refusal>> {
         self.call(format!("agent {}", config.display()))
     }
@@ -97,7 +97,7 @@ impl Hooks for Recorded {
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-struct Done {
+struct CommandOutput {
     code: u8,
     out: String,
     err: String,
@@ -115,13 +115,13 @@ enum Reader {
 }
 
 /// Runs `landfall` with `arguments`.
-fn landfall(reader: Reader, stdin: &str, arguments: &[&str]) -> Done {
+fn landfall(reader: Reader, stdin: &str, arguments: &[&str]) -> CommandOutput {
     let (out, err) = (Stream::default(), Stream::default());
-    let code = start(reader, stdin, arguments, &Recorded::default(), &out, &err);
-    Done { code, out: out.text(), err: err.text() }
+    let code = start(reader, stdin, arguments, &RecordingHooks::default(), &out, &err);
+    CommandOutput { code, out: out.text(), err: err.text() }
 }
 
-fn start(reader: Reader, stdin: &str, arguments: &[&str], hooks: &Recorded, out: &Stream, err: &Stream) -> u8 {
+fn start(reader: Reader, stdin: &str, arguments: &[&str], hooks: &RecordingHooks, out: &Stream, err: &Stream) -> u8 {
     let terminal = !matches!(reader, Reader::Script);
     let stdin = Box::new(Cursor::new(stdin.as_bytes().to_vec()));
     let mut console = Console::new(stdin, Box::new(out.clone()), Box::new(err.clone()), (terminal, terminal));
@@ -156,11 +156,11 @@ impl Agent {
     }
 
     /// Runs a command against this agent, as a script would.
-    fn ask(&self, arguments: &[&str]) -> Done {
+    fn ask(&self, arguments: &[&str]) -> CommandOutput {
         self.ask_as(Reader::Script, arguments)
     }
 
-    fn ask_as(&self, reader: Reader, arguments: &[&str]) -> Done {
+    fn ask_as(&self, reader: Reader, arguments: &[&str]) -> CommandOutput {
         landfall(reader, "", &self.at(arguments))
     }
 
@@ -175,7 +175,7 @@ impl Agent {
         let (stdout, stderr) = (out.clone(), err.clone());
         let command = std::thread::spawn(move || {
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-            start(Reader::Script, "", &arguments, &Recorded::default(), &stdout, &stderr)
+            start(Reader::Script, "", &arguments, &RecordingHooks::default(), &stdout, &stderr)
         });
         (out, err, command)
     }

@@ -83,7 +83,7 @@ fn api_doc_examples_match_serialized_samples() {
 fn openapi_document_is_current_and_names_only_existing_commands() {
     let description = landfall_api::openapi::description();
     compare("openapi.json", &format!("{description:#}\n"));
-    let landfall = super::super::command(&Recorded::default());
+    let landfall = super::super::command(&RecordingHooks::default());
     for (path, methods) in description["paths"].as_object().unwrap() {
         for operation in methods.as_object().unwrap().values() {
             let parameters = operation["parameters"].as_array().into_iter().flatten();
@@ -101,7 +101,7 @@ fn openapi_document_is_current_and_names_only_existing_commands() {
 
 #[test]
 fn every_command_and_flag_that_the_manual_names_exists() {
-    let mut landfall = super::super::command(&Recorded::default());
+    let mut landfall = super::super::command(&RecordingHooks::default());
     landfall.build();
     let folders = ["..", ".", "tutorial", "planning", "operation", "disaster", "reference", "internals"];
     let files = folders.iter().flat_map(|folder| std::fs::read_dir(path(folder)).unwrap());
@@ -149,7 +149,7 @@ fn unknown_word<'a>(landfall: &clap::Command, line: &'a str) -> Option<&'a str> 
 
 #[test]
 fn every_command_in_hyper_v_cmdlet_reference_parses() {
-    let command = super::super::command(&Recorded::default());
+    let command = super::super::command(&RecordingHooks::default());
     let mut count = 0;
     let page = read("reference/hyper-v-cmdlets.md");
     // A noun without a verb only refers to a group of commands.
@@ -221,7 +221,7 @@ Exit codes: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not found, 5 no q
 <!-- Written from the declarations in agent/cli/src; a test fails when the two differ. -->
 "
     .to_owned();
-    let mut command = super::super::command(&Recorded::default()).bin_name("landfall");
+    let mut command = super::super::command(&RecordingHooks::default()).bin_name("landfall");
     command.build();
     describe(&command, &mut page);
     compare("reference/cli.md", &page);

@@ -72,7 +72,7 @@ fn point_list_prints_each_point_once_on_a_terminal_and_in_a_pipe() {
         Console::new(Box::new(Cursor::new(Vec::new())), Box::new(out.clone()), Box::new(err), (true, true));
     console.style = Style { width: None, ..Style::for_terminal() };
     let arguments = ["landfall"].into_iter().chain(agent.at(&line)).map(OsString::from);
-    assert_eq!(run(arguments, &mut console, &Recorded::default()), 0);
+    assert_eq!(run(arguments, &mut console, &RecordingHooks::default()), 0);
     for text in [out.text(), agent.ask(&line).out] {
         let first_column: Vec<&str> = text.lines().filter_map(|row| row.split_whitespace().next()).collect();
         assert_eq!(first_column, ["POINT", "5"], "{text}");

@@ -166,18 +166,18 @@ mod tests {
         }
     }
 
-    fn tied(replica: &Replica, candidates: &[Candidate], usage: ReplicaUsage) -> DrainAction {
+    fn action_for(replica: &Replica, candidates: &[Candidate], usage: ReplicaUsage) -> DrainAction {
         drain_action(replica, id(1), candidates, &BTreeSet::new(), usage, [7; 32])
     }
 
     #[test]
     fn drain_prefers_in_sync_host_over_making_a_new_copy() {
         let all = [candidate(1), candidate(2), candidate(3)];
-        assert_eq!(tied(&replica(1, &[1, 3]), &all, ReplicaUsage::default()), DrainAction::Hold(id(3)));
-        assert_eq!(tied(&replica(2, &[2, 3]), &all, ReplicaUsage::default()), DrainAction::None);
+        assert_eq!(action_for(&replica(1, &[1, 3]), &all, ReplicaUsage::default()), DrainAction::Hold(id(3)));
+        assert_eq!(action_for(&replica(2, &[2, 3]), &all, ReplicaUsage::default()), DrainAction::None);
         // If the in-sync host is unavailable, another host makes a copy.
         let ill = [candidate(1), candidate(2), Candidate { drained: true, ..candidate(3) }];
-        assert_eq!(tied(&replica(1, &[1, 3]), &ill, ReplicaUsage::default()), DrainAction::Hold(id(2)));
+        assert_eq!(action_for(&replica(1, &[1, 3]), &ill, ReplicaUsage::default()), DrainAction::Hold(id(2)));
         let down = BTreeSet::from([id(3)]);
         assert_eq!(
             drain_action(&replica(1, &[1, 3]), id(1), &all, &down, ReplicaUsage::default(), [7; 32]),
@@ -189,9 +189,9 @@ mod tests {
     fn drain_restarts_unfinished_initial_replication_on_another_host() {
         let all = [candidate(1), candidate(2)];
         let begun = Replica { acknowledged: false, ..replica(1, &[1]) };
-        assert_eq!(tied(&begun, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
+        assert_eq!(action_for(&begun, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
         let filling = Replica { seeding: Some(id(1)), ..replica(9, &[9]) };
-        assert_eq!(tied(&filling, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
+        assert_eq!(action_for(&filling, &all, ReplicaUsage::default()), DrainAction::Fill(id(2)));
     }
 
     #[test]
@@ -204,14 +204,16 @@ mod tests {
             (ReplicaUsage { returning: true, ..ReplicaUsage::default() }, "turned into a replica"),
         ];
         for (usage, word) in usages {
-            let DrainAction::Stays(why) = tied(&replica(1, &[1, 2]), &all, usage) else { panic!("{word}") };
+            let DrainAction::Stays(why) = action_for(&replica(1, &[1, 2]), &all, usage) else { panic!("{word}") };
             assert!(why.contains(word), "{why}");
         }
-        let DrainAction::Stays(why) = tied(&replica(1, &[1]), &alone, ReplicaUsage::default()) else { panic!() };
+        let DrainAction::Stays(why) = action_for(&replica(1, &[1]), &alone, ReplicaUsage::default()) else { panic!() };
         assert!(why.contains("r9: ") && why.contains("witness"), "{why}");
-        let DrainAction::Stays(why) = tied(&replica(1, &[1]), &all[..1], ReplicaUsage::default()) else { panic!() };
+        let DrainAction::Stays(why) = action_for(&replica(1, &[1]), &all[..1], ReplicaUsage::default()) else {
+            panic!()
+        };
         assert!(why.contains("there is none"), "{why}");
-        let DrainAction::Stays(why) = tied(&replica(2, &[1, 2]), &all, ReplicaUsage::default()) else { panic!() };
+        let DrainAction::Stays(why) = action_for(&replica(2, &[1, 2]), &all, ReplicaUsage::default()) else { panic!() };
         assert!(why.contains("this copy"), "{why}");
     }
 
@@ -239,15 +241,15 @@ mod tests {
         let all = [candidate(1), candidate(2), candidate(3)];
         let handover = Some(Handover { to: id(3), since: UnixMillis(0), begun: Position::default() });
         assert_eq!(
-            tied(&Replica { handover, ..replica(1, &[1]) }, &all, ReplicaUsage::default()),
+            action_for(&Replica { handover, ..replica(1, &[1]) }, &all, ReplicaUsage::default()),
             DrainAction::UnderWay
         );
         let joiner = Some(Joiner { member: id(3), begun: Position::default() });
         assert_eq!(
-            tied(&Replica { joiner, ..replica(2, &[1, 2]) }, &all[..2], ReplicaUsage::default()),
+            action_for(&Replica { joiner, ..replica(2, &[1, 2]) }, &all[..2], ReplicaUsage::default()),
             DrainAction::UnderWay
         );
-        assert_eq!(tied(&replica(2, &[1, 2]), &all, ReplicaUsage::default()), DrainAction::UnderWay);
+        assert_eq!(action_for(&replica(2, &[1, 2]), &all, ReplicaUsage::default()), DrainAction::UnderWay);
     }
 
     proptest! {

@@ -157,10 +157,10 @@ mod tests {
 
     /// Runs one check for each list of remote addresses, and returns the index of the first that raises an alarm.
     fn alarm(looks: &[&[&str]]) -> Option<usize> {
-        let mut twins = DuplicateKeyDetector::default();
+        let mut detector = DuplicateKeyDetector::default();
         looks.iter().enumerate().find_map(|(at, look)| {
             let heard: Vec<ActiveLink> = look.iter().map(|there| heard(there)).collect();
-            let fresh = twins.check(&heard, Time(Duration::from_secs(100 + 2 * at as u64)));
+            let fresh = detector.check(&heard, Time(Duration::from_secs(100 + 2 * at as u64)));
             (!fresh.is_empty()).then_some(at)
         })
     }
@@ -190,18 +190,18 @@ mod tests {
 
     #[test]
     fn duplicate_key_alarm_ignores_multihoming_fires_once_and_clears() {
-        let mut twins = DuplicateKeyDetector::default();
+        let mut detector = DuplicateKeyDetector::default();
         let other = ActiveLink { local_address: "192.168.0.1".into(), ..heard(B) };
         for second in 0..60 {
-            let fresh = twins.check(&[heard(A), other.clone()], Time(Duration::from_secs(1000 + second)));
+            let fresh = detector.check(&[heard(A), other.clone()], Time(Duration::from_secs(1000 + second)));
             assert!(fresh.is_empty());
         }
         let at = |second: u64| Time(Duration::from_secs(2000 + second));
-        let fresh = (0..60).flat_map(|second| twins.check(&[heard(A), heard(B)], at(second)));
+        let fresh = (0..60).flat_map(|second| detector.check(&[heard(A), heard(B)], at(second)));
         assert_eq!(fresh.count(), 1, "reported once");
-        assert_eq!(twins.active_alarms().count(), 1);
-        twins.check(&[heard(A)], at(200));
-        assert_eq!(twins.active_alarms().count(), 0);
+        assert_eq!(detector.active_alarms().count(), 1);
+        detector.check(&[heard(A)], at(200));
+        assert_eq!(detector.active_alarms().count(), 0);
         let finding =
             &findings(&[("r1".into(), DuplicateKey { who: "r3".into(), addresses: vec![A.into(), B.into()] })])[0];
         assert!(finding.message.contains(B) && finding.remedy.contains("landfall node remove r3"));

@@ -144,7 +144,7 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(2);
 
-    fn hearing(voters: u64, answers: &[(u64, bool)]) -> PreVote {
+    fn pre_vote(voters: u64, answers: &[(u64, bool)]) -> PreVote {
         let id = MemberId::from_number;
         PreVote {
             me: id(1),
@@ -172,23 +172,23 @@ mod tests {
             (5, &[(2, true), (3, false), (4, false)], Some(true)),
         ];
         for (voters, answers, due) in cases {
-            assert_eq!(should_campaign(&hearing(voters, answers), LEASE), due, "{voters} {answers:?}");
+            assert_eq!(should_campaign(&pre_vote(voters, answers), LEASE), due, "{voters} {answers:?}");
         }
         // Non-voters do not count.
-        assert_eq!(should_campaign(&hearing(3, &[(8, false), (9, false)]), LEASE), None);
+        assert_eq!(should_campaign(&pre_vote(3, &[(8, false), (9, false)]), LEASE), None);
     }
 
     #[test]
     fn non_voter_or_node_with_leader_never_campaigns() {
         let answers = [(2, false), (3, false)];
-        assert_eq!(should_campaign(&PreVote { has_leader: true, ..hearing(3, &answers) }, LEASE), Some(false));
-        let outside = PreVote { me: MemberId::from_number(9), ..hearing(3, &answers) };
+        assert_eq!(should_campaign(&PreVote { has_leader: true, ..pre_vote(3, &answers) }, LEASE), Some(false));
+        let outside = PreVote { me: MemberId::from_number(9), ..pre_vote(3, &answers) };
         assert_eq!(should_campaign(&outside, LEASE), Some(false));
     }
 
     #[test]
     fn witness_campaigns_after_three_leases_without_log_entry() {
-        let witness = |still| PreVote { witness: true, log_idle: still, ..hearing(3, &[(2, false)]) };
+        let witness = |still| PreVote { witness: true, log_idle: still, ..pre_vote(3, &[(2, false)]) };
         assert_eq!(should_campaign(&witness(LEASE * 3 - Duration::from_millis(1)), LEASE), Some(false));
         assert_eq!(should_campaign(&witness(LEASE * 3), LEASE), Some(true));
     }
@@ -241,7 +241,7 @@ mod tests {
     proptest! {
         #[test]
         fn pre_vote_decision_is_not_changed_by_later_answers(voters in 1u64..8, first in answers(), more in answers()) {
-            let asked = hearing(voters, &first);
+            let asked = pre_vote(voters, &first);
             let mut later = asked.clone();
             for (voter, hears) in more {
                 later.answers.entry(MemberId::from_number(voter)).or_insert(hears);

@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    fn heir(number: u64) -> LeaderCandidate {
+    fn candidate(number: u64) -> LeaderCandidate {
         LeaderCandidate {
             member: MemberId::from_number(number),
             node: format!("r{number}").parse().unwrap(),
@@ -100,34 +100,37 @@ mod tests {
     #[test]
     fn ineligible_successor_is_refused_with_reason() {
         let bad = [
-            ("witness", LeaderCandidate { witness: true, ..heir(2) }),
-            ("drained", LeaderCandidate { drained: true, ..heir(2) }),
-            ("node_down", LeaderCandidate { up: false, ..heir(2) }),
-            ("quarantined", LeaderCandidate { quarantined: true, ..heir(2) }),
-            ("node_behind", LeaderCandidate { lag: Some(LAG_MAX + 1), ..heir(2) }),
-            ("node_behind", LeaderCandidate { lag: None, ..heir(2) }),
+            ("witness", LeaderCandidate { witness: true, ..candidate(2) }),
+            ("drained", LeaderCandidate { drained: true, ..candidate(2) }),
+            ("node_down", LeaderCandidate { up: false, ..candidate(2) }),
+            ("quarantined", LeaderCandidate { quarantined: true, ..candidate(2) }),
+            ("node_behind", LeaderCandidate { lag: Some(LAG_MAX + 1), ..candidate(2) }),
+            ("node_behind", LeaderCandidate { lag: None, ..candidate(2) }),
         ];
-        for (code, heir) in bad {
-            let refusal = check_successor(&heir).unwrap_err();
+        for (code, candidate) in bad {
+            let refusal = check_successor(&candidate).unwrap_err();
             assert_eq!((refusal.code.as_str(), refusal.class), (code, Class::Refused));
             assert!(refusal.remedy.is_some());
-            assert_eq!(best_successor(std::slice::from_ref(&heir)).is_some(), heir.quarantined, "{code}");
-            assert_eq!(best_successor(&[heir, self::heir(3)]), Some(&self::heir(3)), "{code}");
+            assert_eq!(best_successor(std::slice::from_ref(&candidate)).is_some(), candidate.quarantined, "{code}");
+            assert_eq!(best_successor(&[candidate, self::candidate(3)]), Some(&self::candidate(3)), "{code}");
         }
-        assert_eq!(check_successor(&heir(2)), Ok(()));
+        assert_eq!(check_successor(&candidate(2)), Ok(()));
     }
 
     #[test]
     fn voter_with_least_lag_is_preferred_as_successor() {
-        let (learner, late, near) =
-            (LeaderCandidate { is_voter: false, ..heir(2) }, LeaderCandidate { lag: Some(3), ..heir(3) }, heir(4));
+        let (learner, late, near) = (
+            LeaderCandidate { is_voter: false, ..candidate(2) },
+            LeaderCandidate { lag: Some(3), ..candidate(3) },
+            candidate(4),
+        );
         assert_eq!(best_successor(&[learner.clone(), late.clone(), near.clone()]), Some(&near));
         assert_eq!(best_successor(&[learner.clone(), late.clone()]), Some(&late));
         assert_eq!(best_successor(std::slice::from_ref(&learner)), Some(&learner));
     }
 
     /// Generates arbitrary candidates, including witnesses and drained, down or lagging nodes.
-    fn any_heir() -> impl Strategy<Value = LeaderCandidate> {
+    fn any_candidate() -> impl Strategy<Value = LeaderCandidate> {
         let flags = prop::array::uniform3(prop::bool::weighted(0.2));
         (flags, any::<bool>(), prop::bool::weighted(0.8), prop::option::weighted(0.9, 0u64..200)).prop_map(
             |([witness, drained, quarantined], votes, up, lag)| LeaderCandidate {
@@ -137,7 +140,7 @@ mod tests {
                 up,
                 is_voter: votes,
                 lag,
-                ..heir(2)
+                ..candidate(2)
             },
         )
     }
@@ -145,15 +148,15 @@ mod tests {
     proptest! {
         #[test]
         fn chosen_successor_is_eligible_and_no_better_candidate_exists(
-            heirs in prop::collection::vec(any_heir(), 0..6),
+            candidates in prop::collection::vec(any_candidate(), 0..6),
         ) {
-            let able: Vec<&LeaderCandidate> = heirs.iter().filter(|heir| check_can_lead(heir).is_ok()).collect();
-            let best = best_successor(&heirs);
+            let able: Vec<&LeaderCandidate> = candidates.iter().filter(|candidate| check_can_lead(candidate).is_ok()).collect();
+            let best = best_successor(&candidates);
             prop_assert_eq!(best.is_some(), !able.is_empty());
             if let Some(best) = best {
                 prop_assert!(able.contains(&best));
-                prop_assert!(!best.quarantined || able.iter().all(|heir| heir.quarantined));
-                prop_assert!(best.quarantined || best.is_voter || able.iter().all(|heir| heir.quarantined || !heir.is_voter));
+                prop_assert!(!best.quarantined || able.iter().all(|candidate| candidate.quarantined));
+                prop_assert!(best.quarantined || best.is_voter || able.iter().all(|candidate| candidate.quarantined || !candidate.is_voter));
             }
         }
     }

@@ -211,7 +211,7 @@ mod tests {
 
     /// Ticks four times a second from `begin` to `end`, with node 2 last heard at `heard`. Every probe fails; returns
     /// their number.
-    fn unreached(watch: &mut FailureDetector, begin: u64, end: u64, heard: u64, missed: bool) -> u32 {
+    fn tick_with_failing_probes(watch: &mut FailureDetector, begin: u64, end: u64, heard: u64, missed: bool) -> u32 {
         let mut failed = 0;
         for now in (begin..end).step_by(250).map(at) {
             let since = BTreeMap::from([(id(2), at(heard))]);
@@ -227,9 +227,9 @@ mod tests {
     #[test]
     fn silent_node_is_probed_early_and_declared_down_exactly_at_timeout() {
         let mut watch = FailureDetector::default();
-        assert_eq!(unreached(&mut watch, 1_750, 4_000, 100, false), 3);
+        assert_eq!(tick_with_failing_probes(&mut watch, 1_750, 4_000, 100, false), 3);
         assert_eq!(watch.next_deadline(DOWN_AFTER), None, "gossip still hears it");
-        unreached(&mut watch, 4_000, 5_100, 100, true);
+        tick_with_failing_probes(&mut watch, 4_000, 5_100, 100, true);
         assert_eq!(watch.next_deadline(DOWN_AFTER), Some(at(5_100)));
         watch.tick(at(5_100), &live(&[(2, false)]), &BTreeMap::new(), DOWN_AFTER);
         assert_eq!((watch.down_since(id(2)), watch.next_deadline(DOWN_AFTER)), (Some(at(100)), None));
@@ -238,9 +238,9 @@ mod tests {
     #[test]
     fn new_contact_discards_earlier_failed_probes() {
         let mut watch = FailureDetector::default();
-        assert_eq!(unreached(&mut watch, 2_000, 5_000, 0, true), 3);
+        assert_eq!(tick_with_failing_probes(&mut watch, 2_000, 5_000, 0, true), 3);
         assert_eq!(watch.next_deadline(DOWN_AFTER), Some(at(5_000)));
-        assert_eq!(unreached(&mut watch, 5_000, 5_750, 4_900, true), 1);
+        assert_eq!(tick_with_failing_probes(&mut watch, 5_000, 5_750, 4_900, true), 1);
         assert_eq!(watch.next_deadline(DOWN_AFTER), None, "one try has failed since");
     }
 

@@ -48,27 +48,27 @@ mod tests {
     const NOW: u64 = 20_000 * DAY;
 
     /// Returns the expiry of a certificate that was issued `days` ago.
-    fn made(days: u64) -> UnixMillis {
+    fn expiry_if_issued_days_ago(days: u64) -> UnixMillis {
         UnixMillis(NOW - days * DAY + millis(LEAF_LIFE))
     }
 
     #[test]
     fn certificate_is_renewed_at_half_life_or_at_once_if_dated_in_future() {
         let now = UnixMillis(NOW);
-        assert!(!is_due(now, made(0)) && !is_due(now, made(3)));
-        assert!(is_due(now, made(4)) && is_due(now, made(9)));
+        assert!(!is_due(now, expiry_if_issued_days_ago(0)) && !is_due(now, expiry_if_issued_days_ago(3)));
+        assert!(is_due(now, expiry_if_issued_days_ago(4)) && is_due(now, expiry_if_issued_days_ago(9)));
         assert!(is_due(now, UnixMillis(NOW + 300 * DAY)));
-        assert!(!is_expired(now, made(6)) && is_expired(now, made(8)));
+        assert!(!is_expired(now, expiry_if_issued_days_ago(6)) && is_expired(now, expiry_if_issued_days_ago(8)));
     }
 
     #[test]
     fn committed_time_corrects_1970_clock_but_cannot_expire_certificates() {
-        let floor_of = |committed| time_lower_bound(Some(UnixMillis(committed)), made(1));
+        let floor_of = |committed| time_lower_bound(Some(UnixMillis(committed)), expiry_if_issued_days_ago(1));
         assert_eq!(floor_of(NOW), UnixMillis(NOW));
-        assert_eq!(time_lower_bound(None, made(1)), UnixMillis(0));
+        assert_eq!(time_lower_bound(None, expiry_if_issued_days_ago(1)), UnixMillis(0));
         let wild = floor_of(NOW + 30_000 * DAY);
         // A node that renews in time has a certificate that was made at most half a life before this one's.
-        assert!(!is_expired(wild, made(1)) && !is_expired(wild, made(4)));
+        assert!(!is_expired(wild, expiry_if_issued_days_ago(1)) && !is_expired(wild, expiry_if_issued_days_ago(4)));
     }
 
     proptest! {
@@ -78,10 +78,10 @@ mod tests {
             age in 0u64..4,
             later in 0u64..100 * DAY,
         ) {
-            let floor = time_lower_bound(Some(UnixMillis(committed)), made(age));
-            prop_assert!(floor.0 <= committed && !is_expired(floor, made(0)) && !is_expired(floor, made(age)));
+            let floor = time_lower_bound(Some(UnixMillis(committed)), expiry_if_issued_days_ago(age));
+            prop_assert!(floor.0 <= committed && !is_expired(floor, expiry_if_issued_days_ago(0)) && !is_expired(floor, expiry_if_issued_days_ago(age)));
             let (now, later) = (UnixMillis(NOW), UnixMillis(NOW + later));
-            prop_assert!(!is_due(now, made(age)) || is_due(later, made(age)), "what is due stays due");
+            prop_assert!(!is_due(now, expiry_if_issued_days_ago(age)) || is_due(later, expiry_if_issued_days_ago(age)), "what is due stays due");
         }
     }
 }

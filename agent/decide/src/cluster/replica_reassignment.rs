@@ -154,7 +154,7 @@ mod tests {
         }
     }
 
-    fn patience() -> ReassignTimeouts {
+    fn timeouts() -> ReassignTimeouts {
         ReassignTimeouts { down_after: Duration::from_secs(5), without_copy: Duration::from_secs(900) }
     }
 
@@ -168,22 +168,22 @@ mod tests {
         };
         let two = replica(1, &[1, 2], None, true);
         assert_eq!(
-            reassign(&two, &nodes(&[2, 3], &[(1, 0)]), patience(), at(5_000)),
+            reassign(&two, &nodes(&[2, 3], &[(1, 0)]), timeouts(), at(5_000)),
             Some(Reassignment::Assign(id(2)))
         );
         let one = replica(1, &[1], None, true);
-        assert_eq!(reassign(&one, &nodes(&[2], &[(1, 0)]), patience(), at(899_999)), None);
+        assert_eq!(reassign(&one, &nodes(&[2], &[(1, 0)]), timeouts(), at(899_999)), None);
         assert_eq!(
-            reassign(&one, &nodes(&[2], &[(1, 0)]), patience(), at(900_000)),
+            reassign(&one, &nodes(&[2], &[(1, 0)]), timeouts(), at(900_000)),
             Some(Reassignment::Seed { instead_of: id(1) })
         );
         let fresh = replica(1, &[], None, false);
         assert_eq!(
-            reassign(&fresh, &nodes(&[2], &[(1, 0)]), patience(), at(5_000)),
+            reassign(&fresh, &nodes(&[2], &[(1, 0)]), timeouts(), at(5_000)),
             Some(Reassignment::Seed { instead_of: id(1) })
         );
         let seeding = replica(1, &[1], Some(2), true);
-        assert_eq!(reassign(&seeding, &nodes(&[1, 2], &[]), patience(), at(0)), Some(Reassignment::Assign(id(1))));
+        assert_eq!(reassign(&seeding, &nodes(&[1, 2], &[]), timeouts(), at(0)), Some(Reassignment::Assign(id(1))));
     }
 
     #[test]
@@ -193,10 +193,10 @@ mod tests {
             filling.vm.disks = vec![DiskSpec { target: "vda".parse().unwrap(), bytes: 2 << 40 }];
             filling.allocated.0 = Some(1 << 40);
             let elsewhere = Some(Reassignment::Seed { instead_of: id(1) });
-            assert_eq!(reassign(&filling, &nodes, patience(), at(899_999)), None);
-            assert_eq!(reassign(&filling, &nodes, patience(), at(900_000)), elsewhere);
+            assert_eq!(reassign(&filling, &nodes, timeouts(), at(899_999)), None);
+            assert_eq!(reassign(&filling, &nodes, timeouts(), at(900_000)), elsewhere);
             filling.allocated.0 = Some(1 << 30);
-            assert_eq!(reassign(&filling, &nodes, patience(), at(5_000)), elsewhere);
+            assert_eq!(reassign(&filling, &nodes, timeouts(), at(5_000)), elsewhere);
         }
     }
 
@@ -222,7 +222,7 @@ mod tests {
                 staging_failures: unable,
                 ..NodeConditions::default()
             };
-            reassign(replica, &nodes, patience(), at(5_000)) == Some(Reassignment::Assign(id(2)))
+            reassign(replica, &nodes, timeouts(), at(5_000)) == Some(Reassignment::Assign(id(2)))
         };
         unable.update(&faults(&[], &[7]), at(0));
         assert!(moved(&unable, &here) && !moved(&unable, &other));
@@ -249,10 +249,10 @@ mod tests {
             staging_failures: BTreeMap::from([(id(2), unable.clone())]),
             ..NodeConditions::default()
         };
-        assert_eq!(reassign(&two, &nodes, patience(), at(5_000)), None);
+        assert_eq!(reassign(&two, &nodes, timeouts(), at(5_000)), None);
         unable.update(&faults(&[], &[8]), at(0));
         nodes.staging_failures.insert(id(2), unable);
-        assert_eq!(reassign(&two, &nodes, patience(), at(5_000)), Some(Reassignment::Assign(id(2))));
+        assert_eq!(reassign(&two, &nodes, timeouts(), at(5_000)), Some(Reassignment::Assign(id(2))));
     }
 
     #[test]
@@ -264,9 +264,9 @@ mod tests {
             quarantined: BTreeSet::from([id(2)]),
             ..NodeConditions::default()
         };
-        assert_eq!(reassign(&three, &nodes, patience(), at(5_000)), Some(Reassignment::Assign(id(3))));
+        assert_eq!(reassign(&three, &nodes, timeouts(), at(5_000)), Some(Reassignment::Assign(id(3))));
         nodes.up.remove(&id(3));
-        assert_eq!(reassign(&three, &nodes, patience(), at(5_000)), Some(Reassignment::Assign(id(2))));
+        assert_eq!(reassign(&three, &nodes, timeouts(), at(5_000)), Some(Reassignment::Assign(id(2))));
     }
 
     proptest! {
@@ -287,7 +287,7 @@ mod tests {
                     .collect(),
                 ..NodeConditions::default()
             };
-            if let Some(Reassignment::Assign(to)) = reassign(&replica, &nodes, patience(), at(now)) {
+            if let Some(Reassignment::Assign(to)) = reassign(&replica, &nodes, timeouts(), at(now)) {
                 prop_assert!(replica.in_sync.contains(&to) && nodes.up.contains(&to));
                 prop_assert!(!nodes.staging_failures.contains_key(&to));
             }

@@ -149,12 +149,12 @@ mod tests {
         LogMark { vote, index }
     }
 
-    fn noted(vote: u64, index: u64) -> RecordedPosition {
+    fn recorded(vote: u64, index: u64) -> RecordedPosition {
         RecordedPosition { committed: Some(mark(vote, index)), seen_as_leader: None }
     }
 
     /// Returns the check of one of three voters, which is at entry 100 and vote 5. The fourth member is a learner.
-    fn asking(answers: &[(u64, RecordedPosition)]) -> RollbackCheck {
+    fn rollback_check(answers: &[(u64, RecordedPosition)]) -> RollbackCheck {
         RollbackCheck {
             kept: mark(5, 100),
             is_voter: true,
@@ -167,11 +167,11 @@ mod tests {
 
     #[test]
     fn node_behind_its_position_recorded_by_peers_is_rolled_back() {
-        let verdict = |answer: RecordedPosition| detect_rollback(&asking(&[(4, answer)]), LEASE);
-        assert_eq!(verdict(noted(5, 101)), Verdict::RolledBack(mark(5, 101)));
-        assert_eq!(verdict(noted(6, 100)), Verdict::RolledBack(mark(6, 100)), "it has forgotten a vote");
-        assert_eq!(verdict(noted(4, 101)), Verdict::RolledBack(mark(4, 101)), "what is committed nobody replaces");
-        assert_eq!(verdict(noted(5, 100)), Verdict::Open);
+        let verdict = |answer: RecordedPosition| detect_rollback(&rollback_check(&[(4, answer)]), LEASE);
+        assert_eq!(verdict(recorded(5, 101)), Verdict::RolledBack(mark(5, 101)));
+        assert_eq!(verdict(recorded(6, 100)), Verdict::RolledBack(mark(6, 100)), "it has forgotten a vote");
+        assert_eq!(verdict(recorded(4, 101)), Verdict::RolledBack(mark(4, 101)), "what is committed nobody replaces");
+        assert_eq!(verdict(recorded(5, 100)), Verdict::Open);
         let led = |vote, index| RecordedPosition { committed: None, seen_as_leader: Some(mark(vote, index)) };
         assert_eq!(verdict(led(5, 101)), Verdict::RolledBack(mark(5, 101)));
         assert_eq!(verdict(led(6, 99)), Verdict::RolledBack(mark(6, 99)));
@@ -180,24 +180,24 @@ mod tests {
 
     #[test]
     fn rollback_check_passes_with_all_answers_or_majority_after_half_lease() {
-        let late = |asking: RollbackCheck| RollbackCheck { waited: LEASE / 2, ..asking };
-        let (two, three, four) = ((2, noted(5, 100)), (3, RecordedPosition::default()), (4, noted(1, 1)));
-        assert_eq!(detect_rollback(&asking(&[]), LEASE), Verdict::Open);
+        let late = |rollback_check: RollbackCheck| RollbackCheck { waited: LEASE / 2, ..rollback_check };
+        let (two, three, four) = ((2, recorded(5, 100)), (3, RecordedPosition::default()), (4, recorded(1, 1)));
+        assert_eq!(detect_rollback(&rollback_check(&[]), LEASE), Verdict::Open);
         assert_eq!(
-            detect_rollback(&late(asking(&[])), LEASE),
+            detect_rollback(&late(rollback_check(&[])), LEASE),
             Verdict::Open,
             "one of three is no majority, however long it asks"
         );
         assert_eq!(
-            detect_rollback(&late(asking(&[four])), LEASE),
+            detect_rollback(&late(rollback_check(&[four])), LEASE),
             Verdict::Open,
             "one that only follows does not count"
         );
-        assert_eq!(detect_rollback(&asking(&[two, three]), LEASE), Verdict::Open);
-        assert_eq!(detect_rollback(&late(asking(&[two])), LEASE), Verdict::Whole);
-        assert_eq!(detect_rollback(&asking(&[two, three, four]), LEASE), Verdict::Whole);
+        assert_eq!(detect_rollback(&rollback_check(&[two, three]), LEASE), Verdict::Open);
+        assert_eq!(detect_rollback(&late(rollback_check(&[two])), LEASE), Verdict::Whole);
+        assert_eq!(detect_rollback(&rollback_check(&[two, three, four]), LEASE), Verdict::Whole);
         // A learner needs answers from both voters.
-        let follows = |answers: &[_]| RollbackCheck { is_voter: false, ..late(asking(answers)) };
+        let follows = |answers: &[_]| RollbackCheck { is_voter: false, ..late(rollback_check(answers)) };
         assert_eq!(detect_rollback(&follows(&[two]), LEASE), Verdict::Open);
         assert_eq!(detect_rollback(&follows(&[two, three]), LEASE), Verdict::Whole);
     }
@@ -219,15 +219,15 @@ mod tests {
             kept in (0u64..4, 0u64..4), answers in proptest::collection::btree_map(2u64..6, (0u64..4, 0u64..4), 0..5),
             asked in 0u64..2_000
         ) {
-            let answers: Vec<_> = answers.into_iter().map(|(member, (vote, index))| (member, noted(vote, index))).collect();
-            let asking = RollbackCheck {
+            let answers: Vec<_> = answers.into_iter().map(|(member, (vote, index))| (member, recorded(vote, index))).collect();
+            let rollback_check = RollbackCheck {
                 kept: mark(kept.0, kept.1), voters: (2..6).map(id).collect(), waited: Duration::from_millis(asked),
-                ..asking(&answers)
+                ..rollback_check(&answers)
             };
             let lost = answers.iter().any(|(_, answer)| {
                 answer.committed.is_some_and(|noted| noted.vote > kept.0 || noted.index > kept.1)
             });
-            match detect_rollback(&asking, LEASE) {
+            match detect_rollback(&rollback_check, LEASE) {
                 Verdict::RolledBack(_) => prop_assert!(lost),
                 Verdict::Whole => prop_assert!(!lost && answers.len() >= 2),
                 Verdict::Open => prop_assert!(!lost),

@@ -21,7 +21,7 @@ fn rule(from: &str, to: &str) -> SubnetRule {
     (from.parse().unwrap(), to.parse().unwrap())
 }
 
-fn one(adapter: Adapter, set: Option<&Addresses>, rules: &[SubnetRule]) -> AdapterPlan {
+fn plan_single_adapter(adapter: Adapter, set: Option<&Addresses>, rules: &[SubnetRule]) -> AdapterPlan {
     let set = set.map(|set| ("eth0", set)).into_iter().collect();
     plan_adapters(&[adapter], &set, rules, &[]).remove(0)
 }
@@ -35,22 +35,25 @@ fn explicit_addresses_override_subnet_rules_per_address_family() {
     let primary = network(&["10.1.0.5/16", "fd00:1::5/64"], &["10.1.0.1", "fe80::1"], &["10.1.0.53", "192.0.2.1"]);
     let rules = [rule("10.1.0.0/16", "10.9.0.0/16"), rule("fd00:1::/48", "fd00:9::/48")];
     let synthetic = || adapter(AdapterKind::Synthetic, primary.clone());
-    let by_rule = one(synthetic(), None, &rules);
+    let by_rule = plan_single_adapter(synthetic(), None, &rules);
     let expected = network(&["10.9.0.5/16", "fd00:9::5/64"], &["10.9.0.1", "fe80::1"], &["10.9.0.53", "192.0.2.1"]);
     assert_eq!(by_rule.planned_adapter().network, expected);
     assert_eq!(origins(&by_rule), [Origin::Rule(rules[0]), Origin::Rule(rules[1])]);
 
     let set = network(&["10.7.0.5/24"], &[], &[]);
-    let overridden = one(synthetic(), Some(&set), &rules);
+    let overridden = plan_single_adapter(synthetic(), Some(&set), &rules);
     assert_eq!(origins(&overridden), [Origin::Setting, Origin::Rule(rules[1])]);
     assert_eq!(overridden.planned_adapter().network.of(Family::Ipv4), set);
 
-    let legacy = one(adapter(AdapterKind::Legacy, primary.clone()), Some(&set), &rules);
+    let legacy = plan_single_adapter(adapter(AdapterKind::Legacy, primary.clone()), Some(&set), &rules);
     assert_eq!((origins(&legacy), legacy.has_changes()), ([Origin::Primary, Origin::Primary], false));
     assert_eq!(legacy.planned_adapter().network, primary);
-    let none = one(adapter(AdapterKind::Synthetic, Addresses::default()), None, &rules);
+    let none = plan_single_adapter(adapter(AdapterKind::Synthetic, Addresses::default()), None, &rules);
     assert_eq!((origins(&none), none.has_changes()), ([Origin::Unknown, Origin::Unknown], false));
-    assert_eq!(one(synthetic(), Some(&set), &[]).unmapped_families().collect::<Vec<_>>(), [Family::Ipv6]);
+    assert_eq!(
+        plan_single_adapter(synthetic(), Some(&set), &[]).unmapped_families().collect::<Vec<_>>(),
+        [Family::Ipv6]
+    );
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn longest_prefix_rule_wins_and_gateway_follows_its_address() {
         [rule("10.0.0.0/8", "11.0.0.0/8"), rule("10.1.0.0/16", "10.9.0.0/16"), rule("10.1.0.128/25", "192.0.2.128/25")];
     let of = |addresses: &[&str], gateways: &[&str], dns: &[&str]| {
         let adapter = adapter(AdapterKind::Synthetic, network(addresses, gateways, dns));
-        one(adapter, None, &rules).planned_adapter().network
+        plan_single_adapter(adapter, None, &rules).planned_adapter().network
     };
     assert_eq!(
         of(&["10.1.0.5/24"], &["10.1.0.254"], &["10.1.0.200"]),
@@ -128,13 +131,13 @@ proptest! {
     #[test]
     fn subnet_rule_keeps_host_bits_and_is_reversible((address, (from, to)) in cases()) {
         let primary = Addresses { addresses: vec![address], ..Addresses::default() };
-        let there = one(adapter(AdapterKind::Synthetic, primary.clone()), None, &[(from, to)]).planned_adapter();
+        let there = plan_single_adapter(adapter(AdapterKind::Synthetic, primary.clone()), None, &[(from, to)]).planned_adapter();
         let moved = there.network.addresses[0];
         prop_assert!(to.contains(&moved.ip()));
         prop_assert_eq!(moved.length(), address.length());
         prop_assert_eq!(there.network.check(), Ok(()));
         prop_assert_eq!(from.with_host_of(&moved.ip()), address.ip());
-        let back = one(there, None, &[(to, from)]).planned_adapter();
+        let back = plan_single_adapter(there, None, &[(to, from)]).planned_adapter();
         prop_assert_eq!(back.network, primary);
     }
 }

@@ -7,7 +7,7 @@ use landfall_vm::service::{VmRole, VmState};
 
 use super::*;
 
-const ROOM: FileSystemSpace = FileSystemSpace { file_system: 1, free_bytes: 120, total_bytes: 1000 };
+const SPACE: FileSystemSpace = FileSystemSpace { file_system: 1, free_bytes: 120, total_bytes: 1000 };
 
 fn restore() -> Purpose {
     Purpose::Restore("away.example".parse().unwrap())
@@ -21,7 +21,7 @@ fn disk(name: &str, new_bytes: u64) -> (Disk, DiskInspection) {
     let change = Change::Estimated(Overlap { kept_bytes: 0, differing_bytes: 500, new_bytes });
     let disk =
         Disk { target, is_excluded: false, wanted: Some(TargetContent { bytes: 1000, change }), image: Some(image) };
-    let file = Some(FileUsage { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, space: ROOM });
+    let file = Some(FileUsage { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, space: SPACE });
     let place = Some(NewImageLocation { path: "/pool/new".into(), free_bytes: HEADROOM_MAX });
     (disk, DiskInspection { file, new_location: place, ..DiskInspection::default() })
 }
@@ -49,7 +49,7 @@ fn images_on_one_file_system_must_fit_together_with_headroom() {
             allocated_bytes: 1000,
             keeps_old_data: false,
             shared_bytes: 0,
-            space: FileSystemSpace { free_bytes: 0, ..ROOM },
+            space: FileSystemSpace { free_bytes: 0, ..SPACE },
         };
         assert_eq!(fits(&[file(full)]), Ok(()), "it is written in place");
         assert_eq!(fits(&[file(FileUsage { keeps_old_data: true, ..full })]), Err("no_room".to_owned()));
@@ -94,7 +94,7 @@ fn plan_warns_if_scattered_changes_might_not_fit() {
     let overlap = Overlap { kept_bytes: 0, differing_bytes: 100 * LEAF_BYTES, new_bytes: 0 };
     let content = TargetContent { bytes: image.bytes, change: Change::Estimated(overlap) };
     let warning = |unit_bytes, free_bytes| {
-        let space = FileSystemSpace { free_bytes, total_bytes: 0, ..ROOM };
+        let space = FileSystemSpace { free_bytes, total_bytes: 0, ..SPACE };
         FileUsage { allocated_bytes: 0, keeps_old_data: false, shared_bytes: 0, space }
             .scattering_warning(&image, content, unit_bytes)
     };

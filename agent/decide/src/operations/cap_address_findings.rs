@@ -85,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    fn well() -> CapAddressFact {
+    fn healthy() -> CapAddressFact {
         CapAddressFact {
             cap: "r.contoso.com".to_owned(),
             addresses: "10.0.0.50/24".to_owned(),
@@ -97,21 +97,25 @@ mod tests {
 
     #[test]
     fn each_floating_ip_problem_gives_one_finding() {
-        assert_eq!(findings(&well()), []);
-        assert_eq!(findings(&CapAddressFact { owner: None, ..well() }), [], "that nobody owns it is told elsewhere");
+        assert_eq!(findings(&healthy()), []);
+        assert_eq!(findings(&CapAddressFact { owner: None, ..healthy() }), [], "that nobody owns it is told elsewhere");
         let unfit = vec![("r2".to_owned(), "there is no interface eth0".to_owned())];
         let unreached = vec![("10.0.0.50:7443".to_owned(), Some("silent".to_owned()))];
         let some = |text: &str| Some(text.to_owned());
         for (level, code, fact) in [
-            (Level::Critical, "cap_address_unheld", CapAddressFact { owner: Some(("r1".to_owned(), false)), ..well() }),
+            (
+                Level::Critical,
+                "cap_address_unheld",
+                CapAddressFact { owner: Some(("r1".to_owned(), false)), ..healthy() },
+            ),
             (
                 Level::Critical,
                 "cap_address_foreign",
-                CapAddressFact { conflicting_mac: some("52:54:00:00:00:01"), ..well() },
+                CapAddressFact { conflicting_mac: some("52:54:00:00:00:01"), ..healthy() },
             ),
-            (Level::Warning, "cap_address_unannounced", CapAddressFact { announce_error: some("EPERM"), ..well() }),
-            (Level::Warning, "cap_address_unfit", CapAddressFact { unfit_members: unfit, ..well() }),
-            (Level::Critical, "cap_address_unreachable", CapAddressFact { connect_results: unreached, ..well() }),
+            (Level::Warning, "cap_address_unannounced", CapAddressFact { announce_error: some("EPERM"), ..healthy() }),
+            (Level::Warning, "cap_address_unfit", CapAddressFact { unfit_members: unfit, ..healthy() }),
+            (Level::Critical, "cap_address_unreachable", CapAddressFact { connect_results: unreached, ..healthy() }),
         ] {
             let found = findings(&fact);
             assert_eq!(found.len(), 1, "{found:?}");
@@ -136,7 +140,7 @@ mod tests {
                 announce_error: unannounced.then(|| "EPERM".to_owned()),
                 unfit_members: vec![("r2".to_owned(), "there is no interface eth0".to_owned()); unfit],
                 connect_results: dialled.collect(),
-                ..well()
+                ..healthy()
             };
             let silent = silent.iter().filter(|silent| **silent).count();
             let faults = [!held, foreign, unannounced].into_iter().filter(|fault| *fault).count() + unfit + silent;

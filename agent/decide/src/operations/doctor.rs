@@ -291,11 +291,11 @@ mod tests {
         }
     }
 
-    fn line(outcome: Result<Option<u16>, String>) -> LinkFact {
+    fn link_fact(outcome: Result<Option<u16>, String>) -> LinkFact {
         LinkFact { from: "p1".into(), to: "r1".into(), port: "data", address: "10.0.0.11:7444".into(), outcome }
     }
 
-    fn well() -> Facts {
+    fn healthy() -> Facts {
         Facts {
             vm_service_findings: Vec::new(),
             now: NOW,
@@ -307,7 +307,7 @@ mod tests {
                 live_voters: 3,
             },
             nodes: vec![node("r1"), node("r2")],
-            links: vec![line(Ok(Some(1452))), line(Ok(None))],
+            links: vec![link_fact(Ok(Some(1452))), link_fact(Ok(None))],
             certificates: vec![("r1".into(), UnixMillis(NOW.0 + 4 * DAY))],
             clocks: vec![("r2".into(), 9_000), ("r3".into(), -9_000)],
             peers: vec![("p.contoso.com".parse().unwrap(), UnixMillis(NOW.0 - DAY / 12))],
@@ -328,16 +328,16 @@ mod tests {
 
     #[test]
     fn healthy_cluster_has_no_findings() {
-        assert_eq!(findings(&well()), []);
-        assert!(well().check_count() > 10);
-        let alone = ClusterFact { voters: 1, live_voters: 1, ..well().cluster };
-        assert_eq!(findings(&Facts { cluster: alone, ..well() }), [], "a standalone server is no fault");
+        assert_eq!(findings(&healthy()), []);
+        assert!(healthy().check_count() > 10);
+        let alone = ClusterFact { voters: 1, live_voters: 1, ..healthy().cluster };
+        assert_eq!(findings(&Facts { cluster: alone, ..healthy() }), [], "a standalone server is no fault");
     }
 
     /// Introduces one problem, and returns the single finding that it causes.
-    fn one(spoil: impl FnOnce(&mut Facts)) -> (Level, String, String) {
-        let mut facts = well();
-        spoil(&mut facts);
+    fn single_finding(mutate: impl FnOnce(&mut Facts)) -> (Level, String, String) {
+        let mut facts = healthy();
+        mutate(&mut facts);
         let found = findings(&facts);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(!found[0].remedy.is_empty() && !found[0].about.is_empty() && !found[0].message.is_empty());
@@ -350,7 +350,7 @@ mod tests {
             vec![storage_name::UnknownStorage { referenced_by: "p.contoso.com".into(), name, available: there }];
     }
 
-    type Spoil = Box<dyn FnOnce(&mut Facts)>;
+    type Mutation = Box<dyn FnOnce(&mut Facts)>;
 
     #[test]
     fn each_problem_gives_one_finding_with_expected_severity() {
@@ -362,7 +362,7 @@ mod tests {
             command: "landfall vm show web".into(),
             remedy: None,
         };
-        let spoils: Vec<(Level, &str, Spoil)> = vec![
+        let mutations: Vec<(Level, &str, Mutation)> = vec![
             (Critical, "no_quorum", Box::new(|f| (f.cluster.quorate, f.cluster.live_voters) = (false, 1))),
             (Critical, "no_owner", Box::new(|f| f.cluster.has_leader = false)),
             (Warning, "quorum_at_risk", Box::new(|f| f.cluster.live_voters = 2)),
@@ -406,8 +406,8 @@ mod tests {
             (Warning, "unknown_storage", Box::new(add_unknown_storage)),
             (Warning, "no_answer", Box::new(|f| f.timed_out = vec!["r9".into()])),
         ];
-        for (level, code, spoil) in spoils {
-            let (found, word, message) = one(spoil);
+        for (level, code, mutate) in mutations {
+            let (found, word, message) = single_finding(mutate);
             assert_eq!((found, word.as_str()), (level, code), "{message}");
         }
     }
@@ -421,14 +421,14 @@ mod tests {
             command: "landfall doctor".into(),
             remedy: None,
         };
-        let mut facts = well();
+        let mut facts = healthy();
         facts.vms[0].1 = vec![detail];
         assert_eq!(findings(&facts)[0].remedy, "try first: landfall event tail --no-follow");
     }
 
     #[test]
     fn findings_are_sorted_by_severity() {
-        let mut facts = well();
+        let mut facts = healthy();
         facts.timed_out = vec!["a".into()];
         facts.nodes[1].live = false;
         facts.clocks[0].1 = 20_000;
@@ -448,7 +448,7 @@ mod tests {
                 nodes: nodes.collect(),
                 timed_out: vec!["r9".to_owned(); silent],
                 clocks: clocks.iter().map(|ahead| ("r8".to_owned(), *ahead)).collect(),
-                ..well()
+                ..healthy()
             };
             let skewed = clocks.iter().filter(|ahead| excessive_skew(**ahead).is_some()).count();
             let found = findings(&facts);

@@ -50,14 +50,14 @@ pub(crate) fn sample() -> Replica {
 }
 
 #[derive(Default)]
-struct Around {
+struct TestCluster {
     candidates: Vec<Candidate>,
     down: BTreeSet<MemberId>,
     unfit: BTreeSet<MemberId>,
     resting: BTreeSet<MemberId>,
 }
 
-impl Around {
+impl TestCluster {
     fn of(count: u64) -> Self {
         Self { candidates: (1..=count).map(candidate).collect(), ..Self::default() }
     }
@@ -70,29 +70,29 @@ impl Around {
 
 #[test]
 fn missing_copy_is_added_according_to_placement_rules() {
-    let mut around = Around::of(4);
-    around.candidates[1].witness = true;
-    around.candidates[2].locations[0].free_bytes = 0;
-    assert_eq!(around.next(&replica(&[1]), 2), Some(Step::Copy(id(4))));
-    assert_eq!(around.next(&replica(&[1]), 1), None, "one is wanted");
-    let Around { candidates, down, unfit, resting } = &around;
+    let mut cluster = TestCluster::of(4);
+    cluster.candidates[1].witness = true;
+    cluster.candidates[2].locations[0].free_bytes = 0;
+    assert_eq!(cluster.next(&replica(&[1]), 2), Some(Step::Copy(id(4))));
+    assert_eq!(cluster.next(&replica(&[1]), 1), None, "one is wanted");
+    let TestCluster { candidates, down, unfit, resting } = &cluster;
     let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
     let (_, report) = next_step(&replica(&[1]), 2, false, site, [5; 32]);
     let reason = |node: &str| report.iter().find(|one| one.node.as_str() == node).unwrap().reason.clone();
     assert!(reason("r2").contains("witness") && reason("r3").contains("bytes free"), "{report:?}");
     assert!(reason("r1").contains("has it already"), "{report:?}");
-    around.resting = set(&[4]);
-    assert_eq!(around.next(&replica(&[1]), 2), None, "one that failed a moment ago rests");
-    assert_eq!(Around::of(1).next(&replica(&[1]), 2), None, "nobody else is there");
+    cluster.resting = set(&[4]);
+    assert_eq!(cluster.next(&replica(&[1]), 2), None, "one that failed a moment ago rests");
+    assert_eq!(TestCluster::of(1).next(&replica(&[1]), 2), None, "nobody else is there");
 }
 
 #[test]
 fn no_copy_starts_before_first_point_or_during_replica_move() {
-    let around = Around::of(3);
+    let cluster = TestCluster::of(3);
     let not = |change: &dyn Fn(&mut Replica)| {
         let mut replica = replica(&[1]);
         change(&mut replica);
-        around.next(&replica, 2)
+        cluster.next(&replica, 2)
     };
     assert_eq!(not(&|replica| replica.acknowledged = false), None);
     assert_eq!(not(&|replica| replica.seeding = Some(id(2))), None);
@@ -102,8 +102,8 @@ fn no_copy_starts_before_first_point_or_during_replica_move() {
 
 #[test]
 fn failed_over_replica_keeps_its_copies_and_gets_no_new_ones() {
-    let around = Around::of(3);
-    let Around { candidates, down, unfit, resting } = &around;
+    let cluster = TestCluster::of(3);
+    let TestCluster { candidates, down, unfit, resting } = &cluster;
     let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
     let promoted = |replica: &Replica| next_step(replica, 2, true, site, [5; 32]).0;
     assert_eq!(promoted(&replica(&[1])), None);
@@ -114,38 +114,38 @@ fn failed_over_replica_keeps_its_copies_and_gets_no_new_ones() {
 
 #[test]
 fn down_copy_leaves_in_sync_set_unless_replica_host_is_down_too() {
-    let mut around = Around::of(3);
-    around.down = set(&[2]);
-    assert_eq!(around.next(&replica(&[1, 2]), 2), Some(Step::Leave(id(2))));
-    around.down = set(&[1, 2]);
-    assert_eq!(around.next(&replica(&[1, 2]), 2), None, "whichever comes back first has everything");
-    around.down.clear();
-    around.candidates[0].state = NodeState::Suspect;
-    assert_eq!(around.next(&replica(&[1]), 2), None);
+    let mut cluster = TestCluster::of(3);
+    cluster.down = set(&[2]);
+    assert_eq!(cluster.next(&replica(&[1, 2]), 2), Some(Step::Leave(id(2))));
+    cluster.down = set(&[1, 2]);
+    assert_eq!(cluster.next(&replica(&[1, 2]), 2), None, "whichever comes back first has everything");
+    cluster.down.clear();
+    cluster.candidates[0].state = NodeState::Suspect;
+    assert_eq!(cluster.next(&replica(&[1]), 2), None);
 }
 
 #[test]
 fn unfit_copy_is_removed_only_after_its_replacement_is_in_sync() {
-    let mut around = Around::of(3);
-    around.candidates[1].vm_service_fault = Some("is stopped".to_owned());
-    around.unfit = set(&[2]);
-    assert_eq!(around.next(&replica(&[1, 2]), 2), Some(Step::Copy(id(3))));
-    assert_eq!(around.next(&replica(&[1, 2, 3]), 2), Some(Step::Leave(id(2))));
-    around.candidates.truncate(2);
-    assert_eq!(around.next(&replica(&[1, 2]), 2), None, "it is all that there is");
+    let mut cluster = TestCluster::of(3);
+    cluster.candidates[1].vm_service_fault = Some("is stopped".to_owned());
+    cluster.unfit = set(&[2]);
+    assert_eq!(cluster.next(&replica(&[1, 2]), 2), Some(Step::Copy(id(3))));
+    assert_eq!(cluster.next(&replica(&[1, 2, 3]), 2), Some(Step::Leave(id(2))));
+    cluster.candidates.truncate(2);
+    assert_eq!(cluster.next(&replica(&[1, 2]), 2), None, "it is all that there is");
 }
 
 #[test]
 fn copy_in_progress_is_aborted_if_host_is_down_drained_or_not_needed() {
-    let mut around = Around::of(3);
+    let mut cluster = TestCluster::of(3);
     let joining = Replica { joiner: Some(Joiner { member: id(2), begun: Position::default() }), ..replica(&[1]) };
-    assert_eq!(around.next(&joining, 2), None);
-    assert_eq!(around.next(&joining, 1), Some(Step::GiveUp));
-    around.down = set(&[2]);
-    assert_eq!(around.next(&joining, 2), Some(Step::GiveUp));
-    around.down.clear();
-    around.candidates[1].drained = true;
-    assert_eq!(around.next(&joining, 2), Some(Step::GiveUp));
+    assert_eq!(cluster.next(&joining, 2), None);
+    assert_eq!(cluster.next(&joining, 1), Some(Step::GiveUp));
+    cluster.down = set(&[2]);
+    assert_eq!(cluster.next(&joining, 2), Some(Step::GiveUp));
+    cluster.down.clear();
+    cluster.candidates[1].drained = true;
+    assert_eq!(cluster.next(&joining, 2), Some(Step::GiveUp));
 }
 
 #[test]
@@ -190,12 +190,12 @@ proptest! {
     ) {
         let bits = |mask: u8| (1..=count).filter(move |n| mask >> (n - 1) & 1 == 1);
         let in_sync: Vec<u64> = std::iter::once(1).chain(bits(members).filter(|n| *n != 1)).collect();
-        let mut around = Around::of(count);
-        bits(faults).for_each(|n| around.candidates[n as usize - 1].drained = true);
-        around.down = bits(down).map(id).collect();
-        around.unfit = bits(unfit).map(id).collect();
+        let mut cluster = TestCluster::of(count);
+        bits(faults).for_each(|n| cluster.candidates[n as usize - 1].drained = true);
+        cluster.down = bits(down).map(id).collect();
+        cluster.unfit = bits(unfit).map(id).collect();
         let replica = replica(&in_sync);
-        let Around { candidates, down, unfit, resting } = &around;
+        let TestCluster { candidates, down, unfit, resting } = &cluster;
         let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
         match next_step(&replica, wanted, false, site, *blake3::hash(&seed.to_le_bytes()).as_bytes()).0 {
             Some(Step::Leave(member)) => {

@@ -138,7 +138,7 @@ mod tests {
     const OTHER: MemberId = MemberId::from_number(3);
     const THIRD: MemberId = MemberId::from_number(4);
 
-    fn moved_on() -> Replica {
+    fn moved_replica() -> Replica {
         let vm = VmSpec {
             id: VmId(uuid::Uuid::from_u128(1)),
             name: "Work".parse().unwrap(),
@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn leftover_files_are_kept_unless_superseded_on_another_host() {
-        assert_eq!(keep_reason(Some(&moved_on()), ME, FILES), None);
+        assert_eq!(keep_reason(Some(&moved_replica()), ME, FILES), None);
         assert_eq!(keep_reason(None, ME, FILES), Some(KeepReason::Unknown));
         let kept = |change: &dyn Fn(&mut Replica)| {
-            let mut replica = moved_on();
+            let mut replica = moved_replica();
             change(&mut replica);
             keep_reason(Some(&replica), ME, FILES)
         };
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(kept(&|replica| replica.acknowledged = false), Some(KeepReason::NotAcknowledged));
         assert_eq!(kept(&|replica| replica.in_sync.clear()), Some(KeepReason::NotAcknowledged));
         assert_eq!(kept(&|replica| replica.epoch = FILES.epoch), Some(KeepReason::NotOlder));
-        let replica = moved_on();
+        let replica = moved_replica();
         assert_eq!(
             keep_reason(Some(&replica), ME, ReplicaFiles { registered: true, ..FILES }),
             Some(KeepReason::Registered)
@@ -210,8 +210,8 @@ mod tests {
         let of = |replica: Option<&Replica>, files, uses| file_status(replica, ME, files, uses);
         let told = FileUses { vms_reported: true, ..FileUses::default() };
         assert_eq!(of(None, Some(FILES), told), FileStatus::Ended);
-        assert_eq!(of(Some(&moved_on()), Some(FILES), told), FileStatus::Superseded);
-        let here = Replica { holder: ME, ..moved_on() };
+        assert_eq!(of(Some(&moved_replica()), Some(FILES), told), FileStatus::Superseded);
+        let here = Replica { holder: ME, ..moved_replica() };
         for (replica, files, uses) in [
             (Some(&here), Some(FILES), told),
             (None, None, told),
@@ -250,7 +250,7 @@ mod tests {
                 in_sync: in_sync.iter().copied().map(MemberId::from_number).collect(),
                 acknowledged,
                 seeding: seeding.map(MemberId::from_number),
-                ..moved_on()
+                ..moved_replica()
             };
             let files = ReplicaFiles { epoch: Epoch::from_number(seen), registered, in_use, has_branches: branches };
             if keep_reason(Some(&replica), ME, files).is_none() {

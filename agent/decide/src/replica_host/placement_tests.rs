@@ -28,7 +28,7 @@ pub(crate) fn candidate(id: u64) -> Candidate {
     }
 }
 
-fn wish() -> PlacementRequest {
+fn placement_request() -> PlacementRequest {
     let storage = "default".parse().unwrap();
     PlacementRequest {
         storage,
@@ -68,7 +68,7 @@ fn ineligible_host_is_never_chosen_and_its_reason_is_reported() {
     for (word, other) in bad {
         let candidates = [other, candidate(1)];
         for request in 0..50 {
-            let (chosen, report) = choose_node(&candidates, &wish(), seed(request));
+            let (chosen, report) = choose_node(&candidates, &placement_request(), seed(request));
             assert_eq!(chosen, Some(candidates[1].member));
             assert!(report[0].reason.contains(word), "{word}: {}", report[0].reason);
         }
@@ -80,7 +80,7 @@ fn thin_disk_needs_space_for_data_plus_growth_up_to_its_size() {
     let thin = |held, free: u64| {
         let mut one = candidate(1);
         one.locations[0].free_bytes = free;
-        rejection_reason(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..wish() })
+        rejection_reason(&one, &PlacementRequest { bytes: 1 << 40, allocated: held, ..placement_request() })
     };
     let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 2000 + RESERVE_BYTES);
     assert_eq!(thin(Some(held), needed), None);
@@ -108,17 +108,17 @@ fn replica_size_is_recommitted_before_growth_allowance_is_used_up() {
 #[test]
 fn quarantined_host_is_last_resort_and_only_for_existing_replicas() {
     let held = Candidate { quarantine: Some("was lost 3 times".to_owned()), ..candidate(2) };
-    let even = PlacementRequest { allow_quarantined: true, ..wish() };
+    let even = PlacementRequest { allow_quarantined: true, ..placement_request() };
     for request in 0..50 {
         let both = [held.clone(), candidate(1)];
-        for wish in [wish(), even.clone()] {
+        for wish in [placement_request(), even.clone()] {
             let (chosen, report) = choose_node(&both, &wish, seed(request));
             assert_eq!(chosen, Some(both[1].member));
             assert!(report[0].reason.contains("is quarantined because it was lost 3 times"), "{report:?}");
         }
     }
     let alone = std::slice::from_ref(&held);
-    assert_eq!(choose_node(alone, &wish(), seed(1)).0, None);
+    assert_eq!(choose_node(alone, &placement_request(), seed(1)).0, None);
     assert_eq!(choose_node(alone, &even, seed(1)).0, Some(held.member));
     let full = [Candidate { locations: vec![], ..candidate(1) }, held.clone()];
     assert_eq!(choose_node(&full, &even, seed(1)).0, Some(held.member));
@@ -175,10 +175,10 @@ fn space_is_reserved_only_for_incoming_replicas() {
 fn disk_is_placed_only_where_maximum_file_size_allows() {
     let mut ext4 = candidate(1);
     ext4.locations[0].max_file_size = Some((16 << 40) - 4096);
-    let huge = PlacementRequest { largest_disk: 20 << 40, ..wish() };
+    let huge = PlacementRequest { largest_disk: 20 << 40, ..placement_request() };
     assert!(!check_storable_somewhere(std::slice::from_ref(&ext4), &huge).unwrap_err().is_retryable());
     check_storable_somewhere(&[ext4.clone(), candidate(9)], &huge).unwrap();
-    let against = |largest_disk| rejection_reason(&ext4, &PlacementRequest { largest_disk, ..wish() });
+    let against = |largest_disk| rejection_reason(&ext4, &PlacementRequest { largest_disk, ..placement_request() });
     assert_eq!(against(15 << 40), None);
     assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs a file of 16.01 TiB"));
 }
@@ -189,7 +189,7 @@ fn placement_is_uniform_by_chi_square_test() {
     let candidates: Vec<Candidate> = (1..=4).map(candidate).collect();
     let mut counts: BTreeMap<MemberId, f64> = BTreeMap::new();
     for request in 0..3_000 {
-        let (chosen, _) = choose_node(&candidates, &wish(), seed(request));
+        let (chosen, _) = choose_node(&candidates, &placement_request(), seed(request));
         *counts.entry(chosen.unwrap()).or_default() += 1.0;
     }
     let expected = 3_000.0 / 4.0;
@@ -208,8 +208,8 @@ proptest! {
                 ..candidate(i + 1)
             })
             .collect();
-        let first = choose_node(&candidates, &wish(), seed(request));
-        prop_assert_eq!(&first, &choose_node(&candidates, &wish(), seed(request)));
+        let first = choose_node(&candidates, &placement_request(), seed(request));
+        prop_assert_eq!(&first, &choose_node(&candidates, &placement_request(), seed(request)));
         let (chosen, report) = first;
         prop_assert_eq!(report.len(), candidates.len() - usize::from(chosen.is_some()));
         prop_assert_eq!(chosen.is_none(), candidates.iter().all(|c| c.state == NodeState::Down));

@@ -80,7 +80,7 @@ mod tests {
         DiskSpec { target: "vda".parse().unwrap(), bytes }
     }
 
-    fn flight(base: Option<u64>) -> ChangeSet {
+    fn change_set(base: Option<u64>) -> ChangeSet {
         ChangeSet {
             base: base.map(tip),
             tip: tip(5),
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn change_set_is_resent_only_if_replica_has_its_base() {
-        let (based, disks) = (flight(Some(4)), [disk(4096)]);
+        let (based, disks) = (change_set(Some(4)), [disk(4096)]);
         assert_eq!(action_on_reconnect(&based, Some(tip(5)), None, &disks), InFlightAction::Listed);
         assert_eq!(action_on_reconnect(&based, Some(tip(4)), None, &disks), InFlightAction::Resend);
         assert_eq!(action_on_reconnect(&based, Some(tip(3)), None, &disks), InFlightAction::Drop);
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn first_change_set_is_resent_only_to_host_that_staged_it() {
-        let (unbased, disks) = (flight(None), [disk(4096)]);
+        let (unbased, disks) = (change_set(None), [disk(4096)]);
         let staged = |sequence| Some(Staged { tip: tip(sequence), extents: 1 });
         assert_eq!(action_on_reconnect(&unbased, None, staged(5), &disks), InFlightAction::Resend);
         assert_eq!(
@@ -137,7 +137,7 @@ mod tests {
         ) {
             let staged = begun.map(|sequence| Staged { tip: tip(sequence), extents: 1 });
             let disks = [disk(if grown { 8192 } else { 4096 })];
-            let fate = action_on_reconnect(&flight(base), newest.map(tip), staged, &disks);
+            let fate = action_on_reconnect(&change_set(base), newest.map(tip), staged, &disks);
             prop_assert_eq!(fate == InFlightAction::Listed, newest == Some(5));
             let known = newest == base && (base.is_some() || begun == Some(5));
             prop_assert_eq!(fate == InFlightAction::Resend, known && !grown);

@@ -74,10 +74,10 @@ mod tests {
     /// Returns the read speeds for a guest whose I/O latency starts at 1 ms and then has these values.
     fn speeds<const N: usize>(millis: [u64; N]) -> [Speed; N] {
         let mut waits = DiskWaits { requests: 100, nanos: 100_000_000 };
-        let mut yielding = ReadThrottle::new(waits);
+        let mut throttle = ReadThrottle::new(waits);
         millis.map(|millis| {
             waits = DiskWaits { requests: waits.requests + 10, nanos: waits.nanos + 10_000_000 * millis };
-            yielding.update(waits)
+            throttle.update(waits)
         })
     }
 
@@ -93,8 +93,8 @@ mod tests {
 
     #[test]
     fn read_throttle_is_lifted_gradually_when_guest_is_idle() {
-        let (mut yielding, slow) =
+        let (mut throttle, slow) =
             (ReadThrottle::new(DiskWaits::default()), DiskWaits { requests: 1, nanos: 9 * BASELINE_NANOS_MIN });
-        assert_eq!([(); 8].map(|()| yielding.update(slow))[5..], [Slow(0), Slow(0), Full]);
+        assert_eq!([(); 8].map(|()| throttle.update(slow))[5..], [Slow(0), Slow(0), Full]);
     }
 }

@@ -208,7 +208,7 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::message::room::{HostRoom, RoomNeed, Writes};
+    use landfall_proto::message::site_space::{HostRoom, RoomNeed, Writes};
 
     use super::*;
 
@@ -231,7 +231,7 @@ mod tests {
         vec![CountedVm { id, name: "files".to_owned(), usage, is_replicated: false, recovery_points: 12 }; 2]
     }
 
-    fn room(free_bytes: u64) -> SiteRoom {
+    fn site_space(free_bytes: u64) -> SiteRoom {
         SiteRoom {
             copies: 2,
             hosts: ["r1", "r2"].map(|node| HostRoom { node: node.parse().unwrap(), free_bytes }).into(),
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn estimate_for_6_tib_at_50_mbit_gives_15_days_and_space_per_host() {
-        let sums = estimate(&vms(), Some(50_000), Some(&room(9 << 40)));
+        let sums = estimate(&vms(), Some(50_000), Some(&site_space(9 << 40)));
         assert_eq!((sums.daily_bytes, sums.needed_kbit), (100 * GIB, 9943));
         assert_eq!(sums.first_copy_seconds.map(|seconds| seconds / DAY_SECONDS), Some(15));
         let in_gib = |host: &HostEstimate| {
@@ -259,7 +259,7 @@ mod tests {
     fn capacity_advice_ignores_space_already_used_by_replicas() {
         let vms = Vec::from_iter(vms().into_iter().map(|vm| CountedVm { is_replicated: true, ..vm }));
         let codes = |line_kbit, free_gib| {
-            let sums = estimate(&vms, line_kbit, Some(&room(free_gib * GIB)));
+            let sums = estimate(&vms, line_kbit, Some(&site_space(free_gib * GIB)));
             Vec::from_iter(advice(&"away.example.com".parse().unwrap(), &sums).into_iter().map(|found| found.code))
         };
         assert_eq!(codes(Some(10_000), 1051), [""; 0]);

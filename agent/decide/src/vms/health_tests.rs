@@ -70,11 +70,11 @@ fn of_primary(primary: &Primary, sender: Option<&SenderFigures>, now: UnixMillis
     primary_health(primary, sender, Some(RECEIVER), |member| format!("p{}", member.number()), now)
 }
 
-fn told(holder: HolderFigures, possible: usize) -> ReplicaReports {
+fn replica_reports(holder: HolderFigures, possible: usize) -> ReplicaReports {
     ReplicaReports { holder: Some(holder), copies: Vec::new(), possible }
 }
 
-fn holding(points: Vec<Point>) -> HolderFigures {
+fn holder_with(points: Vec<Point>) -> HolderFigures {
     HolderFigures {
         branches: Vec::new(),
         epoch: Epoch::from_number(4),
@@ -213,11 +213,11 @@ fn paused_or_incomplete_initial_replication_is_a_warning() {
 #[test]
 fn a_paused_replica_is_critical_and_a_sender_whose_clock_is_ahead_a_warning() {
     let paused = Replica { paused: Some(NOW), seeding: None, ..replica() };
-    let holder = |taken_at| holding(vec![Point { taken_at: UnixMillis(taken_at), ..point(0, PointState::Listed) }]);
-    let verdict = replica_health(&paused, &told(holder(NOW.0), 1), NOW);
+    let holder = |taken_at| holder_with(vec![Point { taken_at: UnixMillis(taken_at), ..point(0, PointState::Listed) }]);
+    let verdict = replica_health(&paused, &replica_reports(holder(NOW.0), 1), NOW);
     assert_eq!(verdict.state, ReplicationState::Suspended);
     assert_eq!(codes(&verdict), [(Code::PausedAtReplica.word(), Health::Critical)]);
-    let verdict = replica_health(&Replica { paused: None, ..paused }, &told(holder(NOW.0 + 30_000), 1), NOW);
+    let verdict = replica_health(&Replica { paused: None, ..paused }, &replica_reports(holder(NOW.0 + 30_000), 1), NOW);
     assert_eq!(
         (verdict.state, codes(&verdict)),
         (ReplicationState::Replicating, vec![("clock_skew", Health::Warning)])
@@ -236,16 +236,16 @@ fn replica() -> Replica {
 #[test]
 fn missing_copy_warns_only_if_enough_hosts_exist() {
     let one = Replica { seeding: None, ..replica() };
-    let holder = holding(vec![point(5, PointState::Listed)]);
-    assert_eq!(codes(&replica_health(&one, &told(holder.clone(), 1), NOW)), []);
-    let missing = replica_health(&one, &told(holder.clone(), 2), NOW);
+    let holder = holder_with(vec![point(5, PointState::Listed)]);
+    assert_eq!(codes(&replica_health(&one, &replica_reports(holder.clone(), 1), NOW)), []);
+    let missing = replica_health(&one, &replica_reports(holder.clone(), 2), NOW);
     assert_eq!(codes(&missing), [("copies_missing", Health::Warning)]);
     assert!(missing.reasons()[0].contains("1 of 2"), "{missing:?}");
     let two = Replica { in_sync: [1, 2].map(MemberId::from_number).into(), ..one.clone() };
-    assert_eq!(codes(&replica_health(&two, &told(holder.clone(), 2), NOW)), []);
+    assert_eq!(codes(&replica_health(&two, &replica_reports(holder.clone(), 2), NOW)), []);
     let new = Replica { acknowledged: false, ..one };
     assert_eq!(
-        codes(&replica_health(&new, &told(holder.clone(), 2), NOW)),
+        codes(&replica_health(&new, &replica_reports(holder.clone(), 2), NOW)),
         [],
         "before the first point there is nothing to copy"
     );
@@ -253,15 +253,15 @@ fn missing_copy_warns_only_if_enough_hosts_exist() {
 
 #[test]
 fn point_on_unreachable_host_is_not_counted_as_newest() {
-    let holder = holding(vec![point(5, PointState::Unreachable)]);
-    let verdict = replica_health(&replica(), &told(holder.clone(), 1), NOW);
+    let holder = holder_with(vec![point(5, PointState::Unreachable)]);
+    let verdict = replica_health(&replica(), &replica_reports(holder.clone(), 1), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Seeding, Health::Warning));
     assert!(verdict.reasons().iter().any(|reason| reason.contains("initial replication")), "{verdict:?}");
 }
 
 #[test]
 fn damage_and_faults_of_second_copy_appear_in_replica_health() {
-    let holder = holding(vec![point(5, PointState::Listed)]);
+    let holder = holder_with(vec![point(5, PointState::Listed)]);
     let damage = Some("point 2 is damaged: disk vda, bytes 0 to 65536".to_owned());
     let other = HolderFigures { damage, fault: Some("the disk is full".to_owned()), ..holder.clone() };
     let two = Replica { seeding: None, in_sync: [1, 2].map(MemberId::from_number).into(), ..replica() };
@@ -285,8 +285,8 @@ proptest! {
             let replica = Replica { seeding: None, paused, ..replica() };
             let word = |wrong: bool| wrong.then(|| "why".to_owned());
             let points = vec![point(age, PointState::Listed)];
-            let holder = HolderFigures { fault: word(faulty), damage: word(damaged), ..holding(points) };
-            replica_health(&replica, &told(holder, possible), NOW)
+            let holder = HolderFigures { fault: word(faulty), damage: word(damaged), ..holder_with(points) };
+            replica_health(&replica, &replica_reports(holder, possible), NOW)
         };
         let worse = [0, 1, 2].map(|at| before[at] || more[at]);
         let (before, after) = (of(before), of(worse));

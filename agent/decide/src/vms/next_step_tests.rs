@@ -79,7 +79,7 @@ fn observations(way_back: &ReversalStatus) -> Vec<Observed> {
 #[test]
 fn every_suggested_action_is_accepted_in_every_reachable_state() {
     let all = reachable();
-    each_phase_has_its_step_its_state_and_its_reasons(&all);
+    assert_status_of_each_phase(&all);
     let (mut suggested, mut wrong) = (Vec::new(), dead_ends(&all));
     for (sites, at) in all.iter().flat_map(|sites| [(sites, 0), (sites, 1)]) {
         // A site knows only what it has received from the other, and a recovered site reports nothing.
@@ -133,16 +133,16 @@ fn dead_ends(all: &[Sites]) -> BTreeMap<String, String> {
     ends
 }
 
-fn well() -> Verdict {
+fn healthy_verdict() -> Verdict {
     Reasons::new(VM).into_verdict(ReplicationState::Replicating)
 }
 
 /// Scripts depend on all but the first column.
-fn each_phase_has_its_step_its_state_and_its_reasons(all: &[Sites]) {
+fn assert_status_of_each_phase(all: &[Sites]) {
     let mut table = BTreeMap::<String, BTreeSet<String>>::new();
     for state in all.iter().flat_map(|sites| &sites.states) {
         let vm = state.vm(VM);
-        let shown = build_view(state, &vm, &Reports::default(), well());
+        let shown = build_view(state, &vm, &Reports::default(), healthy_verdict());
         let codes: Vec<&str> = shown.verdict.details.iter().map(|detail| detail.code.as_str()).collect();
         let row = format!("{:?} {:?} {:?} {codes:?}", shown.phase, shown.verdict.state, shown.verdict.health);
         table.entry(row).or_default().insert(view::step_name(&vm, None).to_owned());
@@ -177,7 +177,7 @@ fn site_with_run_support_advises_site_failback_instead_of_single_steps() {
         (Some(UnixMillis(9)), "once the VM's primary site is reachable, run `landfall site failback`"),
         (None, "run `landfall site failback` to protect the VM again"),
     ] {
-        let shown = build_view(&away, &away.vm(VM), &Reports { silent_since, ..Reports::default() }, well());
+        let shown = build_view(&away, &away.vm(VM), &Reports { silent_since, ..Reports::default() }, healthy_verdict());
         assert_eq!(shown.verdict.details[0].remedy.as_deref(), Some(expected));
     }
 }
@@ -209,7 +209,7 @@ fn both_sites_advise_failback_steps_in_the_same_order() {
 #[test]
 fn old_copy_alert_after_failover_does_not_ask_to_choose_a_version() {
     let home = &Sites::new().after(1, Action::Unplanned).states[0];
-    let alert = build_view(home, &home.vm(VM), &Reports::default(), well()).verdict.details.remove(0);
+    let alert = build_view(home, &home.vm(VM), &Reports::default(), healthy_verdict()).verdict.details.remove(0);
     assert!(alert.message.ends_with("and this site still has the old copy"), "{}", alert.message);
 }
 
@@ -261,14 +261,16 @@ fn failed_over_vm_is_critical_if_stopped_or_host_is_unreachable() {
     let shown =
         |run, replication| build_view(away, &away.vm(VM), &Reports { run, ..Reports::default() }, replication).verdict;
     let run = |step: Step, fault| Some(RunFigures { step: step.word().to_owned(), fault, ..RunFigures::default() });
-    assert_eq!(shown(run(Step::Running, None), well()).health, Health::Warning);
-    let stopped = shown(run(Step::Stopped, None), well()).details.remove(0);
+    assert_eq!(shown(run(Step::Running, None), healthy_verdict()).health, Health::Warning);
+    let stopped = shown(run(Step::Stopped, None), healthy_verdict()).details.remove(0);
     assert_eq!((stopped.code.as_str(), stopped.severity), ("failed_over_stopped", Health::Critical));
     assert!(stopped.remedy.unwrap().contains("log"));
     let fault = Refusal::new(landfall_proto::Class::Failed, "start_failed", "qemu is missing").remedy("install it");
-    let failed = shown(run(Step::Starting, Some(fault)), well()).details.remove(0);
+    let failed = shown(run(Step::Starting, Some(fault)), healthy_verdict()).details.remove(0);
     assert!(failed.message.contains("qemu is missing") && failed.remedy.as_deref() == Some("install it"));
-    let damaged = build_view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, well()).verdict;
+    let damaged =
+        build_view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, healthy_verdict())
+            .verdict;
     assert_eq!((damaged.health, damaged.details[0].code.as_str()), (Health::Critical, "point_damaged"));
     for code in ["holder_silent", "replica_fault"] {
         let mut reasons = Reasons::new(VM);

@@ -23,12 +23,12 @@ use crate::shapes::fake::Fake;
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Awaits `work`, and panics after [`DEADLINE`].
-async fn soon<T>(work: impl Future<Output = T>) -> T {
+async fn within_deadline<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, work).await.expect("not done within the deadline")
 }
 
 /// A running API server.
-struct Served {
+struct TestServer {
     fake: Arc<Fake>,
     socket: PathBuf,
     stop: oneshot::Sender<()>,
@@ -36,7 +36,7 @@ struct Served {
     _folder: TempDir,
 }
 
-impl Served {
+impl TestServer {
     fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("landfall.sock");
@@ -53,12 +53,12 @@ impl Served {
     /// Sends a request, and returns the response's status and JSON.
     async fn ask(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let mut stream = self.connect().await;
-        soon(exchange(&mut stream, method, path, body)).await
+        within_deadline(exchange(&mut stream, method, path, body)).await
     }
 
     async fn stop(self) -> PathBuf {
         self.stop.send(()).unwrap();
-        soon(self.server).await.unwrap();
+        within_deadline(self.server).await.unwrap();
         self.socket
     }
 }

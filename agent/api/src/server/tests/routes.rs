@@ -8,7 +8,7 @@ use crate::shapes::samples;
 
 #[tokio::test]
 async fn every_route_calls_its_operation_with_the_request_arguments() {
-    let served = Served::start();
+    let served = TestServer::start();
     let report = serde_json::to_value(samples::vm_service_status()).unwrap();
     let enable = json!({
         "to": "r-broker-cap.contoso.com", "frequency_seconds": 30, "recovery_points": 4,
@@ -130,7 +130,7 @@ async fn every_route_calls_its_operation_with_the_request_arguments() {
 
 #[tokio::test]
 async fn settings_change_includes_caller_uid_and_pid() {
-    let served = Served::start();
+    let served = TestServer::start();
     let body = r#"{"settings": {"replication_enabled": true, "node_down_after": null}, "expect": 11}"#;
     assert_eq!(served.ask("PATCH", "/v1/settings", body).await.0, 200);
     let request = json!({
@@ -143,7 +143,7 @@ async fn settings_change_includes_caller_uid_and_pid() {
 
 #[tokio::test]
 async fn error_class_determines_http_status() {
-    let served = Served::start();
+    let served = TestServer::start();
     let classes = [
         (Class::Failed, 500, "failed"),
         (Class::Usage, 400, "usage"),
@@ -164,7 +164,7 @@ async fn error_class_determines_http_status() {
 
 #[tokio::test]
 async fn invalid_request_gets_specific_error_and_calls_no_operation() {
-    let served = Served::start();
+    let served = TestServer::start();
     // method, path, body, status, code, field, a word of the message or the remedy
     let wrong = [
         ("GET", "/v1/nothing", "", 404, "no_such_route", None, "/v1/nothing"),

@@ -8,7 +8,7 @@ use super::*;
 
 #[tokio::test]
 async fn socket_has_mode_0600_and_is_removed_on_shutdown() {
-    let served = Served::start();
+    let served = TestServer::start();
     assert_eq!(mode(&served.socket), 0o600);
     assert_eq!(served.ask("GET", "/v1/broker", "").await.0, 200);
     let socket = served.stop().await;
@@ -34,14 +34,14 @@ async fn stale_socket_file_is_replaced() {
     let (fake, (stop, stopped)) = (Arc::new(Fake::default()), oneshot::channel::<()>());
     let server = tokio::spawn(serve(socket, fake, async { drop(stopped.await) }));
     let mut stream = UnixStream::connect(&path).await.unwrap();
-    assert_eq!(soon(exchange(&mut stream, "GET", "/v1/broker", "")).await.0, 200);
+    assert_eq!(within_deadline(exchange(&mut stream, "GET", "/v1/broker", "")).await.0, 200);
     drop(stop);
-    soon(server).await.unwrap();
+    within_deadline(server).await.unwrap();
 }
 
 #[tokio::test]
 async fn bind_fails_while_another_agent_uses_the_socket() {
-    let served = Served::start();
+    let served = TestServer::start();
     let refusal = LocalSocket::bind(&served.socket).unwrap_err();
     assert_eq!((refusal.class, refusal.code.as_str()), (Class::Refused, "socket_in_use"));
     assert!(refusal.message.contains(served.socket.to_str().unwrap()), "{refusal}");

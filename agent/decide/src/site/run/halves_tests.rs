@@ -10,7 +10,7 @@ use super::*;
 
 /// A fault or operator action that is injected into a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Blow {
+enum Disruption {
     Cut,
     Death(usize),
     Cancel(usize),
@@ -23,8 +23,8 @@ enum Blow {
     Broken,
 }
 
-const BLOWS: [Blow; 12] = {
-    use Blow::*;
+const DISRUPTIONS: [Disruption; 12] = {
+    use Disruption::*;
     [
         Cut,
         Death(0),
@@ -43,7 +43,7 @@ const BLOWS: [Blow; 12] = {
 
 /// The scenario with which a history starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Opening {
+enum Scenario {
     Move,
     /// The site that the VMs leave never commits its half.
     HalfMove,
@@ -55,10 +55,10 @@ enum Opening {
 }
 
 /// Longer than all timeouts of a run together.
-const PATIENCE: u64 = 45 * MINUTE;
+const SETTLE_TIME: u64 = 45 * MINUTE;
 
 /// A violated invariant: its kind and the details.
-type Wrong = (String, String);
+type Violation = (String, String);
 
 #[derive(Clone)]
 struct History {
@@ -74,7 +74,7 @@ impl History {
         (self.seed >> 33) as usize % below
     }
 
-    fn require(&self, holds: bool, kind: &str) -> Result<(), Wrong> {
+    fn require(&self, holds: bool, kind: &str) -> Result<(), Violation> {
         if holds {
             return Ok(());
         }
@@ -82,12 +82,12 @@ impl History {
         Err((kind.to_owned(), format!("{phases:?} after {}", self.world.story.join(", "))))
     }
 
-    fn accepted(&self, what: &str, answer: Result<(), Refusal>) -> Result<(), Wrong> {
+    fn accepted(&self, what: &str, answer: Result<(), Refusal>) -> Result<(), Violation> {
         answer.or_else(|refusal| self.require(false, &format!("{what} is advised, and refused: {}", refusal.code)))
     }
 
     /// Executes one enabled event. Returns false if there is none.
-    fn step(&mut self) -> Result<bool, Wrong> {
+    fn step(&mut self) -> Result<bool, Violation> {
         let (first, choice) = (self.draw(10), self.draw(2));
         let world = &mut self.world;
         let has_moved = (first..first + 10).any(|event| match (event % 2, event % 10 / 2) {
@@ -112,7 +112,7 @@ impl History {
     }
 
     /// Advances time by `millis`, or until no run is active.
-    fn live(&mut self, millis: u64) -> Result<(), Wrong> {
+    fn run_for(&mut self, millis: u64) -> Result<(), Violation> {
         let (until, mut pause) = (self.world.now + millis, MINUTE / 8);
         loop {
             for count in 0.. {
@@ -129,20 +129,20 @@ impl History {
         }
     }
 
-    fn open(opening: Opening, both_run: bool) -> Self {
+    fn open(scenario: Scenario, both_run: bool) -> Self {
         let mut history = Self { world: World::new(both_run), seed: 1, both_run, has_failed_over: false };
-        match opening {
-            Opening::Move | Opening::FailbackOfMove => history.world.begin(0, Goal::Move).unwrap(),
-            Opening::FailbackAtHome => {
+        match scenario {
+            Scenario::Move | Scenario::FailbackOfMove => history.world.begin(0, Goal::Move).unwrap(),
+            Scenario::FailbackAtHome => {
                 history.world.begin(0, Goal::Move).unwrap();
-                history.live(PATIENCE).unwrap();
-                history.strike(Blow::Failover(0)).unwrap();
+                history.run_for(SETTLE_TIME).unwrap();
+                history.inject(Disruption::Failover(0)).unwrap();
             }
-            Opening::HalfMove => drop(history.world.begin_arriving(0, Goal::Move).unwrap()),
-            Opening::Failover | Opening::FailbackOfFailover => history.strike(Blow::Failover(1)).unwrap(),
+            Scenario::HalfMove => drop(history.world.begin_arriving(0, Goal::Move).unwrap()),
+            Scenario::Failover | Scenario::FailbackOfFailover => history.inject(Disruption::Failover(1)).unwrap(),
         }
-        if matches!(opening, Opening::FailbackOfMove | Opening::FailbackOfFailover | Opening::FailbackAtHome) {
-            history.live(PATIENCE).unwrap();
+        if matches!(scenario, Scenario::FailbackOfMove | Scenario::FailbackOfFailover | Scenario::FailbackAtHome) {
+            history.run_for(SETTLE_TIME).unwrap();
             history.heal().unwrap();
             history.world.story.clear();
             history.world.begin(0, Goal::Failback).unwrap();
@@ -150,30 +150,30 @@ impl History {
         history
     }
 
-    fn strike(&mut self, blow: Blow) -> Result<(), Wrong> {
+    fn inject(&mut self, disruption: Disruption) -> Result<(), Violation> {
         let world = &mut self.world;
-        world.story.push(format!("{blow:?}!"));
-        match blow {
-            Blow::Cut => world.troubles.is_cut = true,
-            Blow::Death(at) => world.kill(at),
-            Blow::Cancel(at) | Blow::Failover(at) if world.troubles.is_dead[at] => {}
-            Blow::Cancel(at) => drop(world.cancel(at)),
-            Blow::NewOwner(at) => world.owners[at] = Owner::default(),
-            Blow::Failover(at) => {
+        world.story.push(format!("{disruption:?}!"));
+        match disruption {
+            Disruption::Cut => world.troubles.is_cut = true,
+            Disruption::Death(at) => world.kill(at),
+            Disruption::Cancel(at) | Disruption::Failover(at) if world.troubles.is_dead[at] => {}
+            Disruption::Cancel(at) => drop(world.cancel(at)),
+            Disruption::NewOwner(at) => world.owners[at] = Owner::default(),
+            Disruption::Failover(at) => {
                 if !world.troubles.is_cut {
                     world.kill(1 - at);
                 }
                 self.has_failed_over |= world.fail_over(at).is_ok();
             }
-            Blow::Stubborn => world.troubles.is_stubborn = true,
-            Blow::Declined => world.troubles.is_declined = true,
-            Blow::Broken => world.troubles.is_broken = true,
+            Disruption::Stubborn => world.troubles.is_stubborn = true,
+            Disruption::Declined => world.troubles.is_declined = true,
+            Disruption::Broken => world.troubles.is_broken = true,
         }
         self.check_refusals()
     }
 
     /// Checks that a command refused because of an active run advises `site cancel` only if that would succeed.
-    fn check_refusals(&self) -> Result<(), Wrong> {
+    fn check_refusals(&self) -> Result<(), Violation> {
         for at in (0..2).filter(|at| self.has_run(*at)) {
             let refusal =
                 self.world.state(at).refuse_run(self.world.state(1 - at).cap().unwrap(), Goal::Drill).unwrap_err();
@@ -189,7 +189,7 @@ impl History {
     }
 
     /// Checks the state under persistent faults. A run may still wait only if that is harmless and it can be canceled.
-    fn check_lasting(&mut self) -> Result<(), Wrong> {
+    fn check_persistent_faults(&mut self) -> Result<(), Violation> {
         for at in (0..2).filter(|at| !self.world.troubles.is_dead[*at]) {
             let mut other = self.clone();
             if self.world.due_for_site(at) == Some(SiteAction::Failover) {
@@ -202,13 +202,13 @@ impl History {
                 let answer = other.world.cancel(at);
                 other.accepted("`site cancel` of a run that waits", answer)?;
             }
-            other.live(PATIENCE)?;
+            other.run_for(SETTLE_TIME)?;
             other.require(!other.has_run(at), "a run never ends while the troubles last")?;
         }
         Ok(())
     }
 
-    fn heal(&mut self) -> Result<(), Wrong> {
+    fn heal(&mut self) -> Result<(), Violation> {
         self.world.story.push("healed".to_owned());
         let was_dead = std::mem::take(&mut self.world.troubles).is_dead;
         // A host starts its VMs before its site has an owner again. The first step may only claim the sender's role.
@@ -217,12 +217,12 @@ impl History {
                 self.world.node_acts(at, number);
             }
         }
-        self.live(PATIENCE)?;
+        self.run_for(SETTLE_TIME)?;
         self.require(!(0..2).any(|at| self.has_run(at)), "a run never ends")
     }
 
     /// Follows `site status`, and else `failover status`, until every VM is protected.
-    fn follow_advice(&mut self) -> Result<(), Wrong> {
+    fn follow_advice(&mut self) -> Result<(), Violation> {
         for _ in 0..12 {
             let first = self.draw(2);
             let answer = match [first, 1 - first]
@@ -243,22 +243,22 @@ impl History {
         self.require(self.has_failed_over || (runs(0) && runs(1) == self.both_run), "a VM runs nowhere")
     }
 
-    /// Injects `blow` now, and in half of the histories a second fault some steps later.
-    fn suffer(mut self, blow: Blow) -> Result<(), Wrong> {
-        self.strike(blow)?;
+    /// Injects `disruption` now, and in half of the histories a second fault some steps later.
+    fn run_with(mut self, disruption: Disruption) -> Result<(), Violation> {
+        self.inject(disruption)?;
         if self.draw(2) == 0 {
             for _ in 0..self.draw(25) {
                 if !self.step()? {
                     self.world.pass(MINUTE / 2);
                 }
             }
-            let second = BLOWS[self.draw(BLOWS.len())];
-            self.strike(second)?;
+            let second = DISRUPTIONS[self.draw(DISRUPTIONS.len())];
+            self.inject(second)?;
         }
-        let lasts = [MINUTE / 4, 3 * MINUTE, PATIENCE][self.draw(3)];
-        self.live(lasts)?;
-        if lasts == PATIENCE {
-            self.check_lasting()?;
+        let lasts = [MINUTE / 4, 3 * MINUTE, SETTLE_TIME][self.draw(3)];
+        self.run_for(lasts)?;
+        if lasts == SETTLE_TIME {
+            self.check_persistent_faults()?;
         }
         self.heal()?;
         self.follow_advice()
@@ -266,16 +266,18 @@ impl History {
 }
 
 /// Injects each fault at each step of the run, and asserts that no invariant is violated.
-fn explore(opening: Opening) {
+fn explore(scenario: Scenario) {
     let rounds = if std::env::var_os("LANDFALL_LONG").is_some() { 40 } else { 1 };
     let (mut wrong, mut count) = (BTreeMap::<String, String>::new(), 0);
     for round in 0..rounds {
-        let mut calm =
-            History { seed: round, ..History::open(opening, (round % 2 == 0) != (opening == Opening::FailbackOfMove)) };
+        let mut calm = History {
+            seed: round,
+            ..History::open(scenario, (round % 2 == 0) != (scenario == Scenario::FailbackOfMove))
+        };
         while (0..2).any(|at| calm.has_run(at)) {
-            for blow in BLOWS {
+            for disruption in DISRUPTIONS {
                 count += 1;
-                if let Err((kind, details)) = (History { seed: count, ..calm.clone() }).suffer(blow) {
+                if let Err((kind, details)) = (History { seed: count, ..calm.clone() }).run_with(disruption) {
                     let known = wrong.entry(kind).or_insert_with(|| details.clone());
                     *known = std::cmp::min_by_key(known.clone(), details, String::len);
                 }
@@ -285,25 +287,25 @@ fn explore(opening: Opening) {
             }
         }
         let ended = |at: usize| calm.world.state(at).site.runs.values().last().is_none_or(|run| !run.has_failed());
-        assert_eq!(ended(0) && ended(1), opening != Opening::HalfMove, "{:?}", calm.world.story);
+        assert_eq!(ended(0) && ended(1), scenario != Scenario::HalfMove, "{:?}", calm.world.story);
     }
     assert!(wrong.is_empty() && count >= 50, "in {count} histories: {wrong:#?}");
 }
 
 #[test]
 fn site_move_survives_every_fault_at_every_step() {
-    explore(Opening::Move);
-    explore(Opening::HalfMove);
+    explore(Scenario::Move);
+    explore(Scenario::HalfMove);
 }
 
 #[test]
 fn site_failover_survives_every_fault_at_every_step() {
-    explore(Opening::Failover);
+    explore(Scenario::Failover);
 }
 
 #[test]
 fn site_failback_survives_every_fault_at_every_step() {
-    explore(Opening::FailbackOfMove);
-    explore(Opening::FailbackOfFailover);
-    explore(Opening::FailbackAtHome);
+    explore(Scenario::FailbackOfMove);
+    explore(Scenario::FailbackOfFailover);
+    explore(Scenario::FailbackAtHome);
 }
