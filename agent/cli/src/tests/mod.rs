@@ -1,15 +1,15 @@
 //! Tests the command line through [`super::run`], against an API server on a real Unix socket.
 
-mod asks;
-mod confirming;
+mod api_calls;
+mod confirmation;
 mod connect;
-mod failures;
-mod feeds;
-mod lines;
-mod local;
-mod pages;
-mod tables;
+mod docs;
+mod errors;
+mod local_commands;
+mod parsing;
+mod streaming;
 mod terminal;
+mod text_output;
 
 use std::ffi::OsString;
 use std::io::{Cursor, Write};

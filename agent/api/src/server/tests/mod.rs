@@ -1,7 +1,7 @@
 //! Tests the API over a real socket, with a fake agent that records its calls.
 
-mod bounds;
-mod feed;
+mod event_stream;
+mod request_limits;
 mod routes;
 mod socket;
 
