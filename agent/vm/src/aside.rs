@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_that_panics_has_broken_off() {
+    async fn panic_in_blocking_work_is_returned_as_error() {
         assert_eq!(aside(|| 7).await.unwrap(), 7);
         assert!(aside(|| -> u8 { panic!("on purpose") }).await.is_err());
     }

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_line_names_file_and_process() {
+    fn proc_locks_line_is_parsed_into_file_and_pid() {
         let (file, pid, shares) = parse_lock("7: FLOCK  ADVISORY  WRITE 1234 fe:01:5678 0 EOF").unwrap();
         assert_eq!((file.device, file.inode, pid, shares), (rustix::fs::makedev(0xfe, 1), 5678, 1234, false));
         assert!(parse_lock("7: FLOCK  ADVISORY  READ 1234 fe:01:5678 0 EOF").unwrap().2);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_may_write_is_found_and_one_that_reads_is_not() {
+    fn process_with_file_open_for_writing_is_found_but_reader_is_not() {
         let folder = tempfile::tempdir().unwrap();
         let image = folder.path().join("disk.raw");
         fs::write(&image, [0; 512]).unwrap();

@@ -234,7 +234,7 @@ mod tests {
 
     /// The words are those of the libguestfs FAQ.
     #[test]
-    fn a_guestfish_that_refuses_ntfs_is_named_with_the_way_around_it() {
+    fn unsupported_ntfs_in_guestfish_is_reported_with_workaround() {
         let refused = mount_error("libguestfs: error: mount: unsupported filesystem type", "/dev/sda2: ntfs");
         let uninspected = mount_error("guestfish: no operating system was found on this disk", "/dev/sda2: ntfs");
         assert_eq!(refused.code, "ntfs_unsupported");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_stays_one_argument_and_is_read_as_people_write_it() {
+    fn guest_paths_are_quoted_and_windows_paths_normalized() {
         assert_eq!(quote_argument(r#"/a "b" \ | !rm"#), r#""/a \"b\" \\ | !rm""#);
         assert_eq!(normalize_guest_path(r"C:\Data\a b").unwrap(), "/Data/a b");
         for text in ["etc/fstab", "", "/a\n!rm -rf /"] {

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_features_that_several_vms_lose_are_one_note_for_the_host() {
+    fn cpu_feature_notes_of_several_vms_merge_into_one_host_note() {
         let note = |vm: u128, code: &str| Note {
             vm: VmId(uuid::Uuid::from_u128(vm)),
             code: code.to_owned(),

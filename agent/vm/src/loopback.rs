@@ -42,12 +42,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_kernel_names_the_user_until_the_connection_is_closed() {
+    async fn loopback_peer_uid_is_known_until_connection_closes() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
         assert_eq!(user_of(&accepted).await, Some(rustix::process::geteuid().as_raw()));
-        // Not only closed: a process that another test is starting may have it for a moment.
+        // A process that another test is forking may hold the socket briefly, so poll.
         drop(client);
         while user_of(&accepted).await.is_some() {
             tokio::task::yield_now().await;

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_format_is_replaced_where_it_is_a_format_and_nowhere_else() {
+    fn image_format_is_replaced_only_in_format_options_of_command() {
         let command = |format: &str| {
             let parts =
                 ["-f", "F", "file=vmdk/a.vmdk,format=F,id=vmdk", r#"{"driver": "F"}"#, "qemu-io -f F vmdk", "vmdk"];
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_spelling_of_an_image_becomes_the_descriptions_own() {
+    fn all_spellings_of_image_path_are_normalized_to_configured_path() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("my, vms");
         fs::create_dir_all(folder.join("sub")).unwrap();
@@ -173,7 +173,7 @@ mod tests {
             (format!("exec 3<'{full}/disk.raw'; exec sleep 9"), "exec 3<'disk.raw'; exec sleep 9".to_owned()),
             ("DISK=./disk.raw DATA=boot exec qemu".to_owned(), "DISK=disk.raw DATA=disk.raw exec qemu".to_owned()),
             ("file:./disk.raw:/dev/vda".to_owned(), "file:disk.raw:/dev/vda".to_owned()),
-            // What is no image of a disk stays as it is.
+            // Arguments that are not disk images stay unchanged.
             (format!("{full}/other.raw"), format!("{full}/other.raw")),
             ("node-name=a,,b,,,cache.direct=on,".to_owned(), "node-name=a,,b,,,cache.direct=on,".to_owned()),
             ("-m".to_owned(), "-m".to_owned()),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_the_command_does_not_name_is_told() {
+    fn disk_missing_from_launch_command_is_reported() {
         let image = |target: &str, path: &str| LaunchImage {
             target: target.parse().unwrap(),
             path: path.to_owned(),

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shared_reading_is_never_older_than_its_question() {
+    fn coalesced_read_is_never_older_than_its_request() {
         let (shared, clock) = (CoalescedRead::new(), AtomicU64::new(0));
         let ask = || {
             let now = clock.fetch_add(1, Ordering::SeqCst);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_parentheses_does_not_shift_the_fields() {
+    fn proc_stat_is_parsed_despite_parentheses_in_process_name() {
         let text = "12 (a) b) c) T 1 34 56 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 3 0 789 0 0";
         let stat = Stat::parse(text).unwrap();
         assert_eq!((stat.state, stat.group, stat.session, stat.threads, stat.start), ('T', 34, 56, 3, 789));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_in_the_table_and_does_not_stand_still() {
+    fn own_process_is_listed_as_alive_and_not_paused() {
         let pid = std::process::id() as i32;
         let table = Processes::read().unwrap();
         assert!(table.get(pid).unwrap().alive);

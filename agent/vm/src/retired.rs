@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_left_behind_until_somebody_writes_it_again() {
+    fn retired_image_is_listed_until_it_is_modified() {
         let root = tempfile::tempdir().unwrap();
         let vm = VmId(uuid::Uuid::from_u128(1));
         let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE_FOLDER).join(REPLICAS_FOLDER));

@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_step_ends_at_its_limit_with_all_that_it_has_started() {
+    async fn hook_script_output_is_capped_and_timeout_kills_its_children() {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
         // A link, since a file that was just written may be open in a process that another test is starting.
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_program_is_passed_over_and_what_others_can_change_is_named() {
+    fn hook_listing_skips_non_scripts_and_reports_unsafe_ones() {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let files = [

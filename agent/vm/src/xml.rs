@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_once_it_is_read_again() {
+    fn escaped_text_round_trips_in_attributes_and_content() {
         for text in ["a&b <c> 'd' \"e\"", "line\nbreak\ttab\rend", "&amp;", "ü"] {
             let xml = format!("<domain a='{0}' b=\"{0}\">{0}</domain>", escaped(text));
             let document = parse_domain(&xml).unwrap();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_domain_is_refused_with_what_it_is() {
+    fn non_domain_or_malformed_xml_is_refused() {
         let refusal = parse_domain("<network/>").unwrap_err();
         assert!(refusal.message.contains("<network>") && refusal.remedy.is_some(), "{refusal}");
         assert_eq!(parse_domain("<domain>").unwrap_err().code, "domain_unreadable");

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_concerns_the_service_and_would_start_an_agent_is_followed() {
+    fn only_valid_config_changes_that_affect_the_service_are_signaled() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("node.toml");
         let text = "node = \"r1\"\ndata_dir = \"/data\"\nlisten = \"127.0.0.1:7443\"\nsocket = \"/s\"\n\

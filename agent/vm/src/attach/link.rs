@@ -205,7 +205,7 @@ mod tests {
     use crate::service::StorageReport;
 
     #[test]
-    fn less_room_is_no_news_and_a_fault_is() {
+    fn status_comparison_ignores_free_space_but_not_storage_faults() {
         let status = |free_bytes, fault: Option<&str>| {
             let (name, path, fault) = ("vms".parse().unwrap(), "/vms".into(), fault.map(str::to_owned));
             let storage = vec![StorageReport { name, path, free_bytes, fault }];

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_survives_its_json_form() {
+    fn error_round_trips_through_json() {
         for class in [Class::Failed, Class::Usage, Class::Refused, Class::NotFound, Class::Unreachable] {
             let refusal = Refusal::new(class, "vm_frozen", "the VM is frozen").field("vm").remedy("thaw it");
             let json = serde_json::to_string(&ErrorBody::from(refusal.clone())).unwrap();
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_a_later_version_are_passed_over() {
+    fn unknown_event_types_are_ignored() {
         assert_eq!(FeedEvent::decode("weather", "{}").unwrap(), None);
         let change = FeedEvent::decode("change", r#"{"key":"a","old":null,"new":"1","revision":7}"#).unwrap().unwrap();
         let FeedEvent::Change(change) = change else { panic!("{change:?}") };

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_letter_that_looks_right_is_named() {
+    fn lookalike_unicode_character_is_named_in_error() {
         for (line, told) in [
             ("node = “r1”", "“ is not a valid quotation mark"),
             ("node = \"r1”", "” is not a valid quotation mark"),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_named() {
+    fn non_utf8_file_is_rejected_with_encoding_or_line() {
         assert_eq!(decode_utf8("ä = 1".into()).unwrap(), "ä = 1");
         assert!(decode_utf8(vec![0xff, 0xfe, b'a', 0]).unwrap_err().0.contains("UTF-16"));
         assert!(decode_utf8(b"a = 1\nb = \"\xe4\"".to_vec()).unwrap_err().0.contains("line 2"));

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn libvirt_needs_a_path_and_may_have_more() {
+    fn libvirt_section_accepts_optional_uri_and_network_map() {
         let plain = parse("kind = \"libvirt\"\npath = \"/vms\"\n").unwrap();
         let VmServiceKind::Libvirt(libvirt) = plain.kind else { panic!("another kind") };
         assert_eq!((libvirt.uri.as_str(), libvirt.networks.len()), ("qemu:///system", 0));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_libvirt_cannot_have_is_told_with_its_line() {
+    fn invalid_libvirt_options_are_reported_with_line_numbers() {
         for (more, told) in [
             ("uri = \"qemu+ssh://other/system\"", ":8: vm_service.uri: 'qemu+ssh://other/system' is not allowed"),
             ("uri = \"qemu:///session\"", ":8: vm_service.uri:"),

@@ -193,7 +193,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn what_the_guest_has_is_read_and_written() {
+    fn adapter_addresses_round_trip_through_vm_toml() {
         let (adapters, fault) = parse(
             "addresses = [\"10.1.0.5/16\", \"fd00:1::5/64\"]\ngateways = [\"10.1.0.1\", \"fe80::1\"]\n\
              dns = [\"10.1.0.53\"]\n",
@@ -210,7 +210,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn a_hardware_address_is_taken_in_every_usual_form() {
+    fn mac_address_is_accepted_in_all_common_notations() {
         for form in ["52:54:00:AA:bb:01", "52-54-00-AA-BB-01", "5254.00aa.bb01", "525400AABB01"] {
             let (file, fault) = VmFile::parse(Path::new("/vms/a"), &VM.replace("52:54:00:aa:bb:01", form));
             assert_eq!((fault, file.adapters[0].mac.as_str()), (None, "52:54:00:aa:bb:01"), "{form}");
@@ -222,7 +222,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn what_no_adapter_can_have_is_told_with_its_line() {
+    fn invalid_adapter_addresses_are_reported_with_line_numbers() {
         for (more, told) in [
             ("addresses = [\"10.1.0.5\"]", ":10: adapter.addresses: '10.1.0.5' is not allowed"),
             ("\naddresses = [\"10.1.0.0/16\"]", ":11: adapter.addresses: '10.1.0.0/16' is not allowed"),
@@ -243,7 +243,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn a_seed_is_for_what_is_started() {
+    fn seed_section_is_validated_and_not_allowed_for_replicas() {
         let seed = |text: &str| VmFile::parse(Path::new("/vms/a"), text);
         let (file, fault) = seed(&format!("{VM}[seed]\npath = \"seed.img\"\n"));
         assert_eq!((fault, file.seed), (None, Some("/vms/a/seed.img".into())));

@@ -182,7 +182,7 @@ mod tests {
             Self { folder, ledger }
         }
 
-        /// What a look at `bytes` shows, as the only disk of a VM of its own.
+        /// Inspects an image with this content, as the only disk of the VM `vm`.
         fn at(&self, vm: u128, bytes: &[u8]) -> Result<Image, Refusal> {
             let path = self.folder.path().join(format!("{vm}.img"));
             fs::write(&path, bytes).unwrap();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_its_guest_has_used_keeps_format_and_size_whatever_it_begins_with() {
+    fn used_disk_keeps_format_and_size_even_if_guest_writes_an_image_header() {
         let place = Place::new();
         let raw = place.at(1, &[7; 4096]).unwrap();
         assert_eq!((raw.format, raw.bytes), (ImageFormat::Raw, 4096));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_replicated_is_named_with_its_path_and_the_command_that_helps() {
+    fn unsupported_image_is_reported_with_path_and_remedy() {
         let place = Place::new();
         let other = |at: usize, what: &[u8]| {
             let mut bytes = vec![0; 4096];

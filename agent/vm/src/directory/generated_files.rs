@@ -97,7 +97,7 @@ mod tests {
     use crate::service::VmRole;
 
     #[test]
-    fn a_registered_replica_reads_back_and_a_doubtful_role_never_runs() {
+    fn replica_file_round_trips_and_unknown_role_is_treated_as_replica() {
         let (file, _) = parse(EXAMPLE);
         let vm = VmSpec {
             id: file.id.unwrap(),
@@ -129,7 +129,7 @@ mod tests {
         assert!(parse(&format!("epoch = 3\n{EXAMPLE}")).1.is_some());
     }
     #[test]
-    fn a_format_is_what_the_file_says_and_of_a_failovers_image_what_was_made() {
+    fn disk_format_comes_from_config_or_from_failover_image_extension() {
         let with = |word: &str| EXAMPLE.replace("\"disk.raw\"\n", &format!("\"disk.raw\"\nformat = \"{word}\"\n"));
         let formats = |text: &str| {
             let (file, fault) = parse(text);

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn qemu_and_we_see_each_others_locks() {
+    fn image_locks_of_qemu_and_landfall_exclude_each_other() {
         with_qemu_img("the locks of QEMU", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();
             let image = image(folder.path());
@@ -151,14 +151,14 @@ mod tests {
             let reader = lock_image(&image, LockPurpose::Read).unwrap();
             assert!(!can_write(qemu_img, &image), "QEMU writes an image that is being read");
             drop(reader);
-            // What the VM's command is given to write, a QEMU can write.
+            // QEMU can still write an image that is locked for the VM's own command.
             let _ours = lock_image(&image, LockPurpose::Write).unwrap();
             assert!(can_write(qemu_img, &image));
         });
     }
 
     #[test]
-    fn what_is_only_read_is_shared() {
+    fn shared_image_locks_coexist_but_exclude_writers() {
         let folder = tempfile::tempdir().unwrap();
         let image = image(folder.path());
         let held = [lock_image(&image, LockPurpose::Share).unwrap(), lock_image(&image, LockPurpose::Share).unwrap()];
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_for_network_file_systems_leaves_qemu_its_bytes() {
+    fn nfs_image_lock_does_not_conflict_with_qemu_locks() {
         with_qemu_img("the lock on NFS", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();
             let image = image(folder.path());

@@ -194,16 +194,16 @@ pub(super) mod tests {
 
     /// This test binary as a launcher.
     pub(crate) fn launcher() -> Launcher {
-        let arguments = ["--exact", "directory::launch::tests::becomes_the_command", "--nocapture"];
+        let arguments = ["--exact", "directory::launch::tests::launcher_process", "--nocapture"];
         Launcher {
             program: std::env::current_exe().unwrap(),
             arguments: arguments.into_iter().map(OsString::from).collect(),
         }
     }
 
-    /// The other end of [`launcher`]; by itself it checks that nobody starts a launcher by hand.
+    /// The entry point of [`launcher`]. Does nothing in a normal test run.
     #[test]
-    fn becomes_the_command() {
+    fn launcher_process() {
         if std::env::var_os(JOB_VARIABLE).is_some() {
             launch();
             std::process::exit(1);
@@ -211,7 +211,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_command_that_cannot_run_is_told_with_its_remedy() {
+    fn command_that_cannot_start_is_reported_with_remedy() {
         let folder = tempfile::tempdir().unwrap();
         let job = |command: &str| Job {
             folder: folder.path().into(),
@@ -227,7 +227,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_locked_image_starts_nothing() {
+    fn locked_image_prevents_vm_start() {
         let folder = tempfile::tempdir().unwrap();
         let image = folder.path().join("disk.raw");
         std::fs::write(&image, [0; 512]).unwrap();

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_never_repeat_over_restarts_and_a_lost_ledger() {
+    fn numbers_never_repeat_after_restart_or_corrupt_ledger() {
         let path = tempfile::tempdir().unwrap();
         let first = open(path.path(), "b").next_number().unwrap();
         let second = open(path.path(), "b").next_number().unwrap();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_of_the_machine_starts_all_but_what_was_stopped() {
+    fn host_reboot_starts_all_vms_except_explicitly_stopped_ones() {
         let path = tempfile::tempdir().unwrap();
         let entry = |wish| Entry {
             folder: "/v".into(),

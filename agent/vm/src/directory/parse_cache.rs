@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_result_follows_the_text_and_the_directory() {
+    fn cached_parse_result_tracks_text_and_directory() {
         let cache = ParseCache::default();
         let text = |name| format!("name = \"{name}\"\n[[disk]]\ntarget = \"vda\"\npath = \"disk.raw\"\n");
         for (folder, name) in [("/vms/a", "one"), ("/vms/a", "one"), ("/vms/a", "two"), ("/vms/b", "two")] {

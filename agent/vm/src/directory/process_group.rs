@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_from_before_the_start_ends_nothing() {
+    fn stale_process_table_does_not_mark_new_vm_as_exited() {
         let now = Processes::read().unwrap();
         let own = now.get(i32::try_from(std::process::id()).unwrap()).unwrap().session;
         let start = now.get(own).map_or(0, |first| first.start);

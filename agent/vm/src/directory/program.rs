@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_where_the_launch_finds_it() {
+    fn executable_check_resolves_programs_like_the_launcher() {
         let root = tempfile::tempdir().unwrap();
         let (folder, tools) = (root.path().join("vm"), root.path().join("tools"));
         for folder in [folder.join("bin"), folder.join("here"), tools.clone()] {

@@ -43,7 +43,7 @@ mod tests {
         Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
     }
 
-    /// A file system that is gone with this.
+    /// Unmounts a file system on drop.
     struct Mounted<'a>(&'a Path);
 
     impl Drop for Mounted<'_> {
@@ -54,7 +54,7 @@ mod tests {
 
     /// How libvirt and many administrators keep images on btrfs: `chattr +C`.
     #[test]
-    fn an_image_that_btrfs_does_not_copy_on_write_is_copied_by_reference() {
+    fn nocow_image_on_btrfs_can_be_reflinked() {
         let folder = tempfile::tempdir().unwrap();
         let (image, mount) = (folder.path().join("btrfs"), folder.path().join("mount"));
         File::create(&image).unwrap().set_len(200 << 20).unwrap();

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_monitor_is_found_among_qemus_arguments() {
+    fn qmp_socket_is_found_in_qemu_arguments() {
         let found = |line: &str| find_qmp_socket(&line.replace(' ', "\0"));
         assert_eq!(found("qemu -qmp stdio -qmp unix:a,,b,server,wait=off").as_deref(), Some("a,b"));
         assert_eq!(found("qemu --qmp unix:path=/run/q,server=on").as_deref(), Some("/run/q"));

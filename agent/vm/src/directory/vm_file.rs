@@ -336,7 +336,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn the_designs_example_is_read_and_ordered_by_target() {
+    fn example_vm_toml_is_parsed_with_disks_sorted_by_target() {
         let (file, fault) = parse(EXAMPLE);
         assert_eq!(fault, None);
         let paths: Vec<_> = file.disks.iter().map(|disk| disk.path.to_str().unwrap()).collect();
@@ -345,7 +345,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn an_iso_image_is_only_read_unless_the_file_says_otherwise() {
+    fn iso_image_is_read_only_by_default() {
         let readonly = |lines: &str| {
             let (file, fault) = parse(&EXAMPLE.replace("path = \"disk.raw\"", lines));
             assert_eq!(fault, None);
@@ -358,7 +358,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn all_faults_are_told_and_the_identity_is_kept() {
+    fn all_vm_toml_errors_are_reported_and_uuid_is_still_parsed() {
         let text = EXAMPLE
             .replace("\"./guest\", \"disk.raw\"", "1")
             .replace("synthetic", "virtual")
@@ -382,7 +382,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn a_file_is_checked_by_itself_and_each_fault_has_its_remedy() {
+    fn vm_toml_check_gives_a_remedy_for_each_error() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join(VM_FILE);
         assert!(check(&file).unwrap_err().to_string().contains("no such file"));
@@ -400,7 +400,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn a_name_that_could_leave_its_folder_is_refused() {
+    fn empty_or_path_like_vm_name_is_refused() {
         for name in ["../x", "a/b", ""] {
             let (_, fault) = parse(&EXAMPLE.replace("VirtualMachine_Workload", name));
             assert!(fault.unwrap().message.contains(":2: name:"), "{name}");

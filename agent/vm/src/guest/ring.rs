@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn every_instant_is_recognised_through_several_turns_of_the_ring() {
+    fn consistent_disk_states_are_recognized_across_ring_wraparounds() {
         for count in 1..=3 {
             let bench = Bench::new(count);
             let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
@@ -243,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn disks_of_two_instants_are_refused() {
+    fn disks_from_different_points_in_time_are_refused() {
         let bench = Bench::new(2);
         let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
         for before in 1..=60 {
             guest.step().unwrap();
             let early = bench.copy();
-            // Up to two records later the mixture can happen to be an instant between the two; from three on never.
+            // With a gap of up to two records, the mixture can be a valid intermediate state.
             for later in 3..=20 {
                 let mut ahead = Guest::open(&bench.disks, REGION, false).unwrap();
                 for _ in 0..later {
@@ -275,7 +275,8 @@ mod tests {
             guest.step().unwrap();
         }
         let old = bench.copy();
-        // One turn and one more, so that the newest record is on the other disk: without it there would be an instant.
+        // Write one full ring and one more record, so that the newest is on the other disk. Otherwise the mixture could
+        // be valid.
         for _ in 0..17 {
             guest.step().unwrap();
         }
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_guest_goes_on_and_refuses_what_is_no_instant() {
+    fn restarted_guest_continues_but_refuses_inconsistent_disks() {
         let bench = Bench::new(2);
         let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
         for _ in 0..21 {
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_outside_the_region_stay() {
+    fn bytes_outside_the_region_are_untouched() {
         let bench = Bench::new(1);
         std::fs::write(&bench.disks[0], vec![0xAB; 64 << 10]).unwrap();
         let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_that_cannot_read_running_vms_are_refused() {
+    fn too_old_libvirt_and_qemu_versions_are_refused() {
         for (found, good) in [("7.10.0", false), ("8.0.0", true), ("11.3.0", true), ("12", true), ("", true)] {
             assert_eq!(check_version("libvirt", found, MIN_LIBVIRT_VERSION).is_ok(), good, "{found}");
         }

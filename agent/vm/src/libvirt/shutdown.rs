@@ -274,7 +274,7 @@ esac
 
     /// The other states are in `tests/libvirt/states.rs`: this one takes a guest that writes.
     #[test]
-    fn a_vm_that_cannot_write_is_not_taken_for_one_that_somebody_has_paused() {
+    fn vm_paused_by_io_error_is_distinguished_from_user_pause() {
         let vm = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
         let code = |state| state_obstacle(vm, "Persistent:     yes\nManaged save:   no\n", state).map(|note| note.code);
         assert_eq!((code("paused (I/O error)").as_deref(), code("paused (user)")), (Some("vm_cannot_write"), None));

@@ -19,15 +19,15 @@ use crate::instant::{Asked, Instant, Mark};
 use crate::service::{FreezeMethod, VmService, VmState};
 use crate::vm_path::service_socket;
 
-/// Says that the test runs in its namespaces, and names its folder.
+/// Set when the test runs inside its namespaces. Its value is the test's folder.
 const INSIDE: &str = "LANDFALL_TEST_LIBVIRT";
 /// How long a condition may take on a busy machine before the test fails.
 const DEADLINE: Duration = Duration::from_secs(90);
 const HOLD: Duration = Duration::from_secs(120);
 const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001";
 
-/// Gives libvirt folders of its own, hides KVM, which is offered and does not work on machines that are VMs themselves,
-/// and runs the test. QEMU has a user of its own, as on every host: for root all folders are open. The shell stays, as the one that the end of each QEMU is reported to.
+/// Gives libvirt private folders, hides KVM, which may not work on nested hosts, and runs the test. QEMU has its own
+/// user, as in production, because root can enter every folder. The shell stays alive to reap the QEMU processes.
 const NAMESPACES: &str = r#"set -e
 mount --make-rprivate /
 ip link set lo up
@@ -38,7 +38,7 @@ done
 if [ -e /dev/kvm ]; then : >"$1/no-kvm"; mount --bind "$1/no-kvm" /dev/kvm; mount -o remount,bind,ro /dev/kvm; fi
 printf '%s\n' 'host_uuid="00000000-0000-4000-8000-000000000077"' 'auth_unix_rw="none"' >/etc/libvirt/libvirtd.conf
 printf '%s\n' 'security_driver="none"' 'namespaces=[]' 'cgroup_controllers=[]' 'stdio_handler="file"' >/etc/libvirt/qemu.conf
-"$2" --exact libvirt::tests::a_running_vm_is_read_by_instants --nocapture
+"$2" --exact libvirt::tests::running_vm_is_read_through_point_in_time_views --nocapture
 exit 0
 "#;
 
@@ -65,7 +65,7 @@ fn write(disk: u8, pattern: u8, at: &str, length: &str) {
     assert!(!said.to_lowercase().contains("error"), "{said}");
 }
 
-/// What the view of a disk says of it.
+/// Returns the QEMU image options that open the view of a disk.
 fn options(instant: &Instant, disk: usize, more: &str) -> String {
     let view = &instant.views[disk];
     let socket = view.socket.to_str().unwrap().replace(',', ",,");
@@ -84,7 +84,7 @@ fn changed(instant: &Instant, disk: usize) -> Vec<(u64, u64)> {
     let options = options(instant, disk, &format!(",x-dirty-bitmap={context}"));
     let map = good("qemu-img", &["map", "--output=json", "--image-opts", &options]);
     let extents: Vec<serde_json::Value> = serde_json::from_str(&map).unwrap();
-    // In place of what is allocated qemu-img then shows the bitmap: what is dirty is no data.
+    // With `x-dirty-bitmap`, qemu-img reports dirty extents as having no data.
     let dirty = extents.iter().filter(|extent| extent["data"] == false);
     dirty.map(|extent| (extent["start"].as_u64().unwrap() >> 10, extent["length"].as_u64().unwrap() >> 10)).collect()
 }
@@ -93,7 +93,7 @@ fn checkpoints() -> String {
     virsh(&["checkpoint-list", VM, "--name"]).trim().to_owned()
 }
 
-/// How many bitmaps of Landfall's the image of a VM that is off has.
+/// Counts Landfall's bitmaps in the image of a stopped VM.
 fn bitmaps(image: &Path) -> usize {
     good("qemu-img", &["info", "-U", image.to_str().unwrap()]).matches("name: landfall-").count()
 }
@@ -116,13 +116,13 @@ fn id() -> VmId {
 
 /// This test binary as a guard.
 fn guard_program() -> GuardProgram {
-    let arguments = ["--exact", "libvirt::tests::becomes_the_guard", "--nocapture"];
+    let arguments = ["--exact", "libvirt::tests::guard_process", "--nocapture"];
     GuardProgram { program: std::env::current_exe().unwrap(), arguments: arguments.map(Into::into).into() }
 }
 
-/// The other end of [`guard_program`]; passes where nobody asks for it.
+/// The entry point of [`guard_program`]. Does nothing in a normal test run.
 #[test]
-fn becomes_the_guard() {
+fn guard_process() {
     if let Some(uri) = std::env::args_os().next_back().filter(|last| last == URI) {
         guard(&[uri]);
         std::process::exit(0);
@@ -130,7 +130,7 @@ fn becomes_the_guard() {
 }
 
 #[test]
-fn a_running_vm_is_read_by_instants() {
+fn running_vm_is_read_through_point_in_time_views() {
     if let Some(folder) = std::env::var_os(INSIDE) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(scenario(Path::new(&folder)));
@@ -183,7 +183,7 @@ async fn scenario(folder: &Path) {
     daemon.wait().unwrap();
 }
 
-/// The process of a node whose file says `kind = "libvirt"`, as its agent sees it.
+/// Checks the service with `kind = "libvirt"` through its socket, as the agent uses it.
 async fn served(folder: &Path) {
     let path = folder.join("served");
     let text = format!(
@@ -236,7 +236,7 @@ async fn instant(service: &Libvirt, since: Option<Mark>) -> Instant {
     service.instant(id(), HOLD, &Asked::since(since)).await.unwrap()
 }
 
-/// One instant of both disks, then what was written since; only the marks that are wanted stay.
+/// Checks a view of both disks, the changes since then, and that only the requested marks are kept.
 async fn marks(service: &Libvirt) {
     let listed = service.list().await.unwrap();
     assert_eq!((listed.len(), listed[0].state, listed[0].vm.name.as_str()), (1, VmState::Running, "s & 'VM'"));
@@ -273,10 +273,10 @@ async fn marks(service: &Libvirt) {
     assert_eq!(checkpoints(), "");
 }
 
-/// Somebody else's job, a second instant and an older agent.
+/// Checks a foreign backup job, concurrent readers and an older agent.
 async fn refusals(service: &Libvirt, folder: &Path) {
     assert_eq!(service.freeze(id(), HOLD).await.unwrap_err().code, "vm_runs");
-    // Two readers at the same time, as a sender and the one that it has replaced: each has its turn.
+    // Two concurrent readers, such as a sender and its predecessor, take turns.
     let read = async || service.thaw(instant(service, None).await.id()).await.unwrap().held;
     assert_eq!(tokio::join!(read(), read()), (true, true));
     let open = instant(service, None).await;
@@ -289,7 +289,7 @@ async fn refusals(service: &Libvirt, folder: &Path) {
     until("the other job is gone", || virsh(&["domjobinfo", VM]).contains("None")).await;
 }
 
-/// A VM that is off.
+/// Checks views of a stopped VM.
 async fn off(service: &Libvirt, disks: &[PathBuf]) {
     write(0, 5, "32M", "4k");
     let last = instant(service, Some(mark(3))).await;
@@ -319,7 +319,7 @@ async fn off(service: &Libvirt, disks: &[PathBuf]) {
     assert!(service.thaw_as(after.id(), mark(7), None).await.unwrap().held);
 }
 
-/// A QEMU that was killed has not saved what it recorded.
+/// Checks that the bitmaps of a killed QEMU are discarded.
 async fn lost(service: &Libvirt, image: &Path) {
     let pid = std::fs::read_dir("/run/libvirt/qemu").unwrap().flatten().map(|entry| entry.path());
     let pid =
@@ -338,7 +338,7 @@ async fn lost(service: &Libvirt, image: &Path) {
     service.start(id()).await.unwrap();
 }
 
-/// A backup job that is not the service's.
+/// Starts a backup job outside the service.
 fn begin_by_hand(folder: &Path, socket: &str) {
     let (place, file) = (folder.join("sockets"), folder.join("job.xml"));
     _ = std::fs::create_dir(&place);
@@ -350,7 +350,7 @@ fn begin_by_hand(folder: &Path, socket: &str) {
     virsh(&["backup-begin", VM, file.to_str().unwrap()]);
 }
 
-/// Instants that nobody ends, and a VM that is stopped.
+/// Checks the cleanup of abandoned views, and stopping the VM.
 async fn ended(service: &Libvirt, folder: &Path) {
     let short = service.instant(id(), Duration::from_millis(200), &Asked::default()).await.unwrap();
     until("the job ends automatically", || virsh(&["domjobinfo", VM]).contains("None")).await;
@@ -369,7 +369,7 @@ async fn ended(service: &Libvirt, folder: &Path) {
     assert_eq!(clean_up_leftovers(&Virsh::new(URI)).await, Ok(Vec::new()), "what an earlier service left open");
     until("the job is ended", || virsh(&["domjobinfo", VM]).contains("None")).await;
 
-    // There is no guest to be asked, so somebody turns the VM off.
+    // There is no guest to shut down, so destroy the VM.
     let (stopped, _) = tokio::join!(service.stop(id()), async { virsh(&["destroy", VM]) });
     assert_eq!(stopped, Ok(()));
     assert_eq!(service.list().await.unwrap()[0].state, VmState::Stopped);

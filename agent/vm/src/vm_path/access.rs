@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_folder_that_keeps_qemu_out_is_found_with_regard_to_its_groups() {
+    fn directory_inaccessible_to_qemu_is_found_considering_group_membership() {
         let root = tempfile::tempdir().unwrap();
         let (storage, images) = (root.path().join("a"), root.path().join("a/b"));
         fs::create_dir_all(&images).unwrap();

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_folder_that_is_not_there_was_removed() {
+    fn vm_folder_counts_as_removed_only_if_no_directory_has_its_name() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("vm");
         fs::create_dir(&folder).unwrap();
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(classify_missing(&folder, None), MissingReason::Emptied);
         fs::rename(&folder, root.path().join("moved")).unwrap();
         assert_eq!(classify_missing(&folder, Some(before)), MissingReason::Removed);
-        // Another folder took the name: the former one was moved for that.
+        // Another folder has taken the name of the moved one.
         fs::create_dir(&folder).unwrap();
         assert_eq!(classify_missing(&folder, Some(before)), MissingReason::Emptied);
         fs::remove_dir(&folder).unwrap();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_leads_elsewhere_or_nowhere_hides_the_folder() {
+    fn retargeted_or_dangling_symlink_counts_as_hidden_folder() {
         let root = tempfile::tempdir().unwrap();
         let (link, disk) = (root.path().join("vm"), root.path().join("disk"));
         for folder in [&disk, &root.path().join("other")] {

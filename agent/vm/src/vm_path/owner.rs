@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_belongs_to_one_node_and_one_service() {
+    fn vm_path_claim_is_exclusive_to_one_host_and_one_service() {
         let path = tempfile::tempdir().unwrap();
         fs::create_dir(path.path().join(PRIVATE_FOLDER)).unwrap();
         let (p1, p2): (NodeName, NodeName) = ("p1".parse().unwrap(), "p2".parse().unwrap());

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_directories_of_vms_change_and_a_link_is_reported() {
+    fn only_vm_directories_are_made_private_and_symlinks_are_reported() {
         let root = tempfile::tempdir().unwrap();
         let storage = open_folder(root.path().join("storage"));
         let home = format!("home-{VM}-{}", PromotionId(1));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn qemu_may_pass_through_a_location_that_another_host_gave_to_another_group() {
+    fn qemu_may_traverse_storage_that_another_host_gave_to_another_group() {
         let root = tempfile::tempdir().unwrap();
         let storage = open_folder(open_folder(root.path().to_owned()).join("storage"));
         fs::set_permissions(&storage, Permissions::from_mode(0o710)).unwrap();
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn swtpm_may_pass_through_a_location_once_its_user_is_known() {
+    fn swtpm_may_traverse_storage_once_its_user_is_known() {
         for is_qemus_group in [true, false] {
             let root = tempfile::tempdir().unwrap();
             let storage = open_folder(open_folder(root.path().to_owned()).join("storage"));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_users_of_this_host_replace_those_of_another_and_nothing_is_written_twice() {
+    fn local_users_replace_foreign_ones_in_acl_and_repeat_writes_nothing() {
         let root = tempfile::tempdir().unwrap();
         let folder = open_folder(open_folder(root.path().to_owned()).join(VM));
         let point = folder.join("vda.qcow2");
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn without_acls_the_group_enters_and_no_vm_is_locked_out() {
+    fn without_acls_group_permissions_are_used_and_no_vm_is_locked_out() {
         let root = tempfile::tempdir().unwrap();
         let folder = open_folder(root.path().join(VM));
         let directory = File::open(&folder).unwrap();

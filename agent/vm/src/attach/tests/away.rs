@@ -1,4 +1,4 @@
-//! The VM service as a process of its own: started where none answers, killed, started again.
+//! Tests the VM service as a separate process that is spawned, killed and restarted.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::service::{FreezeMethod, VmState};
 
 const SERVICE_VARIABLE: &str = "LANDFALL_TEST_SERVICE";
 
-/// Runs as the VM service of the node's file that the variable names; passes otherwise.
+/// The entry point of the spawned service, whose configuration file the variable names. Does nothing without it.
 #[tokio::test(flavor = "multi_thread")]
 async fn service_process() {
     let Ok(file) = std::env::var(SERVICE_VARIABLE) else { return };
@@ -36,7 +36,7 @@ struct Bench {
     folder: PathBuf,
     spawn: Spawn,
     remote: Remote,
-    /// Every service that was started, to be ended with the test, however that ends.
+    /// The IDs of all started services, which are killed on drop.
     started: Mutex<Vec<u32>>,
 }
 
@@ -62,7 +62,7 @@ impl Bench {
         Self { _root: root, path, folder, spawn, remote, started: Mutex::default() }
     }
 
-    /// Starts the service; the process that then serves the path.
+    /// Starts the service, and returns its process ID.
     async fn start(&self) -> i32 {
         assert!(matches!(self.ensure().await.unwrap(), Spawned::Started(_)));
         self.pid()
@@ -94,9 +94,9 @@ impl Bench {
 
 impl Drop for Bench {
     fn drop(&mut self) {
-        // Whatever a failed test leaves running; by number, and only what this test started.
+        // Kill what a failed test leaves running, but only processes that this test started.
         let root = self._root.path().to_string_lossy().into_owned();
-        // A number may be another's by now; what this test started has the node's file in its environment.
+        // A process ID may have been reused. This test's processes have its directory in their environment.
         let is_ours = |pid: &i32| {
             let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             String::from_utf8_lossy(&environment).contains(&root)
@@ -110,7 +110,7 @@ impl Drop for Bench {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_outlives_its_service_and_is_adopted_by_the_next() {
+async fn vm_survives_service_crash_and_is_adopted_after_restart() {
     let bench = Bench::new("p1");
     let first = bench.start().await;
     assert_eq!(bench.ensure().await.unwrap(), Spawned::Answers);
@@ -121,7 +121,7 @@ async fn a_vm_outlives_its_service_and_is_adopted_by_the_next() {
     bench.kill().await;
     progress(&bench.folder).await;
     assert_eq!(alive_in(&bench.folder), pids);
-    // While nobody watches, the images stay locked.
+    // The images stay locked while no service runs.
     let image = std::fs::File::open(bench.folder.join("a.raw")).unwrap();
     rustix::fs::flock(&image, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap_err();
     assert_ne!(bench.start().await, first);
@@ -139,7 +139,7 @@ async fn a_vm_outlives_its_service_and_is_adopted_by_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_dies_in_a_freeze_leaves_a_vm_that_its_successor_lets_go_on() {
+async fn vm_frozen_during_service_crash_is_resumed_after_restart() {
     let bench = Bench::new("p1");
     bench.start().await;
     write_vm(&bench.folder, 1, &guest_command());
@@ -158,7 +158,7 @@ async fn a_service_that_dies_in_a_freeze_leaves_a_vm_that_its_successor_lets_go_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_that_went_away_while_nobody_watched_is_a_vm_that_ends() {
+async fn vm_whose_folder_was_removed_while_service_was_down_is_stopped() {
     let bench = Bench::new("p1");
     bench.start().await;
     write_vm(&bench.folder, 1, &guest_command());
@@ -174,7 +174,7 @@ async fn a_folder_that_went_away_while_nobody_watched_is_a_vm_that_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_cannot_start_says_why() {
+async fn service_startup_failure_reports_its_cause() {
     let bench = Bench::new("p1");
     bench.start().await;
     let owner = bench.pid();
@@ -188,13 +188,13 @@ async fn a_service_that_cannot_start_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_whose_folder_is_hidden_gets_no_second_beside_it() {
+async fn no_second_service_starts_while_vm_path_is_hidden_by_a_mount() {
     let bench = Bench::new("p1");
     bench.start().await;
     write_vm(&bench.folder, 1, &guest_command());
     running(&bench.remote, 1).await;
     progress(&bench.folder).await;
-    // What a file system does that is mounted over the path: another folder is there, and this one is not seen.
+    // Simulate a mount over the path, which hides the original folder.
     let hidden = bench.path.with_extension("hidden");
     std::fs::rename(&bench.path, &hidden).unwrap();
     std::fs::create_dir(&bench.path).unwrap();
@@ -210,10 +210,10 @@ async fn a_service_whose_folder_is_hidden_gets_no_second_beside_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_without_vms_begins_anew_where_another_folder_is_mounted() {
+async fn idle_service_restarts_when_another_folder_is_mounted_at_vm_path() {
     let bench = Bench::new("p1");
     let first = bench.start().await;
-    // As at a start of the machine, where the disk of the VMs is mounted late.
+    // Simulate a boot in which the VMs' file system is mounted late.
     std::fs::rename(&bench.path, bench.path.with_extension("below")).unwrap();
     write_vm(&bench.folder, 1, &guest_command());
     assert_ne!(bench.start().await, first);
@@ -222,7 +222,7 @@ async fn a_service_without_vms_begins_anew_where_another_folder_is_mounted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_follows_the_nodes_file_once_its_agent_may_have_read_it() {
+async fn service_restarts_with_changed_config_without_stopping_vms() {
     let bench = Bench::new("p1");
     let file = bench.path.with_file_name("node.toml");
     let before = std::fs::read_to_string(&file).unwrap();

@@ -1,4 +1,4 @@
-//! Two processes, or two tasks that only know each other's sockets.
+//! Tests the agent and the VM service as two processes or tasks that communicate only through sockets.
 
 mod away;
 mod remote;
@@ -16,18 +16,18 @@ use crate::service::{
     FreezeId, Frozen, KnownImage, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmService,
 };
 
-/// A VM service that notes what it is asked and answers what it is told to.
+/// A fake VM service that records its calls and returns preset results.
 #[derive(Default)]
 struct Scripted {
     /// Every call, in order.
     calls: Mutex<Vec<String>>,
-    /// What every call answers, if not well.
+    /// The error that every call returns, if any.
     refusal: Mutex<Option<Refusal>>,
-    /// What it lists.
+    /// The result of `list`.
     vms: Vec<VmReport>,
     storage: Vec<StorageReport>,
     frozen: Option<Frozen>,
-    /// What a freeze waits for, where it takes its time.
+    /// If set, a freeze waits for this notification.
     freezing: Option<Arc<Notify>>,
 }
 

@@ -1,4 +1,4 @@
-//! Every method through the socket and back.
+//! Tests that every method round-trips through the socket.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ fn scripted() -> Scripted {
 }
 
 #[tokio::test]
-async fn every_call_and_every_answer_survives_the_socket() {
+async fn calls_and_results_round_trip_through_the_socket() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(scripted());
     let remote = served(service.clone(), folder.path());
@@ -123,7 +123,7 @@ async fn every_call_and_every_answer_survives_the_socket() {
 }
 
 #[tokio::test]
-async fn instants_and_their_marks_survive_the_socket() {
+async fn point_in_time_views_and_marks_round_trip_through_the_socket() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(scripted());
     let remote = served(service.clone(), folder.path());
@@ -140,7 +140,7 @@ async fn instants_and_their_marks_survive_the_socket() {
 }
 
 #[tokio::test]
-async fn whoever_gives_up_while_a_vm_is_being_frozen_has_it_thawed() {
+async fn vm_is_thawed_if_caller_is_cancelled_during_freeze() {
     let freezing = Arc::new(Notify::new());
     let service = Arc::new(Scripted { freezing: Some(freezing.clone()), ..scripted() });
     let asked: Arc<dyn VmService> = service.clone();
@@ -159,7 +159,7 @@ async fn whoever_gives_up_while_a_vm_is_being_frozen_has_it_thawed() {
 }
 
 #[tokio::test]
-async fn a_refusal_comes_back_whole() {
+async fn errors_round_trip_through_the_socket_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(scripted());
     let remote = served(service.clone(), folder.path());
@@ -185,7 +185,7 @@ async fn no_second_service_is_started_beside_one_that_cannot_reach_libvirt() {
     assert_eq!(spawn.ensure().await, Ok(Spawned::Answers));
 }
 
-/// One request, by hand; the answer, once it has come to `end`.
+/// Sends a raw request, and reads the response until it contains `end`.
 async fn raw(socket: &Path, request: &str, end: &str) -> String {
     let mut stream = UnixStream::connect(socket).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -217,7 +217,7 @@ async fn one_vm_is_listed_without_the_others_even_by_an_older_service() {
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused_with_its_field() {
+async fn invalid_request_gets_json_error_naming_the_problem() {
     let folder = tempfile::tempdir().unwrap();
     let _remote = served(Arc::new(scripted()), folder.path());
     let socket = folder.path().join("s.sock");
@@ -239,7 +239,7 @@ async fn what_makes_no_sense_is_refused_with_its_field() {
 }
 
 #[tokio::test]
-async fn a_body_past_the_bound_reaches_nobody() {
+async fn oversized_body_is_rejected_before_reaching_the_service() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(scripted());
     let remote = served(service.clone(), folder.path());
@@ -250,7 +250,7 @@ async fn a_body_past_the_bound_reaches_nobody() {
 }
 
 #[tokio::test]
-async fn silence_and_nonsense_are_told_as_an_unreachable_service() {
+async fn missing_silent_or_garbled_service_is_reported_as_unreachable() {
     let folder = tempfile::tempdir().unwrap();
     let nobody = Remote::new(folder.path().join("none.sock"));
     assert_eq!(nobody.probe().await.unwrap_err().code, "vm_service_unreachable");
@@ -270,7 +270,7 @@ async fn silence_and_nonsense_are_told_as_an_unreachable_service() {
 }
 
 #[tokio::test]
-async fn a_service_of_an_older_version_can_do_what_it_could() {
+async fn optional_calls_fall_back_to_defaults_on_older_service() {
     let folder = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(folder.path().join("s.sock")).unwrap();
     tokio::spawn(async move {
@@ -293,12 +293,12 @@ async fn a_service_of_an_older_version_can_do_what_it_could() {
 }
 
 #[tokio::test]
-async fn a_connection_is_kept_and_replaced_when_the_other_end_has_closed_it() {
+async fn connection_is_reused_and_reopened_after_server_closes_it() {
     let folder = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(folder.path().join("s.sock")).unwrap();
     let (accepted, mut connections) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
-        // Two answers a connection, then it is closed, as by a service that starts again.
+        // Close each connection after two responses, as a restarting service would.
         while let Ok((mut stream, _)) = listener.accept().await {
             accepted.send(()).unwrap();
             for _ in 0..2 {
@@ -322,7 +322,7 @@ async fn a_connection_is_kept_and_replaced_when_the_other_end_has_closed_it() {
 }
 
 #[tokio::test]
-async fn the_socket_is_this_users_alone_and_replaces_a_stale_one() {
+async fn socket_has_mode_0600_and_replaces_stale_file() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("s.sock");

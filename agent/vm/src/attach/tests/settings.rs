@@ -1,4 +1,4 @@
-//! The link against a small agent that restarts, resyncs and misbehaves.
+//! Tests the settings link against a fake agent that restarts, resyncs and misbehaves.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -20,18 +20,18 @@ use crate::attach::wire::{self, Applied, Change, FeedEvent, Health, Resync, Stat
 use crate::attach::{Link, SocketLink, listen};
 use crate::directory::tests::until;
 
-/// What the agent remembers, over its restarts, for the test to see.
+/// The fake agent's state, which survives its restarts.
 #[derive(Default)]
 struct Notes {
-    /// What each new stream carries before it goes quiet.
+    /// The events that each new stream sends before it goes idle.
     scripts: Mutex<VecDeque<Vec<FeedEvent>>>,
-    /// Where each stream was asked to begin.
+    /// The start revision that each stream requested.
     froms: Mutex<Vec<Option<u64>>>,
     applied: Mutex<Vec<u64>>,
     status: Mutex<Option<Status>>,
 }
 
-/// An agent's local API, as much as a VM service uses; gone with all its connections when dropped.
+/// The part of an agent's local API that a VM service uses. Dropping it closes all connections.
 struct Agent(Option<Runtime>);
 
 impl Agent {
@@ -98,7 +98,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A link that runs from now on, whether there is an agent or not.
+    /// Starts the link, without an agent.
     fn new(scripts: Vec<Vec<FeedEvent>>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("agent.sock");
@@ -127,7 +127,7 @@ impl Bench {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_are_applied_in_order_a_whole_revision_at_a_time() {
+async fn settings_changes_are_applied_in_order_one_whole_revision_at_a_time() {
     let bench = Bench::new(vec![vec![
         view(3, &[("a", "1"), ("b", "1")]),
         change(5, "a", "1", "2", true),
@@ -143,7 +143,7 @@ async fn changes_are_applied_in_order_a_whole_revision_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_restarts_is_found_again_where_it_was_left() {
+async fn service_reconnects_and_resumes_settings_after_agent_restart() {
     let bench = Bench::new(vec![
         vec![view(3, &[("a", "1")]), change(4, "a", "1", "2", true)],
         vec![view(3, &[("a", "1")]), change(4, "a", "1", "2", false), change(6, "a", "2", "3", false)],
@@ -156,7 +156,7 @@ async fn an_agent_that_restarts_is_found_again_where_it_was_left() {
     drop(agent);
     until("what it had frozen to go on", async || (thawed() > before).then_some(())).await;
     let _agent = bench.agent();
-    // Revision 4 was never complete, so that it comes again; 3 is told anew to an agent that forgot it.
+    // Revision 4 was incomplete, so it is sent again. Revision 3 is acknowledged again to the restarted agent.
     bench.acknowledged(&[3, 3, 4, 6]).await;
     assert_eq!(bench.applications().len(), 3);
     let status = until("a status again", async || bench.notes.status.lock().unwrap().take()).await;
@@ -164,7 +164,7 @@ async fn an_agent_that_restarts_is_found_again_where_it_was_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_agent_of_another_cluster_brings_its_own_settings() {
+async fn settings_of_another_cluster_are_applied_despite_equal_revision() {
     let bench = Bench::new(vec![vec![view(9, &[("a", "old")])], vec![view(9, &[("a", "new")])]]);
     let agent = bench.agent();
     bench.acknowledged(&[9]).await;
@@ -176,7 +176,7 @@ async fn the_agent_of_another_cluster_brings_its_own_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resync_forgets_what_was_and_takes_the_view_whatever_its_revision() {
+async fn settings_resync_accepts_snapshot_with_lower_revision() {
     let bench = Bench::new(vec![vec![
         view(9, &[("a", "1")]),
         FeedEvent::Resync(Resync { from: Revision::from_number(2) }),
@@ -189,7 +189,7 @@ async fn a_resync_forgets_what_was_and_takes_the_view_whatever_its_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_does_not_fit_brings_the_whole_view_again() {
+async fn inconsistent_settings_change_triggers_full_reload() {
     for wrong in [change(4, "a", "5", "2", false), change(2, "a", "1", "2", false)] {
         let bench = Bench::new(vec![vec![view(3, &[("a", "1")]), wrong], vec![view(4, &[("a", "2")])]]);
         let _agent = bench.agent();
@@ -199,7 +199,7 @@ async fn a_change_that_does_not_fit_brings_the_whole_view_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_applied_is_not_acknowledged_and_is_tried_again() {
+async fn settings_that_fail_to_apply_are_retried_and_not_acknowledged() {
     let bench = Bench::new((0..200).map(|_| vec![view(3, &[("a", "1")])]).collect());
     *bench.service.refusal.lock().unwrap() = Some(Refusal::new(Class::Failed, "disk_full", "no room"));
     let _agent = bench.agent();

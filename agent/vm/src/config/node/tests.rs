@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// Its first line is a comment, and the lines of its keys are named below.
+/// The tests below refer to this file's line numbers. Its first line is a comment.
 const EXAMPLE: &str = include_str!("example.toml");
 
 fn parse(text: &str) -> Result<NodeConfig, Faults> {
@@ -20,7 +20,7 @@ fn at(line: usize, field: &str) -> (usize, String) {
 }
 
 #[test]
-fn the_designs_example_resolves_with_its_defaults() {
+fn example_config_parses_with_expected_defaults() {
     let config = parse(EXAMPLE).unwrap();
     assert_eq!(config.data_listen, "0.0.0.0:7444".parse().unwrap());
     assert_eq!(config.data_advertise, "10.0.0.11:7444".parse().unwrap());
@@ -41,7 +41,7 @@ fn the_designs_example_resolves_with_its_defaults() {
 }
 
 #[test]
-fn data_is_advertised_at_the_port_after_advertise_unless_it_has_a_port_apart() {
+fn advertised_data_port_defaults_to_advertise_port_plus_one() {
     let data = |more: &str| {
         let text =
             EXAMPLE.replace("advertise = \"10.0.0.11:7443\"\n", &format!("advertise = \"192.0.2.1:7453\"\n{more}\n"));
@@ -54,7 +54,7 @@ fn data_is_advertised_at_the_port_after_advertise_unless_it_has_a_port_apart() {
 }
 
 #[test]
-fn every_fault_is_told_at_once_with_its_line() {
+fn all_config_errors_are_reported_at_once_with_line_numbers() {
     let text = EXAMPLE
         .replace("node = \"r1\"", "node = \"-r1\"")
         .replace("data_dir", "data_dri")
@@ -82,7 +82,7 @@ fn every_fault_is_told_at_once_with_its_line() {
 }
 
 #[test]
-fn an_unspecified_listen_needs_an_address_to_dial() {
+fn wildcard_listen_address_requires_valid_advertise_address() {
     assert_eq!(faults(&EXAMPLE.replace("advertise = \"10.0.0.11:7443\"", "")), [at(1, "advertise")]);
     assert_eq!(faults(&EXAMPLE.replace("10.0.0.11:7443", "0.0.0.0:7443")), [at(5, "advertise")]);
     assert_eq!(faults(&EXAMPLE.replace("10.0.0.11:7443", "10.0.0.11")), [at(5, "advertise")]);
@@ -91,7 +91,7 @@ fn an_unspecified_listen_needs_an_address_to_dial() {
 }
 
 #[test]
-fn a_witness_hosts_nothing() {
+fn witness_config_rejects_vm_service_and_storage() {
     let text = EXAMPLE.replace("witness = false", "witness = true");
     assert_eq!(faults(&text), [at(8, "vm_service"), at(11, "storage")]);
     let head = &text[..text.find("[vm_service]").unwrap()];
@@ -100,7 +100,7 @@ fn a_witness_hosts_nothing() {
 }
 
 #[test]
-fn folders_that_would_mix_are_told_with_both_values() {
+fn overlapping_directories_are_reported_with_both_paths() {
     let inside = parse(&EXAMPLE.replace("/srv/replicas", "/var/lib/landfall/vms/x")).unwrap_err().to_string();
     assert!(inside.contains("/var/lib/landfall/vms/x is inside vm_service.path /var/lib/landfall/vms"), "{inside}");
     let twice = EXAMPLE.replace("[testing]", "[[storage]]\nname = \"default\"\npath = \"/srv/replicas\"\n[testing]");
@@ -114,7 +114,7 @@ fn folders_that_would_mix_are_told_with_both_values() {
 }
 
 #[test]
-fn syntax_errors_are_told_beside_the_other_faults() {
+fn syntax_errors_are_reported_together_with_other_errors() {
     let text = EXAMPLE.replace("node = \"r1\"", "node = r1").replace("shared = false", "shraed = false");
     let found = faults(&text);
     assert!(found.contains(&at(2, "")) && found.contains(&at(14, "storage.shraed")), "{found:?}");
@@ -123,7 +123,7 @@ fn syntax_errors_are_told_beside_the_other_faults() {
 }
 
 #[test]
-fn what_an_editor_made_of_the_text_is_taken_or_named() {
+fn bom_and_crlf_are_accepted_but_curly_quotes_are_reported() {
     let plain = parse(EXAMPLE).unwrap();
     assert_eq!(parse(&format!("\u{feff}{}", EXAMPLE.replace('\n', "\r\n"))).unwrap(), plain);
     let curly = parse(&EXAMPLE.replace("\"r1\"", "“r1”")).unwrap_err().to_string();
@@ -136,7 +136,7 @@ fn what_an_editor_made_of_the_text_is_taken_or_named() {
 }
 
 #[test]
-fn an_unknown_key_is_told_with_each_known_one_once() {
+fn unknown_key_error_lists_each_valid_key_once() {
     let faults = parse(&format!("loglevel = 5\n{EXAMPLE}")).unwrap_err();
     let remedy = faults.faults[0].refusal.remedy.clone().unwrap();
     let keys: Vec<&str> = remedy.trim_start_matches("use one of: ").split(", ").collect();
@@ -145,7 +145,7 @@ fn an_unknown_key_is_told_with_each_known_one_once() {
 }
 
 #[test]
-fn no_text_makes_the_parser_panic() {
+fn truncated_or_corrupted_config_never_panics_the_parser() {
     for end in 0..EXAMPLE.len() {
         _ = parse(&EXAMPLE[..end]);
         let mut bytes = EXAMPLE.as_bytes().to_vec();
@@ -155,7 +155,7 @@ fn no_text_makes_the_parser_panic() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_a_fault_of_its_own() {
+fn unreadable_config_file_is_reported_with_its_path() {
     let refusal: Refusal = NodeConfig::load(Path::new("/does/not/exist.toml")).unwrap_err().into();
     assert!(refusal.message.contains("/does/not/exist.toml:1:"), "{refusal}");
 }

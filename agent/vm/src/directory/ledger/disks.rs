@@ -274,7 +274,7 @@ mod tests {
             disks.resolve_format(vm(), &self.disk, &metadata, seems).map_err(|refusal| refusal.code)
         }
 
-        /// Puts another file in the image's place.
+        /// Replaces the image with a new file.
         fn replace(&self, bytes: usize) {
             let new = self.folder.path().join("new");
             std::fs::write(&new, vec![1; bytes]).unwrap();
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_image_stays_raw_whatever_its_guest_writes_also_over_a_restart() {
+    fn raw_image_stays_raw_despite_guest_writes_and_restarts() {
         let mut place = Place::new();
         let disks = place.open();
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
         drop(disks);
         assert_eq!(place.look(&place.open(), QCOW2), Ok(RAW));
-        // Whoever describes the VM has the last word, and it stays when the word is taken back.
+        // A declared format takes precedence, and is remembered after the declaration is removed.
         place.disk.format = Some(QCOW2);
         assert_eq!(place.look(&place.open(), QCOW2), Ok(QCOW2));
         place.disk.format = None;
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_what_it_looks_like_until_a_guest_may_have_written_it() {
+    fn image_format_is_probed_until_a_guest_may_have_written_it() {
         let place = Place::new();
         let disks = place.open();
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
@@ -311,12 +311,12 @@ mod tests {
         assert_eq!(place.look(&disks, QCOW2), Ok(QCOW2));
         place.replace(4096);
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
-        // The very same file: whoever has done that may have been a guest that runs without this service.
+        // The same file has changed its format, perhaps through a guest that runs outside this service.
         assert_eq!(place.look(&disks, QCOW2), Err("format_unclear".to_owned()));
     }
 
     #[test]
-    fn an_image_that_was_replaced_after_its_guest_ran_is_asked_for_where_it_could_name_files() {
+    fn used_image_that_changes_format_is_refused_unless_replaced_by_raw_file() {
         let place = Place::new();
         let disks = place.open();
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(place.look(&disks, RAW), Ok(RAW));
     }
 
-    /// The disk of a VM that this service has never seen, recorded as `format` with as many bytes as its file has now.
+    /// Returns the disk of a VM that is new to this service, committed as `format` with its current size.
     fn come(format: ImageFormat) -> (Place, DiskFormats) {
         let place = Place::new();
         let disks = place.open();
@@ -346,19 +346,19 @@ mod tests {
     }
 
     #[test]
-    fn a_replicated_image_that_comes_to_this_node_is_what_is_recorded_and_not_what_it_begins_with() {
+    fn newly_arrived_image_uses_committed_format_instead_of_probing() {
         let (place, disks) = come(RAW);
         assert!(disks.is_known(vm(), &place.disk.target));
         assert!(!place.open().is_known(vm(), &place.disk.target));
         assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
-        // Copied to another file, and this service asked again.
+        // The same holds after the image is copied to another file.
         place.replace(1024);
         assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
         assert_eq!(place.look(&come(QCOW2).1, QCOW2), Ok(QCOW2));
     }
 
     #[test]
-    fn an_image_of_another_format_than_the_recorded_one_is_a_fault_until_its_description_says_so() {
+    fn format_differing_from_committed_one_is_an_error_until_declared() {
         for (was, now) in [(RAW, QCOW2), (QCOW2, RAW)] {
             let (mut place, disks) = come(was);
             place.replace(4096);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_set_aside() {
+    fn corrupt_disk_format_file_is_renamed_and_ignored() {
         let place = Place::new();
         std::fs::write(place.folder.path().join("disks.json"), b"{").unwrap();
         assert_eq!(place.look(&place.open(), QCOW2), Ok(QCOW2));

@@ -1,9 +1,9 @@
-//! VMs come, go, move and clash with their folders.
+//! Tests VM folders that are added, removed, moved or duplicated.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_that_moves_to_another_nodes_path_is_a_vm_that_migrates() {
+async fn moving_vm_folder_to_another_host_migrates_the_vm() {
     let root = tempfile::tempdir().unwrap();
     let (first, second) = (root.path().join("p1"), root.path().join("p2"));
     let p1 = Directory::open(options("p1", &first)).await.unwrap();
@@ -18,7 +18,7 @@ async fn a_folder_that_moves_to_another_nodes_path_is_a_vm_that_migrates() {
     until("the old host forgets it", async || p1.list().await.unwrap().is_empty().then_some(())).await;
     let new = alive_in(&second.join("vm"));
     assert!(!new.is_empty() && new.iter().all(|pid| !old.contains(pid)), "{old:?} {new:?}");
-    // The guest refuses disks that are no instant: two of them would have ended each other.
+    // The guest refuses inconsistent disks, so two guests running at once would have failed.
     let frozen = p2.freeze(vm_id(1), Duration::from_secs(60)).await.unwrap();
     instant_of(&frozen.images.iter().map(|image| image.path.clone()).collect::<Vec<_>>()).unwrap();
     p2.thaw(frozen.freeze).await.unwrap();
@@ -26,7 +26,7 @@ async fn a_folder_that_moves_to_another_nodes_path_is_a_vm_that_migrates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_that_is_renamed_within_its_path_goes_on_running() {
+async fn vm_keeps_running_when_its_folder_is_renamed() {
     let path = tempfile::tempdir().unwrap();
     let (old, new) = (path.path().join("old"), path.path().join("new"));
     write_vm(&old, 1, &guest_command());
@@ -45,7 +45,7 @@ async fn a_folder_that_is_renamed_within_its_path_goes_on_running() {
 }
 
 #[test]
-fn a_folder_that_is_renamed_while_all_are_read_is_found() {
+fn folder_renamed_during_scan_is_still_found() {
     let path = tempfile::tempdir().unwrap();
     let folder = |number: u128| path.path().join(number.to_string());
     (1..=30).for_each(|number| write_vm(&folder(number), number, &[]));
@@ -60,7 +60,7 @@ fn a_folder_that_is_renamed_while_all_are_read_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_identity_in_two_folders_is_told_of_both_and_the_second_never_starts() {
+async fn duplicate_uuid_is_reported_for_both_folders_and_second_never_starts() {
     let path = tempfile::tempdir().unwrap();
     let (a, b) = (path.path().join("a"), path.path().join("b"));
     write_vm(&a, 1, &guest_command());
@@ -90,7 +90,7 @@ async fn one_identity_in_two_folders_is_told_of_both_and_the_second_never_starts
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_fault_of_one_vm_is_its_own() {
+async fn broken_vm_does_not_affect_other_vms() {
     let path = tempfile::tempdir().unwrap();
     write_vm(&path.path().join("good"), 1, &[]);
     write_vm(&path.path().join("bad"), 2, &guest_command());
@@ -116,14 +116,14 @@ async fn the_fault_of_one_vm_is_its_own() {
     let list = service.list().await.unwrap();
     let nameless = list.iter().find(|report| report.vm.name.as_str() == "nameless").unwrap();
     assert!(nameless.fault.as_ref().unwrap().message.contains("vm.toml:1"), "{nameless:?}");
-    // Mended, it starts by itself.
+    // Once repaired, the VM starts automatically.
     File::create(path.path().join("short/b.raw")).unwrap().set_len(DISK).unwrap();
     running(&service, 3).await;
     service.stop(vm_id(3)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_file_does_not_stop_a_vm_that_runs() {
+async fn broken_vm_toml_does_not_stop_running_vm() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     write_vm(&folder, 1, &guest_command());
@@ -146,7 +146,7 @@ async fn a_broken_file_does_not_stop_a_vm_that_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_ended_by_itself_or_on_purpose_is_not_started_again() {
+async fn exited_or_stopped_vm_is_not_restarted() {
     let path = tempfile::tempdir().unwrap();
     write_vm(&path.path().join("brief"), 1, &["sh".to_owned(), "-c".to_owned(), "echo once >> count".to_owned()]);
     write_vm(&path.path().join("stopped"), 2, &guest_command());
@@ -173,7 +173,7 @@ async fn what_ended_by_itself_or_on_purpose_is_not_started_again() {
 }
 
 #[tokio::test]
-async fn a_path_has_one_service_and_belongs_to_one_node() {
+async fn vm_path_cannot_be_used_by_second_service_or_another_host() {
     let path = tempfile::tempdir().unwrap();
     let service = Directory::open(options("p1", path.path())).await.unwrap();
     let refusal = Directory::open(options("p2", path.path())).await.err().unwrap();

@@ -1,4 +1,4 @@
-//! Instants: that they stand, that they end, and what is refused.
+//! Tests that a freeze holds, that it ends, and when it is refused.
 
 use std::io::{self, Write};
 use std::process::{Command, Stdio};
@@ -19,13 +19,14 @@ async fn service_with_guest(path: &Path, options: Options) -> (Directory, PathBu
     (service, folder)
 }
 
-/// A freeze that ends by itself after `hold`, or as soon after it as this machine can freeze within half of that time.
+/// Returns a freeze that expires after `hold`. On a slow machine, `hold` doubles until freezing takes at most half of
+/// it.
 async fn brief(service: &Directory, mut hold: Duration) -> Frozen {
     loop {
         let asked = Instant::now();
         match service.freeze(vm_id(1), hold).await {
             Ok(frozen) if asked.elapsed() <= hold / 2 => return frozen,
-            // The time runs from the request, so little of it would be left to stand still.
+            // The timeout starts with the request, so too little of it is left.
             Ok(late) => {
                 assert!(hold < DEADLINE, "no freeze begins within {hold:?}");
                 service.thaw(late.freeze).await.unwrap();
@@ -68,7 +69,7 @@ async fn a_frozen_vm_writes_no_byte_until_it_is_thawed() {
     service.stop(vm_id(1)).await.unwrap();
 }
 
-/// Ends a freeze whenever it is read, as its timer can at any moment.
+/// A clock that ends a freeze whenever it is read, as the freeze's timer can at any moment.
 struct Ending(Arc<freeze::Freeze>);
 
 impl std::fmt::Debug for Ending {
@@ -89,7 +90,7 @@ impl Clock for Ending {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_freeze_that_ends_while_it_stops_the_vm_lets_it_go_on() {
+async fn freeze_expiring_while_vm_is_being_paused_resumes_the_vm() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let vm = service.find_vm(vm_id(1)).unwrap();
@@ -102,7 +103,7 @@ async fn a_freeze_that_ends_while_it_stops_the_vm_lets_it_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dead_guest_of_a_vm_is_no_stranger_who_writes() {
+async fn exited_guest_process_is_not_treated_as_foreign_writer() {
     let path = tempfile::tempdir().unwrap();
     let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
     let vm = service.find_vm(vm_id(1)).unwrap();
@@ -118,21 +119,21 @@ async fn the_dead_guest_of_a_vm_is_no_stranger_who_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_freeze_that_nobody_thaws_ends_by_itself_and_has_not_held() {
+async fn unthawed_freeze_expires_and_is_reported_as_not_held() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let frozen = brief(&service, Duration::from_millis(300)).await;
     progress(&folder).await;
     let thawed = service.thaw(frozen.freeze).await.unwrap();
     assert!(!thawed.held && thawed.stood_still_micros >= 100_000, "{thawed:?}");
-    // And the next one is not in its way.
+    // The expired freeze does not block the next one.
     let frozen = service.freeze(vm_id(1), LONG).await.unwrap();
     assert!(service.thaw(frozen.freeze).await.unwrap().held);
     service.stop(vm_id(1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_resumed_behind_the_services_back_has_not_held() {
+async fn freeze_is_not_held_if_vm_was_resumed_written_or_stopped() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let frozen = service.freeze(vm_id(1), LONG).await.unwrap();
@@ -151,7 +152,7 @@ async fn what_was_resumed_behind_the_services_back_has_not_held() {
     assert!(!service.thaw(frozen.freeze).await.unwrap().held, "it was stopped");
 }
 
-/// Signals the VM's processes as an operator would, and waits until `still` is so.
+/// Signals the VM's processes as an operator would, and waits until their paused state equals `still`.
 async fn signal_all(folder: &Path, signal: rustix::process::Signal, still: bool) {
     for pid in alive_in(folder) {
         rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), signal).unwrap();
@@ -161,7 +162,7 @@ async fn signal_all(folder: &Path, signal: rustix::process::Signal, still: bool)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_that_somebody_else_stopped_is_left_standing() {
+async fn externally_paused_vm_stays_paused_after_thaw() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     signal_all(&folder, rustix::process::Signal::STOP, true).await;
@@ -173,11 +174,11 @@ async fn a_vm_that_somebody_else_stopped_is_left_standing() {
         assert_eq!(thawed, Thawed { held: true, stood_still_micros: 0 });
         assert!(alive_in(&folder).into_iter().all(processes::Process::is_paused), "the thaw let it go on");
     }
-    // A freeze that ends by itself does not wake it either, and one that it was woken in has not held.
+    // An expiring freeze does not resume the VM either.
     let frozen = brief(&service, Duration::from_millis(50)).await;
     until("the freeze is over", async || service.freeze(vm_id(1), LONG).await.ok()).await;
     assert!(!service.thaw(frozen.freeze).await.unwrap().held);
-    // Nor does another life of the service; one that was stopped for a freeze goes on then, which the mark says.
+    // Nor does a restart of the service, unless the marker file shows that a freeze paused the VM.
     drop(service);
     let reopen =
         async || until("the path is free", async || Directory::open(options("p1", path.path())).await.ok()).await;
@@ -193,7 +194,7 @@ async fn a_vm_that_somebody_else_stopped_is_left_standing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_service_leaves_no_vm_standing() {
+async fn dropping_the_service_resumes_frozen_vms() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     service.freeze(vm_id(1), LONG).await.unwrap();
@@ -208,7 +209,7 @@ async fn a_dropped_service_leaves_no_vm_standing() {
     assert_eq!(alive_in(&folder), Vec::<i32>::new());
 }
 
-/// Stands in for FICLONE, which the file system of a test machine may not have: the VM stands still, so a copy is one.
+/// Replaces FICLONE, which the test machine's file system may lack. The VM is paused, so a plain copy is equivalent.
 struct Copying;
 
 impl Reflink for Copying {
@@ -219,7 +220,7 @@ impl Reflink for Copying {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_copies_by_reference_the_vm_goes_on_at_once() {
+async fn vm_resumes_immediately_if_freeze_uses_reflinks() {
     let path = tempfile::tempdir().unwrap();
     let with_copies = Options { reflink: Arc::new(Copying), ..options("p1", path.path()) };
     let (service, folder) = service_with_guest(path.path(), with_copies).await;
@@ -243,7 +244,7 @@ async fn with_copies_by_reference_the_vm_goes_on_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_that_is_off_is_kept_off_and_its_run_tells_of_every_change() {
+async fn frozen_stopped_vm_cannot_start_and_any_change_updates_its_run_id() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let ran = running(&service, 1).await.run;
@@ -290,7 +291,7 @@ impl Drop for Stranger {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_somebody_else_writes_is_read_only_when_they_have_stopped() {
+async fn image_with_foreign_writer_cannot_be_frozen_until_writer_exits() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     write_vm(&folder, 1, &[]);
@@ -311,7 +312,7 @@ async fn an_image_that_somebody_else_writes_is_read_only_when_they_have_stopped(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_somebody_else_has_locked_is_a_fault_that_names_it() {
+async fn image_locked_by_another_process_is_reported_by_name() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     write_vm(&folder, 1, &guest_command());
@@ -324,13 +325,13 @@ async fn an_image_that_somebody_else_has_locked_is_a_fault_that_names_it() {
     assert_eq!(service.freeze(vm_id(1), LONG).await.unwrap_err().code, "image_locked");
     assert_eq!(service.start(vm_id(1)).await.unwrap_err().code, "image_locked");
     drop(holder);
-    // Whoever waits for the lock starts by itself.
+    // The VM starts automatically once the lock is released.
     running(&service, 1).await;
     service.stop(vm_id(1)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_hold_without_bounds_is_refused() {
+async fn zero_or_excessive_freeze_duration_is_refused() {
     let path = tempfile::tempdir().unwrap();
     write_vm(&path.path().join("one"), 1, &[]);
     let service = Directory::open(options("p1", path.path())).await.unwrap();

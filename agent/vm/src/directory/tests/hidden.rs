@@ -1,4 +1,4 @@
-//! VMs whose descriptions cannot be seen for a while: they go on, and their faults say why.
+//! Tests that VMs keep running, and report a fault, while their `vm.toml` is hidden.
 
 use std::os::unix::fs::symlink;
 
@@ -8,7 +8,7 @@ fn hidden(report: &VmReport) -> bool {
     report.state == VmState::Running && report.fault.as_ref().is_some_and(|fault| fault.code == "folder_hidden")
 }
 
-/// As many scans as it takes to notice that a folder is gone, and to end its VM.
+/// Scans often enough to notice a removed folder and stop its VM.
 async fn look_again(service: &Directory) {
     for _ in 0..5 {
         _ = service.inner.scan().await;
@@ -16,7 +16,7 @@ async fn look_again(service: &Directory) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_folder_at_the_vm_path_ends_nothing_starts_nothing_and_gets_nothing() {
+async fn mount_over_vm_path_stops_no_vm_starts_none_and_writes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let (path, below) = (root.path().join("vms"), root.path().join("below"));
     write_vm(&path.join("one"), 1, &guest_command());
@@ -25,7 +25,7 @@ async fn another_folder_at_the_vm_path_ends_nothing_starts_nothing_and_gets_noth
     let before = running(&service, 1).await;
     progress(&path.join("one")).await;
     let pids = alive_in(&path.join("one"));
-    // What a mount does, or its end: the same name shows another folder.
+    // Simulate a mount or unmount: the same path shows another folder.
     fs::rename(&path, &below).unwrap();
     write_vm(&path.join("other"), 3, &guest_command());
     let shown = report(&service, 1, "the reason is told", hidden).await;
@@ -60,7 +60,7 @@ async fn another_folder_at_the_vm_path_ends_nothing_starts_nothing_and_gets_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_whose_own_folder_is_hidden_goes_on_over_a_restart_of_the_service() {
+async fn vm_with_hidden_folder_keeps_running_across_service_restart() {
     let root = tempfile::tempdir().unwrap();
     let (path, disk) = (root.path().join("vms"), root.path().join("disk"));
     write_vm(&disk.join("one"), 1, &guest_command());
@@ -73,7 +73,7 @@ async fn a_vm_whose_own_folder_is_hidden_goes_on_over_a_restart_of_the_service()
     let away = root.path().join("away");
     fs::rename(&disk, &away).unwrap();
     report(&service, 1, "the reason is told", hidden).await;
-    // What is there now is a VM, too, but not the one that runs.
+    // A different VM is now at that path.
     write_vm(&disk.join("one"), 2, &guest_command());
     look_again(&service).await;
     assert!(hidden(&report(&service, 1, "it is listed", |_| true).await));
@@ -92,7 +92,7 @@ async fn a_vm_whose_own_folder_is_hidden_goes_on_over_a_restart_of_the_service()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_lost_while_no_service_watches_ends_nothing() {
+async fn vm_toml_lost_while_service_is_down_does_not_stop_vm() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     write_vm(&folder, 1, &guest_command());

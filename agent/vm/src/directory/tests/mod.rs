@@ -1,4 +1,4 @@
-//! The service over real folders and real processes.
+//! Tests the directory VM service with real folders and processes.
 
 mod folders;
 mod freezing;
@@ -71,13 +71,13 @@ pub(crate) fn rerun(test: &str, variable: &str, value: &str) -> Vec<String> {
 
 const GUEST_VARIABLE: &str = "LANDFALL_TEST_GUEST";
 
-/// Runs as a VM where it is asked to; passes otherwise.
+/// The entry point of the test guest. Does nothing in a normal test run.
 #[test]
 fn guest_process() {
     if std::env::var_os(GUEST_VARIABLE).is_some() {
         let disks: [PathBuf; 2] = ["a.raw".into(), "b.raw".into()];
         let mut guest = Guest::open(&disks, REGION, false).unwrap();
-        // Its test may have failed and left it behind: without its disks it ends.
+        // Exit once the disks are gone, in case a failed test has left this process behind.
         while Path::new("a.raw").exists() {
             let number = guest.step().unwrap();
             if number.is_multiple_of(64) {
@@ -114,18 +114,18 @@ pub(crate) fn vm_toml(number: u128, command: &[String]) -> String {
     )
 }
 
-/// How far the guest in `folder` is; its disks are read while it runs, so only progress can be told.
+/// Returns the content of the guest's disks. The guest keeps writing, so this only shows progress.
 pub(crate) fn content(folder: &Path) -> Vec<Vec<u8>> {
     ["a.raw", "b.raw"].iter().map(|disk| fs::read(folder.join(disk)).unwrap()).collect()
 }
 
-/// The instant that these images hold.
+/// Returns the number of the last write in these images, or an error if they are inconsistent.
 fn instant_of(images: &[PathBuf]) -> Result<u64, Refusal> {
     let files: Vec<File> = images.iter().map(|path| File::open(path).unwrap()).collect();
     check(&files, REGION)
 }
 
-/// Waits until `condition` gives something.
+/// Waits until `condition` returns a value.
 pub(crate) async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + DEADLINE;
     loop {
@@ -161,7 +161,7 @@ pub(crate) async fn progress(folder: &Path) {
     until("the guest writes", async || (content(folder) != before).then_some(())).await;
 }
 
-/// The processes that carry `text` in their command line and are alive.
+/// Returns the live processes whose working directory is `folder`.
 pub(crate) fn alive_in(folder: &Path) -> Vec<i32> {
     let processes = processes::Processes::read().unwrap();
     let here = |pid: i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == folder);

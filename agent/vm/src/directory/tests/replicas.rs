@@ -1,4 +1,4 @@
-//! Replicas, settings and storage: what the agent asks of the service.
+//! Tests the agent's calls for replicas, settings and storage.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ async fn a_replica_is_listed_with_its_adapters_and_is_never_started() {
     let refusal = service.can_run(vm_id(7), &["./guest".to_owned()]).await.unwrap_err();
     assert!(refusal.message.contains(file.with_file_name("guest").to_str().unwrap()), "{refusal}");
     assert_eq!(service.freeze(vm_id(7), Duration::from_secs(1)).await.unwrap_err().code, "vm_is_replica");
-    // Not even where somebody adds a command by hand.
+    // A replica does not start even if a command is added by hand.
     let forced =
         fs::read_to_string(&file).unwrap().replace("epoch", "command = [\"sh\", \"-c\", \"touch started\"]\nepoch");
     fs::write(&file, forced).unwrap();
@@ -90,7 +90,7 @@ async fn a_vm_that_becomes_a_replica_stops() {
 }
 
 #[tokio::test]
-async fn settings_are_applied_for_everybody_to_read() {
+async fn applied_settings_are_readable_from_vm_path() {
     let path = tempfile::tempdir().unwrap();
     assert_eq!(applied_settings(path.path()).unwrap(), None);
     let service = Directory::open(options("r1", path.path())).await.unwrap();
@@ -103,7 +103,7 @@ async fn settings_are_applied_for_everybody_to_read() {
 }
 
 #[tokio::test]
-async fn storage_tells_its_room_or_why_nothing_can_be_stored() {
+async fn storage_reports_free_space_or_a_fault() {
     let path = tempfile::tempdir().unwrap();
     let place = path.path().join("replicas");
     fs::create_dir(&place).unwrap();
@@ -130,7 +130,7 @@ fn run_over(folder: &Path, test: bool) -> Option<Startup> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_failover_makes_a_replica_startable_and_it_becomes_one_again() {
+async fn replica_is_startable_only_while_failed_over() {
     let (path, storage) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let service = Directory::open(options("r1", path.path())).await.unwrap();
     let folder = path.path().join(vm_id(7).to_string());
@@ -139,7 +139,7 @@ async fn only_a_failover_makes_a_replica_startable_and_it_becomes_one_again() {
     service.register(&failed_over).await.unwrap();
     report(&service, 7, "it is failed over", |report| report.role == VmRole::FailedOver && report.fault.is_none())
         .await;
-    // Being found starts nothing of a failover.
+    // A scan does not start a failed-over VM.
     for _ in 0..3 {
         service.inner.scan().await.unwrap();
     }
@@ -160,7 +160,7 @@ async fn only_a_failover_makes_a_replica_startable_and_it_becomes_one_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_test_is_a_vm_of_its_own_and_leaves_nothing() {
+async fn test_failover_runs_as_separate_vm_and_leaves_no_files() {
     let (path, storage) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let service = Directory::open(options("r1", path.path())).await.unwrap();
     service.register(&registration(7, 5)).await.unwrap();
@@ -178,11 +178,11 @@ async fn a_test_is_a_vm_of_its_own_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locked_vm_is_started_by_nobody_until_it_is_given_free() {
+async fn locked_vm_cannot_start_until_unlocked() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     let service = Directory::open(options("p1", path.path())).await.unwrap();
-    // Before it is here at all.
+    // Lock the VM before it exists.
     service.lock(vm_id(1), true).await.unwrap();
     write_vm(&folder, 1, &guest_command());
     report(&service, 1, "it is found", |report| report.fault.is_none() && report.images.len() == 2).await;
@@ -193,7 +193,7 @@ async fn a_locked_vm_is_started_by_nobody_until_it_is_given_free() {
     assert!(alive_in(&folder).is_empty());
     service.lock(vm_id(1), false).await.unwrap();
     running(&service, 1).await;
-    // One that ran goes on when it is given free, over a restart of the service, too.
+    // A VM that was running restarts once it is unlocked, even after a restart of the service.
     service.lock(vm_id(1), true).await.unwrap();
     service.stop(vm_id(1)).await.unwrap();
     service.stop(vm_id(1)).await.unwrap();
@@ -204,7 +204,7 @@ async fn a_locked_vm_is_started_by_nobody_until_it_is_given_free() {
     service.lock(vm_id(1), false).await.unwrap();
     running(&service, 1).await;
     service.stop(vm_id(1)).await.unwrap();
-    // One that was stopped on purpose stays so.
+    // A VM that was stopped explicitly stays stopped.
     service.lock(vm_id(1), true).await.unwrap();
     service.stop(vm_id(1)).await.unwrap();
     service.lock(vm_id(1), false).await.unwrap();
@@ -215,7 +215,7 @@ async fn a_locked_vm_is_started_by_nobody_until_it_is_given_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_over_vm_becomes_the_nodes_own_while_it_runs_and_is_set_aside_when_it_leaves() {
+async fn failed_over_vm_is_adopted_while_running_and_retired_once_stopped() {
     let (path, storage) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let service = Directory::open(options("r1", path.path())).await.unwrap();
     let folder = path.path().join(vm_id(7).to_string());
@@ -231,7 +231,7 @@ async fn a_failed_over_vm_becomes_the_nodes_own_while_it_runs_and_is_set_aside_w
     let own = |report: &VmReport| report.role == VmRole::Primary && report.state == VmState::Running;
     let shown = report(&service, 7, "it is its own", own).await;
     assert_eq!((shown.fault, shown.vm.adapters.len(), shown.images.len()), (None, 1, 1));
-    // Its shell; what that starts comes and goes.
+    // Compare only the shell, because its children come and go.
     assert_eq!(alive_in(&folder).first(), processes.first(), "it runs on");
 
     let id = PromotionId(9);

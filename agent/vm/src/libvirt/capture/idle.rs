@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_size_of_zero_says_that_nothing_was_written() {
+    fn disk_is_unwritten_only_if_checkpoint_size_is_zero() {
         let checkpoint = "<domaincheckpoint><disks><disk name='vda' checkpoint='bitmap' size='0'/>\
                           <disk name='vdb' checkpoint='bitmap' size='65536'/><disk name='vdc' checkpoint='bitmap'/>\
                           </disks></domaincheckpoint>";

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_next_reader_waits_for_its_turn_and_is_refused_only_without_patience() {
+    async fn second_reader_waits_for_vm_lock_or_fails_with_zero_timeout() {
         let (turns, [web, mail]) = (VmLocks::default(), [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number))));
         let first = turns.acquire(web, Duration::ZERO).await.unwrap();
         let _other = turns.acquire(mail, Duration::ZERO).await.unwrap();

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_qemu_cannot_enter_is_named_with_the_command() {
+    fn scratch_folder_inaccessible_to_qemu_is_reported_with_setfacl_command() {
         let root = tempfile::tempdir().unwrap();
         fs::set_permissions(root.path(), Permissions::from_mode(0o755)).unwrap();
         let closed = root.path().join("closed");

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_socket_is_in_the_folder_of_this_vm_whatever_a_power_cut_has_left() {
+    fn vm_runtime_directory_is_found_among_stale_ones() {
         let domains = tempfile::tempdir().unwrap();
         for left in ["1-mail", "1-web", "1-web2", "1-web23", "12-web2", "1-a-name-of-more-than-"] {
             std::fs::create_dir(domains.path().join(format!("domain-{left}"))).unwrap();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_is_named_as_shortly_as_the_monitor() {
+    fn socket_name_is_no_longer_than_that_of_qemu_monitor() {
         assert_eq!([0, 35, 36].map(socket_name), ["lf-0", "lf-z", "lf-10"]);
         let name = socket_name(2_800_000_000_000);
         assert!(name.len() <= "monitor.sock".len(), "{name}");

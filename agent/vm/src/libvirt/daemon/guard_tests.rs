@@ -1,4 +1,4 @@
-//! The guard ends what is left open, and reads its own lines.
+//! Tests the guard's cleanup of open resources, and its line format.
 
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
@@ -15,7 +15,7 @@ fn waiting(arguments: &[&str]) -> Child {
 }
 
 #[tokio::test]
-async fn what_is_still_open_when_the_pipe_ends_is_ended() {
+async fn guard_kills_only_servers_still_open_when_its_pipe_closes() {
     let [mut left, mut ended, mut other] = ["lf-a", "lf-b", "lf-c"].map(|socket| waiting(&[socket]));
     let pid = |child: &Child| child.id() as i32;
     let input = format!(
@@ -36,7 +36,7 @@ async fn what_is_still_open_when_the_pipe_ends_is_ended() {
 }
 
 #[tokio::test]
-async fn without_libvirt_it_ends_when_the_qemu_has() {
+async fn job_cleanup_without_libvirt_finishes_when_qemu_exits() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f7".parse().unwrap();
     let mut qemu = waiting(&["qemu", "-uuid", &vm.to_string()]);
     let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Cleanup::Job(vm, "lf-1".to_owned()));
@@ -48,7 +48,7 @@ async fn without_libvirt_it_ends_when_the_qemu_has() {
 }
 
 #[test]
-fn each_line_reads_back() {
+fn cleanup_entries_round_trip_through_text() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
     for open in [
         Cleanup::Job(vm, "lf-1".to_owned()),

@@ -49,7 +49,7 @@ fn a_stopped_daemon_is_found_by_its_enabled_socket() {
 }
 
 #[test]
-fn a_masked_daemon_is_not_named() {
+fn masked_daemon_is_not_selected() {
     let root = host_with_both();
     enable(root.path(), "sockets.target", "virtqemud.socket");
     symlink("/dev/null", root.path().join("etc/systemd/system/virtqemud.service")).unwrap();
@@ -57,7 +57,7 @@ fn a_masked_daemon_is_not_named() {
 }
 
 #[test]
-fn without_an_enabled_unit_the_installed_daemon_is_named() {
+fn installed_daemon_is_selected_if_no_unit_is_enabled() {
     let root = host_with_both();
     assert_eq!(Daemon::under(root.path()), Daemon::Modular);
     fs::remove_file(root.path().join("usr/sbin/virtqemud")).unwrap();

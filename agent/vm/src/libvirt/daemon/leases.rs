@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_freeze_and_a_job_end_with_their_leases_unless_they_are_renewed_or_over() {
+    async fn freeze_and_backup_job_are_cleaned_up_when_their_leases_expire() {
         let [vm, other] = [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number)));
         let job = Cleanup::Job(vm, "lf-1".to_owned());
         let (sender, lines) = mpsc::channel(8);

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_stdbuf_has_forked_is_killed_with_it() {
+    async fn killing_process_group_also_kills_forked_child() {
         let mut forking = Command::new("/bin/sh");
         forking.args(["-c", "(echo runs; exec sleep 600) & wait"]).stdout(Stdio::piped()).process_group(0);
         let mut leader = forking.spawn().unwrap();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_answer_and_each_error_belongs_to_its_call() {
+    async fn shell_attributes_output_and_errors_to_the_right_call() {
         let Some(shells) = shells("each answer and each error belongs to its call") else { return };
         suspend(&shells).await;
         let text = (b' '..=b'~').map(char::from).collect::<String>().repeat(6) + "!! \\";
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_shell_is_replaced_if_its_call_was_given_up_or_it_has_spoken_unasked() {
+    async fn shell_is_replaced_after_cancelled_call_or_unexpected_output() {
         let Some(shells) = shells("a shell is replaced") else { return };
         suspend(&shells).await;
         assert!(poll!(pin!(call(&shells, None, &[&["event", "--all", "--loop"]]))).is_pending());
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn few_shells_stay_and_not_for_long() {
+    async fn idle_shells_are_limited_in_number_and_expire() {
         let Some(shells) = shells("few shells stay and not for long") else { return };
         join_all((0..MAX_IDLE_SHELLS + 2).map(|_| state(&shells))).await;
         assert_eq!(shells.0.lock().shells.len(), MAX_IDLE_SHELLS);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_shell_whose_service_has_died_holds_its_file_until_its_command_has_ended() {
+    async fn orphaned_shell_keeps_guard_pipe_open_until_its_command_ends() {
         let Some(shells) = shells("a shell holds its file") else { return };
         let (mut guard, held) = std::io::pipe().map(|(read, write)| (read, OwnedFd::from(write))).unwrap();
         suspend(&shells).await;

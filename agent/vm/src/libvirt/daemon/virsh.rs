@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_virsh_says_itself_decides_what_is_done() {
+    fn virsh_errors_are_classified_by_message() {
         for (said, trouble) in [
             ("error: Requested operation is not valid: domain is not running", Trouble::Other),
             ("error: failed to connect to the hypervisor\nerror: Failed to connect socket", Trouble::NoDaemon),
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_list_is_empty_only_without_its_driver() {
+    fn missing_libvirt_driver_is_distinguished_from_other_failures() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("virtnetworkd-sock");
         let lacks_driver = |said: &str| parse_failure(said).lacks_driver();
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_one_word_whatever_is_in_it() {
+    fn virsh_argument_with_special_characters_is_quoted() {
         assert_eq!(quote_word("a \"b\"; c\\d 'e'"), r#""a \"b\"; c\\d 'e'""#);
     }
 

@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_helper_has_the_first_free_name_and_no_label_of_its_disk() {
+    fn helper_domain_gets_first_free_name_and_no_disk_seclabels() {
         let names = HelperNames::default();
         let [first, second] = [names.reserve(), names.reserve()];
         drop(first);

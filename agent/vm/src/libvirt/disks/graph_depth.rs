@@ -179,7 +179,7 @@ mod tests {
     const BASE: &str = "<format type='qcow2'/><source FILE/>";
 
     #[test]
-    fn each_filter_counts_like_a_file() {
+    fn each_block_filter_lowers_the_backing_chain_limit_by_one() {
         assert_eq!(refused_lengths(DRIVER, BASE, None), [25]);
         assert_eq!(refused_lengths("<driver type='qcow2' copy_on_read='on'/>", BASE, None), [24]);
         let throttles = "<throttlefilters><throttlefilter group='a'/><throttlefilter group='b'/></throttlefilters>";
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn bitmaps_and_encryption_in_the_base_image_lower_the_limit() {
+    fn bitmaps_and_encryption_in_base_image_lower_the_backing_chain_limit() {
         assert_eq!(refused_lengths(DRIVER, BASE, Some(2)), [22]);
         assert_eq!(refused_lengths(DRIVER, BASE, Some(0)), [23]);
         let encrypted = |format| format!("<format type='{format}'/><source FILE><encryption format='luks'/></source>");
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn every_length_that_may_be_the_limit_is_refused() {
+    fn all_possibly_critical_chain_lengths_are_refused_if_limit_is_uncertain() {
         let remote = "<format type='qcow2'/><source protocol='nbd' name='base'/>";
         assert_eq!(refused_lengths(DRIVER, remote, None), [22, 23, 24, 25]);
         assert_eq!(refused_lengths(DRIVER, "<format type='raw'/><source FILE/>", None), [25, 26]);

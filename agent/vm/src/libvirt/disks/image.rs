@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_small_image_file_gives_its_bitmaps_up_for_its_snapshots() {
+    fn small_image_file_with_snapshots_uses_in_memory_bitmaps() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk.qcow2");
         std::fs::write(&path, header(3, 0)).unwrap();
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_disks_are_read_whole_only_while_they_are_small() {
+    fn untracked_raw_disks_are_accepted_only_up_to_size_limit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk.raw");
         let raw = disk(|disk| disk.format = "raw".to_owned());
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn several_faults_are_one_refusal_that_names_each_disk() {
+    fn several_disk_faults_merge_into_one_error_naming_each_disk() {
         let faults = ["vda", "vdb"].map(|target| {
             let disk = disk(|disk| (disk.target, disk.shareable) = (target.to_owned(), true));
             inspect(&disk, Path::new("/none"))

@@ -1,6 +1,6 @@
 use super::*;
 
-/// A running VM, as libvirt 11.3 prints it, without the parts of the machine itself.
+/// A running VM, as libvirt 11.3 prints it, without most platform devices.
 pub(in crate::libvirt) const EXAMPLE: &str = r#"<domain type='qemu' id='1'>
   <name>sa &amp; &lt;b&gt;</name>
   <uuid>6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001</uuid>
@@ -46,7 +46,7 @@ fn with(devices: &str) -> Domain {
 }
 
 #[test]
-fn a_domain_is_read_as_libvirt_prints_it() {
+fn domain_xml_from_libvirt_is_parsed() {
     let domain = parse(EXAMPLE);
     assert_eq!((domain.name.as_str(), domain.run, domain.role), ("sa & <b>", Some(1), VmRole::Primary));
     let targets: Vec<&str> = domain.disks.iter().map(|disk| disk.target.as_str()).collect();
@@ -61,7 +61,7 @@ fn a_domain_is_read_as_libvirt_prints_it() {
 }
 
 #[test]
-fn the_same_domain_may_be_written_in_other_ways() {
+fn equivalent_xml_spellings_parse_to_the_same_domain() {
     let plain = parse(EXAMPLE);
     for (from, to) in [
         ("<name>sa &amp; &lt;b&gt;</name>", "<name><![CDATA[sa & ]]><!-- a comment -->&#60;b&#x3e;</name>"),
@@ -76,7 +76,7 @@ fn the_same_domain_may_be_written_in_other_ways() {
 }
 
 #[test]
-fn the_part_that_a_domain_plays_is_read_and_in_doubt_it_is_a_replica() {
+fn domain_role_is_parsed_and_unknown_role_means_replica() {
     for (part, role) in [
         (" part='replica'", VmRole::Replica),
         (" part='test'", VmRole::Test),
@@ -92,7 +92,7 @@ fn the_part_that_a_domain_plays_is_read_and_in_doubt_it_is_a_replica() {
 }
 
 #[test]
-fn disks_lie_where_their_type_says() {
+fn disk_source_is_parsed_according_to_disk_type() {
     let source = |disk: &str| {
         let domain = with(&format!("<disk {disk}<target dev='vdb'/></disk>"));
         domain.disks[1].source.clone()
@@ -117,7 +117,7 @@ fn disks_lie_where_their_type_says() {
 }
 
 #[test]
-fn devices_that_stay_with_the_host_are_named() {
+fn host_bound_devices_are_listed() {
     let domain = with(
         "<hostdev mode='subsystem' type='pci' managed='yes'><source><address domain='0x0000' bus='0x3b' slot='0x00' \
          function='0x1'/></source></hostdev><hostdev mode='subsystem' type='usb'><source><vendor id='0x1234'/><product \
@@ -130,13 +130,13 @@ fn devices_that_stay_with_the_host_are_named() {
 }
 
 #[test]
-fn usb_redirection_stays_with_the_host_unless_it_uses_spice() {
+fn usb_redirection_is_host_bound_unless_it_uses_spice() {
     assert!(with("<redirdev bus='usb' type='spicevmc'/>").bound_devices.is_empty());
     assert_eq!(with("<redirdev bus='usb' type='tcp'/>").bound_devices, ["USB redirection"]);
 }
 
 #[test]
-fn a_name_that_landfall_cannot_hold_is_cut_or_replaced() {
+fn invalid_vm_name_is_truncated_or_sanitized() {
     let named = |name: &str| parse(&EXAMPLE.replace("sa &amp; &lt;b&gt;", name)).vm_name().unwrap().to_string();
     assert_eq!(named("a\\b"), "a_b");
     assert_eq!(named(&"ü".repeat(300)).chars().count(), 100);
@@ -144,7 +144,7 @@ fn a_name_that_landfall_cannot_hold_is_cut_or_replaced() {
 }
 
 #[test]
-fn no_text_makes_the_reader_panic() {
+fn truncated_or_corrupted_domain_xml_never_panics_the_parser() {
     for end in (0..EXAMPLE.len()).filter(|end| EXAMPLE.is_char_boundary(*end)) {
         _ = Domain::parse(&EXAMPLE[..end]);
         _ = Domain::parse(&format!("{}{}", &EXAMPLE[..end], &EXAMPLE[(end + 9).min(EXAMPLE.len())..]));

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_screenshot_of_an_old_libvirt_becomes_a_png() {
+    fn ppm_screenshot_from_old_libvirt_is_converted_to_png() {
         let png = ppm_to_png(b"P6\n2 1\n255\n\n\x01\x02\xff\n\x00").unwrap();
         let mut pixels = [0; 6];
         png::Decoder::new(std::io::Cursor::new(png)).read_info().unwrap().next_frame(&mut pixels).unwrap();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_of_virsh_and_the_kernel_are_read() {
+    fn virsh_and_kernel_address_route_and_arp_tables_are_parsed() {
         let guest = Ipv4Addr::new(10, 77, 0, 50);
         let listed = " lo 00:00:00:00:00:00 ipv4 127.0.0.1/8\n Ethernet 2 52:54:00:AA:bb:01 ipv4 10.77.0.50/24\n \
                       eth0 52:54:00:aa:bb:01 ipv6 fe80::1/64";

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vm_is_found_in_a_group_too_and_one_that_is_saved_at_a_stop_is_not_used() {
+    fn pacemaker_vm_is_found_in_group_and_snapshot_resource_is_unusable() {
         let vm = |id, more| {
             format!(
                 "<primitive id='{id}' type='VirtualDomain'><instance_attributes><nvpair name='config' value='/{id}'/>\

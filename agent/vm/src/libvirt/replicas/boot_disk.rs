@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_disk_follows_its_files_and_is_left_alone_while_they_stay() {
+    fn boot_disk_is_rebuilt_only_when_its_files_change() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         let (disk, files) =

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn only_instructions_that_the_guest_had_are_missed() {
+    fn only_cpu_features_that_the_guest_had_are_reported_as_lost() {
         assert_eq!(lost(""), None);
         assert_eq!(lost("<cpu mode='host-passthrough'/>").unwrap(), "sse4_2, avx2, avx512f");
         let without = "<cpu mode='host-model'><feature policy='disable' name='sse4.2'/></cpu>";
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_virtualization_and_the_vendor_are_missed() {
+    fn lost_nested_virtualization_and_changed_cpu_vendor_are_reported() {
         let [intel, amd] = [("GenuineIntel", "vmx"), ("AuthenticAMD", "svm")].map(|(vendor, flag)| {
             let root = host("");
             let text = format!("vendor_id\t: {vendor}\nflags\t\t: avx {flag}\n");

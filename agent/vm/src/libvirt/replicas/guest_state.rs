@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn qcow2_variables_at_home_keep_their_internal_snapshots() {
+    fn failback_keeps_internal_snapshots_of_qcow2_uefi_variables() {
         with_qemu_img("snapshots of UEFI variables", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();
             let root = folder.path();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_variables_beside_the_images_are_replaced_only_if_the_firmware_cannot_use_them() {
+    fn existing_uefi_variables_are_replaced_only_if_firmware_cannot_use_them() {
         with_qemu_img("UEFI variables of an earlier attempt", |_| {
             let folder = tempfile::tempdir().unwrap();
             let dirs = StateDirs { root: folder.path().into(), images: folder.path().into(), replaced: None };
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_guest_has_written_at_home_is_never_lost() {
+    fn failback_backs_up_uefi_variables_and_tpm_state_before_replacing_them() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
         let places = StateDirs { root: root.into(), images: root.into(), replaced: Some(root.join("replaced/vm")) };

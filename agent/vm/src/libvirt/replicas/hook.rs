@@ -308,7 +308,7 @@ mod tests {
     const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
     const SOURCE: &str = "file='/vms/web.qcow2'";
 
-    /// What the hook answers for a VM of this name.
+    /// Runs the hook for a VM of this name. Returns whether it succeeded, and its stderr.
     fn asked(hook: &Hook, name: &str, operation: &str) -> (bool, String) {
         let id = name.strip_prefix("landfall-helper-").map_or(VM.parse().unwrap(), |n| helper_id(n.parse().unwrap()));
         let xml = format!(
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hook_refuses_a_locked_vm_alone_and_only_before_it_starts() {
+    fn libvirt_hook_blocks_only_locked_vms_and_only_in_prepare_phase() {
         let root = tempfile::tempdir().unwrap();
         let hook = Hook::new(root.path(), root.path().join("it's $(here)/locks"));
         let vm: VmId = VM.parse().unwrap();
@@ -349,14 +349,14 @@ mod tests {
         hook.lock(vm, false).unwrap();
         hook.lock(vm, false).unwrap();
         assert!(asked(&hook, "web", "prepare").0);
-        // What is no longer installed must not keep a host from its VMs.
+        // After Landfall is uninstalled, the hook must not block any VM.
         fs::remove_dir_all(&hook.locks).unwrap();
         assert!(asked(&hook, "web", "prepare").0);
         hook.lock(vm, false).unwrap();
     }
 
     #[test]
-    fn only_a_helper_may_have_a_reserved_disk() {
+    fn only_helper_domain_may_start_with_reserved_disk() {
         let root = tempfile::tempdir().unwrap();
         let hook = Hook::new(root.path(), root.path().join("locks"));
         hook.install().unwrap();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_hook_is_written_anew() {
+    fn modified_libvirt_hook_is_reinstalled() {
         let root = tempfile::tempdir().unwrap();
         let hook = Hook::new(root.path(), root.path().join("locks"));
         hook.install().unwrap();

@@ -370,7 +370,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn libvirt_is_asked_about_the_machine_of_the_vm_in_words_of_this_host() {
+    fn domcapabilities_query_uses_only_values_known_to_this_host() {
         let asked = |kind: &str, machine: &str| {
             let xml = format!("<domain type='{kind}'><os><type arch='x86_64' machine='{machine}'/></os></domain>");
             host().domcapabilities_command(&Element::domain(&xml).unwrap()).join(" ")
@@ -380,7 +380,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_libvirt_lists_is_what_there_is() {
+    fn host_capabilities_are_parsed_from_libvirt_output() {
         let host = host();
         assert_eq!((host.architecture.as_str(), host.last_processor, host.last_node), ("x86_64", 3, 1));
         assert!(host.guests["x86_64"].machines.contains("q35") && !host.guests["i686"].machines.contains("q35"));

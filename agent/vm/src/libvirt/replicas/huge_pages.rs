@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn pages_are_promised_to_one_vm_until_it_has_taken_them() {
+    async fn huge_pages_stay_reserved_for_vm_until_allocated() {
         let [first, second] = [1, 2].map(|number| VmId(uuid::Uuid::from_u128(number)));
         let claims = Claims::default();
         let free_for = |vm| {

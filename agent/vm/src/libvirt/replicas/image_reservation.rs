@@ -97,7 +97,7 @@ mod tests {
     use crate::service::ImageFormat;
 
     #[test]
-    fn a_disk_is_barred_under_each_of_its_names() {
+    fn disk_reservation_covers_all_symlinks_to_the_disk() {
         let folder = tempfile::tempdir().unwrap();
         let dev = folder.path().canonicalize().unwrap();
         for folder in ["mapper", "vg", "disk/by-id"] {

@@ -261,7 +261,7 @@ mod tests {
         }
     }
 
-    /// A disk with one entry more, whose name and kind no writer of ours gives.
+    /// Returns a machine disk with an extra entry, whose name or type Landfall never writes.
     fn planted(folder: &Path, name: &str, kind: EntryType) -> PathBuf {
         let mut archive = Builder::new(Vec::new());
         for (name, kind) in [(XML_ENTRY, EntryType::Regular), (name, kind)] {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_read_as_it_was_written_and_its_disk_is_the_same_each_time() {
+    fn machine_disk_round_trips_and_is_deterministic() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.raw");
         write(&path, &sample()).unwrap();
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_and_leaves_the_last_disk() {
+    fn oversized_machine_state_is_refused_and_previous_disk_is_kept() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.raw");
         write(&path, &sample()).unwrap();
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_out_of_the_folder_of_a_tpm() {
+    fn path_traversal_and_links_in_machine_disk_are_refused() {
         let folder = tempfile::tempdir().unwrap();
         for name in ["tpm/../../etc/passwd", "tpm//etc/passwd", "tpm/..", "tpm/", "tpm/.lock", "tpm/a/b", "files/../a"]
         {
@@ -316,12 +316,12 @@ mod tests {
         for kind in [EntryType::Symlink, EntryType::Link, EntryType::Directory, EntryType::Char] {
             assert_eq!(read(&planted(folder.path(), "tpm/a", kind)).unwrap_err().code, "machine_damaged");
         }
-        // What a newer version has beside it is no harm.
+        // Unknown entries from a newer version are ignored.
         assert_eq!(read(&planted(folder.path(), "newer", EntryType::Regular)).unwrap().xml, "x");
     }
 
     #[test]
-    fn a_damaged_disk_is_refused() {
+    fn damaged_machine_disk_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.raw");
         for bytes in [vec![0; 65_536], vec![0xaa; 65_536], vec![0; BYTES as usize + 4096]] {
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_gathered_from_where_its_description_says() {
+    fn nvram_and_tpm_state_are_gathered_from_paths_in_definition() {
         let root = tempfile::tempdir().unwrap();
         let id = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
         let tpm = root.path().join(format!("var/lib/libvirt/swtpm/{id}/tpm2"));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn small_boot_files_and_a_tpm_folder_of_its_own_are_gathered_as_far_as_they_fit() {
+    fn boot_files_and_custom_tpm_directory_are_gathered_up_to_size_limit() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("state")).unwrap();
         for (name, bytes) in [("state/permall", 9), ("ignition", 2), ("seed", 4 << 20), ("install", 4 << 20)] {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_the_description_does_not_name_are_gathered() {
+    fn uefi_variables_are_gathered_from_default_path_if_not_named() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("var/lib/libvirt/qemu/nvram");
         fs::create_dir_all(&folder).unwrap();

@@ -100,13 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_directory_does_not_hide_the_remedy_for_another_error() {
+    fn inaccessible_directory_does_not_hide_remedy_for_another_error() {
         let remedy = remedy_for("TPM result for CMD_INIT: 0x101", Some("/srv"));
         assert!(remedy.starts_with("update libtpms") && remedy.contains("setfacl -m u:107:x '/srv'"), "{remedy}");
     }
 
     #[test]
-    fn a_permission_error_is_blamed_on_a_directory_only_if_one_is_closed() {
+    fn permission_error_blames_a_directory_only_if_it_is_inaccessible() {
         let message = "Could not open '/srv/vda.qcow2': Permission denied";
         assert_eq!(remedy_for(message, Some("/srv")), access_remedy(Path::new("/srv"), 107));
         assert_eq!(remedy_for(message, None), "update libtpms");

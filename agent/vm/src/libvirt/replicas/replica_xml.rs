@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_keeps_its_name_where_libvirt_takes_it() {
+    fn disk_keeps_its_target_name_if_valid_for_libvirt() {
         assert_eq!(
             device_names(&["vda", "disk-1", "sdb", "vdaa", "VDA", "vd"]),
             ["vda", "vdab", "sdb", "vdaa", "vdac", "vdad"]

@@ -194,12 +194,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tpm_state_has_the_name_for_which_swtpm_is_admitted() {
+    fn tpm_state_file_name_matches_the_one_swtpm_may_access() {
         assert_eq!(boot_file(Path::new(""), TPM_STATE), Path::new(crate::vm_path::privacy::TPM_STATE_FILE));
     }
 
     #[test]
-    fn each_failover_is_a_generation_of_its_own() {
+    fn each_failover_gets_its_own_vm_generation_id() {
         let vm = |number| VmId(Uuid::from_u128(number));
         let first = generation_id(Path::new("/r/run-1/images"), vm(1));
         assert_eq!(first, generation_id(Path::new("/r/run-1/images"), vm(1)));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_a_vm_has_written_stay() {
+    fn existing_uefi_variables_are_not_overwritten() {
         let images = tempfile::tempdir().unwrap();
         write_if_missing(&variables_path(images.path()), b"first").unwrap();
         write_if_missing(&variables_path(images.path()), b"again").unwrap();

@@ -40,7 +40,7 @@ static TERMS: Terms = Terms {
     usb_products: None,
 };
 
-/// A VM as another site has it: a newer machine type, another bridge, a device of its host.
+/// A VM from another site, with a newer machine type, another bridge and a host device.
 const PRIMARY: &str = "<domain type='qemu'><name>web &amp; mail</name><uuid>6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2</uuid>\
     <title>Accounting</title><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc-q35-99.0'>hvm</type></os>\
     <features><acpi/></features><devices><emulator>/opt/theirs/qemu</emulator>\
@@ -93,7 +93,7 @@ impl Site {
         run(&mut self.store.borrow_mut(), id, test)
     }
 
-    /// What the replica would notice of its own files.
+    /// Returns the owner, mode and change time of the replica's images.
     fn stamps(&self) -> BTreeSet<(PathBuf, u32, u32, i64, i64)> {
         let files = fs::read_dir(&self.replica).unwrap().map(|file| file.unwrap().path());
         let images = files.filter(|file| file.extension().is_some_and(|extension| extension == "qcow2"));
@@ -112,7 +112,7 @@ impl Site {
     }
 }
 
-/// Does what blocks on a thread that runs no tasks.
+/// Runs blocking work on a thread outside the async runtime.
 fn blocked<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap())
 }
@@ -162,9 +162,9 @@ fn id(text: &str) -> VmId {
     text.parse().unwrap()
 }
 
-/// A VM service's calls go from thread to thread.
+/// `VmService` methods must return `Send` futures.
 #[test]
-fn every_call_can_be_one_of_a_vm_service() {
+fn replica_operation_futures_are_send() {
     fn check<T: Send>(call: T) {
         drop(call);
     }
@@ -182,7 +182,7 @@ fn every_call_can_be_one_of_a_vm_service() {
 }
 
 #[tokio::test]
-async fn a_replica_in_libvirt_is_tested_failed_over_and_comes_home() {
+async fn libvirt_replica_goes_through_test_failover_adoption_and_retirement() {
     let Some(site) = Site::start() else { return };
     a_replica_is_seen_and_never_starts(&site).await;
     what_a_failover_would_find_is_known_before(&site).await;
@@ -200,7 +200,7 @@ async fn a_hook_that_libvirt_may_not_run_does_not_stay(site: &Site) {
     let (node, hooks) = (&site.node, "/etc/libvirt/hooks/qemu.d");
     node.run_in_namespace(&["mount", "-t", "tmpfs", "none", hooks]);
     site.replicas.prove_lock().await.unwrap();
-    // As when a relabelling gives it another context.
+    // Simulate an SELinux relabeling that forbids executing the hook.
     node.run_in_namespace(&["mount", "-o", "remount,noexec", hooks]);
     node.run_in_namespace(&["chmod", "755", &format!("{hooks}/landfall")]);
     for _ in 0..2 {
@@ -223,7 +223,7 @@ async fn a_replica_is_seen_and_never_starts(site: &Site) {
     let refused = node.run(&["start", VM]).await.unwrap_err().said;
     assert!(refused.contains("started-by-landfall-failover-only"), "{refused}");
     assert_eq!(replicas.start(id(VM)).await.unwrap_err().code, "vm_is_replica");
-    // It takes no file of the replica with it, and is there again as soon as it is registered.
+    // Undefining the domain deletes no replica file, and registering defines it again.
     let before = site.stamps();
     drop(node.run(&["undefine", VM, "--remove-all-storage"]).await);
     assert_eq!(site.stamps(), before);
@@ -298,7 +298,7 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
     assert!(xml.contains("<title>Accounting</title>") && xml.contains("part=\"failed-over\""), "{xml}");
     let codes: Vec<String> = replicas.notes().await.unwrap().into_iter().map(|note| note.code).collect();
     assert_eq!(codes, ["machine_type", "display"]);
-    // What people have changed since stays when the agent begins anew.
+    // Manual changes survive a restart of the agent.
     node.run(&["desc", VM, "--config", "--title", "changed"]).await.unwrap();
     replicas.register(&run, &TERMS).await.unwrap();
     assert!(node.xml(VM).await.contains("<title>changed</title>"));
@@ -313,7 +313,7 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
     assert_eq!(site.stamps(), before, "the replica's own files were changed");
 }
 
-/// Goes on with `call` until it has waited `steps` times, and drops it then; whether it was done before.
+/// Drops `call` after it has been pending `steps` times. Returns true if it succeeded before that.
 async fn cut(steps: usize, call: impl Future<Output = Result<(), Refusal>>) -> bool {
     let (mut call, mut left) = (pin!(call), steps);
     poll_fn(|context| match call.as_mut().poll(context) {
@@ -352,7 +352,7 @@ async fn a_step_that_a_crash_cut_off_is_done_again(site: &Site) {
 async fn a_lock_holds_whoever_asks(site: &Site) {
     let (node, replicas) = (&site.node, &site.replicas);
     replicas.register(&site.registration(VM, "web & mail", Some(site.run(3, false))), &TERMS).await.unwrap();
-    // libvirt has not seen the hook yet, and nothing is locked by half.
+    // libvirt has not loaded the hook yet, so the lock fails without leaving partial state.
     let refusal = replicas.lock(id(VM), true).await.unwrap_err();
     assert!(
         refusal.code == "lock_without_effect" && refusal.remedy.unwrap().contains("systemctl reload"),
@@ -366,7 +366,7 @@ async fn a_lock_holds_whoever_asks(site: &Site) {
     while let Err(refusal) = replicas.lock(id(VM), true).await {
         assert!(std::time::Instant::now() < deadline, "{refusal}");
     }
-    // One that runs goes on.
+    // A running VM keeps running.
     assert_eq!(site.state(VM).await, "running");
     replicas.stop(id(VM)).await.unwrap();
     let refused = node.run(&["start", VM]).await.unwrap_err().said;
@@ -398,7 +398,7 @@ async fn a_vm_becomes_this_nodes_own_and_is_set_aside(site: &Site) {
     }
     assert_eq!(node.run(&["domstate", VM]).await.unwrap_err().trouble, Trouble::NoDomain);
     assert!(site.replica.join(format!("run-{}/images/vda.qcow2", PromotionId(3))).exists());
-    // It can be had back by hand, and is a replica from now on.
+    // The retired definition can be restored by hand, and the VM can be registered as a replica.
     let aside = node.folder.path().join(format!("service/retired/{VM}.{promotion}.xml"));
     node.run(&["define", aside.to_str().unwrap()]).await.unwrap();
     node.run(&["undefine", VM]).await.unwrap();

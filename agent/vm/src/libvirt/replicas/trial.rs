@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failing_trial_backs_off_except_for_a_command() {
+    fn failing_preflight_check_backs_off_except_for_interactive_commands() {
         let fail = |before: &CachedOutcome| CachedOutcome::new(Some(before), Outcome::Fails(String::new()));
         let passed = CachedOutcome::new(None, Outcome::Starts);
         let failures: Vec<_> = std::iter::successors(Some(fail(&passed)), |last| Some(fail(last))).take(7).collect();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_gets_a_copy_of_the_tpm_state_and_writes_to_no_other() {
+    fn preflight_check_copies_tpm_state_only_into_its_own_directory() {
         let root = tempfile::tempdir().unwrap();
         let tpm = "<devices><tpm><backend type='emulator' version='2.0'/></tpm></devices>";
         let trial = |uuid: VmId, vm: u128| Trial {

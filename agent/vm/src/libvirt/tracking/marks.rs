@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_read_back_as_they_were_written() {
+    fn marks_round_trip_through_domain_metadata() {
         let disks = [("vda", vec!["a1".to_owned(), "a0".to_owned()]), ("vdb", vec!["b0".to_owned()])];
         let first = MarkRecord {
             mark: Mark(Root([0xa5; 32])),
@@ -141,7 +141,7 @@ mod tests {
                 stamp: None,
             },
         ];
-        // The prefix is libvirt's: it puts the key in front of what it was given.
+        // libvirt adds the namespace prefix to the metadata that it is given.
         let inner = marks_to_xml(&marks).replace("<marks>", "<l:marks xmlns:l='urn:landfall:marks'>");
         let inner = inner.replace("</marks>", "</l:marks>").replace("<mark ", "<l:mark ");
         let domain = format!("<domain><metadata>{inner}</metadata></domain>");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn text_stays_text_in_xml() {
+    fn escaped_text_round_trips_through_xml() {
         let text = "a&b <c> 'd' \"e\"";
         let xml = format!("<a b='{0}'>{0}</a>", escaped(text));
         let document = Document::parse(&xml).unwrap();

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bitmap_takes_no_more_than_32_mib_whatever_the_disk() {
+    fn bitmap_granularity_grows_to_keep_bitmap_within_32_mib() {
         assert_eq!(
             [1 << 20, 1 << 40, (1 << 40) + 512, 64 << 40].map(bitmap_granularity),
             [4096, 4096, 8192, 256 << 10]

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_guest_that_ends_before_its_qemu_and_stays_off_has_ended_in_order() {
+    async fn shutdown_is_orderly_only_if_guest_stops_before_qemu_and_stays_off() {
         let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
         let [ended, stopped, started] =
             ["Shutdown Finished", "Stopped Shutdown", "Started Booted"].map(|says| ("lifecycle", says));

@@ -194,7 +194,7 @@ nameserver 10.1.0.53
     }
 
     #[test]
-    fn fixed_addresses_are_told_from_leased_ones() {
+    fn static_addresses_are_distinguished_from_dhcp_leases() {
         let all = |one: &Addresses| {
             [quote_list(&one.addresses), quote_list(&one.gateways), quote_list(&one.dns)].join("|").replace('\'', "")
         };
@@ -204,7 +204,7 @@ nameserver 10.1.0.53
     }
 
     #[test]
-    fn no_report_of_a_guest_gives_addresses_that_do_not_fit() {
+    fn corrupted_guest_report_never_yields_invalid_addresses() {
         let random = landfall_kit::sim::SeededRandom::new(landfall_kit::seed());
         for _ in 0..landfall_kit::rounds(2_000, 200_000) {
             let mut bytes = REPORT.as_bytes().to_vec();
@@ -218,7 +218,7 @@ nameserver 10.1.0.53
     }
 
     #[test]
-    fn windows_is_given_its_addresses_for_this_boot_under_its_own_name_of_the_adapter() {
+    fn netsh_sets_non_persistent_addresses_using_windows_adapter_name() {
         let network = read(REPORT)[0].fixed.clone();
         let mac = "52:54:00:aa:bb:01".to_owned();
         let adapter = Adapter { name: "net0".to_owned(), kind: AdapterKind::Synthetic, mac, network };

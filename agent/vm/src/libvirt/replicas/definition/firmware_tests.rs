@@ -52,7 +52,7 @@ fn derive_os(case: &Case) -> (Derived, Element) {
 }
 
 #[test]
-fn variables_get_the_format_of_the_firmware_that_has_their_virtual_size() {
+fn uefi_variables_use_format_of_firmware_with_matching_virtual_size() {
     with_qemu_img("the format of UEFI variables", |_| {
         for (format, version, installed, expected, keeps) in [
             (Qcow2, (11, 3), vec![(Raw, LARGE)], Some("raw"), true),
@@ -81,7 +81,7 @@ fn firmware_that_is_named_by_path_is_matched_by_its_virtual_size() {
 }
 
 #[test]
-fn unreadable_variables_are_left_out_with_a_note_and_do_not_replace_those_at_home() {
+fn unreadable_uefi_variables_are_omitted_with_note_and_kept_on_failback() {
     let mut case = failover(Raw, (11, 3), &[(Qcow2, LARGE)]);
     case.machine.xml = uefi_vm("<nvram format='qcow2'>/own.qcow2</nvram>");
     let (derived, _) = derive_os(&case);
@@ -95,7 +95,7 @@ fn unreadable_variables_are_left_out_with_a_note_and_do_not_replace_those_at_hom
 }
 
 #[test]
-fn a_failback_keeps_the_file_and_format_even_if_the_other_site_has_changed_the_format() {
+fn failback_keeps_nvram_file_and_format_even_if_other_site_changed_format() {
     let mut case = failover(Raw, (11, 3), &[(Raw, LARGE)]);
     let firmware = "<loader type='pflash' format='qcow2'>/code.qcow2</loader><nvram format='qcow2'>/own.qcow2</nvram>";
     fail_back(&mut case, &uefi_vm(firmware));
@@ -106,7 +106,7 @@ fn a_failback_keeps_the_file_and_format_even_if_the_other_site_has_changed_the_f
 }
 
 #[test]
-fn a_failback_uses_the_default_file_if_the_definition_names_none() {
+fn failback_uses_default_nvram_file_if_definition_names_none() {
     let mut case = failover(Raw, (9, 0), &[(Raw, LARGE)]);
     case.machine.xml = uefi_vm("");
     fail_back(&mut case, &uefi_vm(""));

@@ -1,9 +1,9 @@
-//! Nothing that another site writes becomes a path, program, socket or device of this host.
+//! Tests that a definition from another site cannot refer to a path, program, socket or device of this host.
 
 use super::tests::{Case, vm};
 use super::*;
 
-/// Each names something of the host, by the word `FOREIGN`. The first path of each pair is where it stands.
+/// Pairs of a parent path and a fragment that refers to a host resource, marked `FOREIGN`.
 const HOSTILE: [(&str, &str); 44] = [
     ("", "<devices><disk type='file'><source file='/FOREIGN'/><target dev='vdq'/></disk></devices>"),
     ("", "<devices><interface type='bridge'><source bridge='br-dr'/><script path='/FOREIGN'/></interface></devices>"),
@@ -60,7 +60,7 @@ const HOSTILE: [(&str, &str); 44] = [
     ("devices", "<smartcard mode='host-certificates'><database>/FOREIGN</database></smartcard>"),
 ];
 
-/// Numbers that a seed decides.
+/// A seeded pseudorandom number generator.
 struct Numbers(u64);
 
 impl Numbers {
@@ -101,11 +101,11 @@ fn hostile(numbers: &mut Numbers) -> Element {
 }
 
 #[test]
-fn no_foreign_path_program_or_socket_comes_through_in_a_test_a_failover_or_at_home() {
+fn foreign_paths_programs_and_sockets_never_reach_the_derived_definition() {
     for seed in 0..1500 {
         let xml = hostile(&mut Numbers(seed)).to_string();
         let mut case = Case::of(&xml);
-        // Every path is there, so none is left out because it is missing.
+        // Every path exists, so none is dropped merely because it is missing.
         case.has = |_| true;
         match seed % 3 {
             0 => (case.wanted.role.part, case.terms.trusted) = (VmRole::Test, true),
@@ -127,7 +127,7 @@ fn no_foreign_path_program_or_socket_comes_through_in_a_test_a_failover_or_at_ho
 }
 
 #[test]
-fn what_is_left_out_is_named_with_the_command_and_passes_once_the_site_is_trusted() {
+fn untrusted_elements_are_dropped_with_remedy_and_kept_once_trusted() {
     let devices = "<interface type='ethernet'><script path='/etc/up'/><target dev='web0'/></interface>\
                    <rng model='virtio'><backend model='random'>/dev/hwrng</backend></rng>";
     let more = "<q:commandline xmlns:q='urn:q'><q:arg value='-s'/></q:commandline>";
@@ -145,7 +145,7 @@ fn what_is_left_out_is_named_with_the_command_and_passes_once_the_site_is_truste
     assert_eq!(Case::codes(&derived.notes), ["qemu_arguments"]);
     assert!(["/etc/up", "web0", "/dev/hwrng", "'-s'"].iter().all(|part| derived.xml.contains(part)), "{}", derived.xml);
 
-    // What a trusted site names must be here.
+    // Files that a trusted site refers to must exist on this host.
     case.has = |_| false;
     let derived = case.derive();
     assert_eq!(Case::codes(&derived.missing), ["file_missing", "file_missing"]);
@@ -181,7 +181,7 @@ fn definitions_from_virt_install_on_old_and_new_libvirt_need_no_trust() {
 }
 
 #[test]
-fn a_video_device_without_its_3d_acceleration_needs_no_opengl() {
+fn untrusted_video_device_loses_3d_acceleration_and_opengl() {
     let video = "<video><model type='virtio' device='virtio-vga-gl'><acceleration accel3d='yes'/></model></video>";
     let mut case = Case::of(&vm("", video));
     case.host.video.insert("virtio".to_owned());
@@ -191,7 +191,7 @@ fn a_video_device_without_its_3d_acceleration_needs_no_opengl() {
 }
 
 #[test]
-fn a_site_cannot_fill_this_one_with_notes() {
+fn number_of_notes_from_foreign_definition_is_bounded() {
     let many = "<hostdev/><a/>".repeat(20_000) + &(0..100).map(|number| format!("<b{number}/>")).collect::<String>();
     let derived = Case::of(&vm("", &many)).derive();
     assert_eq!(derived.notes.len(), MAX_NOTES);

@@ -1,10 +1,10 @@
-//! A VM's definition travels as its owner wrote it, and the VM is at home what it was.
+//! Tests that a VM's original definition is replicated, and is restored by a failback.
 
 use super::super::origin::Origin;
 use super::tests::{Case, PRIMARY, vm};
 use super::*;
 
-/// The definition that travels on from the other site, after `edit` has changed the domain there.
+/// Returns the definition that the recovery site replicates back, after `edit` has changed the domain there.
 fn from_away(original: &str, edit: impl FnOnce(String) -> String) -> Machine {
     let (folder, case) = (tempfile::tempdir().unwrap(), Case::of(original));
     let (derived, origin) = (case.derive(), Origin::new(folder.path(), case.wanted.id));
@@ -15,7 +15,7 @@ fn from_away(original: &str, edit: impl FnOnce(String) -> String) -> Machine {
     machine
 }
 
-/// The home of a VM that had the definition `retired`, with all that this names.
+/// Returns a failback to the host that had the definition `retired` and has all of its resources.
 fn home(retired: &str, machine: Machine) -> Case {
     let mut case = Case { machine, has: |_| true, ..Case::of("") };
     (case.terms.retired, case.terms.left_from_here, case.wanted.seed) = (Some(retired.to_owned()), true, None);
@@ -40,14 +40,14 @@ fn add_device(xml: &str, device: &str) -> String {
 }
 
 #[test]
-fn what_a_site_adapts_never_travels_on() {
+fn host_specific_adaptations_are_not_replicated_back() {
     let machine = from_away(PRIMARY, |xml| xml);
     assert!(machine.is_original && !machine.xml.contains("urn:landfall"));
     assert_eq!(differing(&machine.xml), [""; 0]);
 }
 
 #[test]
-fn at_home_only_the_files_of_the_replicated_disks_and_the_generation_differ() {
+fn failback_changes_only_disk_files_and_generation_id() {
     let derived = home(PRIMARY, from_away(PRIMARY, |xml| xml)).derive();
     assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "genid"]);
     assert!(derived.xml.contains("cache='none' io='native'") && !derived.xml.contains("/srv/web/vda.qcow2"));
@@ -56,10 +56,10 @@ fn at_home_only_the_files_of_the_replicated_disks_and_the_generation_differ() {
 }
 
 #[test]
-fn the_owners_changes_come_home_as_far_as_the_list_allows_them() {
+fn failback_keeps_only_allowlisted_definition_changes() {
     let machine = from_away(PRIMARY, |xml| {
         let xml = xml.replace(">524288</memory>", ">1048576</memory>").replace("<iothreads>1</iothreads>", "");
-        // The slot is free there: at home the device of the host has it.
+        // The slot is free at the recovery site, but a host device uses it at the primary site.
         let address = "<address type='pci' domain='0x0000' bus='0x0a' slot='0x00' function='0x0'/>";
         let disk =
             format!("<disk type='file'><source file='/away/vdc'/><target dev='vdc' bus='virtio'/>{address}</disk>");
@@ -79,7 +79,7 @@ fn the_owners_changes_come_home_as_far_as_the_list_allows_them() {
 }
 
 #[test]
-fn the_point_cannot_make_a_file_of_home_writable_or_take_a_filter_away() {
+fn failback_cannot_make_local_file_writable_or_remove_network_filter() {
     let own = vm(
         "",
         "<disk type='file' device='cdrom'><source file='/shared.iso'/><target dev='sdb'/><readonly/></disk>\
@@ -93,7 +93,7 @@ fn the_point_cannot_make_a_file_of_home_writable_or_take_a_filter_away() {
 }
 
 #[test]
-fn against_a_description_that_the_first_release_has_adapted_the_retired_one_wins() {
+fn failback_prefers_retired_definition_over_one_adapted_by_first_release() {
     let adapted = Case::of(PRIMARY).derive().xml.replace(">524288</memory>", ">1048576</memory>");
     let mut machine = Machine { xml: adapted, ..Machine::default() };
     Origin::new(tempfile::tempdir().unwrap().path(), Case::of("").wanted.id).restore_original(&mut machine).unwrap();
@@ -105,7 +105,7 @@ fn against_a_description_that_the_first_release_has_adapted_the_retired_one_wins
 }
 
 #[test]
-fn another_node_of_home_and_a_test_there_get_no_device_of_the_old_host() {
+fn failback_to_other_host_or_test_gets_no_devices_of_original_host() {
     let mut case = home(PRIMARY, from_away(PRIMARY, |xml| xml));
     case.has = |path| !path.starts_with("/srv/");
     assert!(Case::codes(&case.derive().missing).contains(&"disk_left_out"), "its own host awaits a mount");
@@ -120,13 +120,13 @@ fn another_node_of_home_and_a_test_there_get_no_device_of_the_old_host() {
 }
 
 #[test]
-fn what_home_lacks_at_night_stays_in_its_definition() {
+fn devices_missing_at_failback_stay_in_persistent_definition() {
     let tpm = "<tpm model='tpm-crb'><backend type='emulator' version='2.0'><encryption secret='s'/></backend></tpm>";
     for own in [PRIMARY.to_owned(), vm("", tpm)] {
         let mut case = home(&own, from_away(&own, |xml| xml));
         case.host.secrets.insert("s".to_owned());
         let whole = case.derive();
-        // A missing CD is ejected for good: it would keep the VM from starting.
+        // A missing CD is ejected permanently, because it would prevent the VM from starting.
         case.has = |path| path.ends_with(".iso") || !(path.starts_with("/srv/") || path.starts_with("/sys/bus/pci/"));
         case.host.secrets.clear();
         let adapted = case.derive();
@@ -136,7 +136,7 @@ fn what_home_lacks_at_night_stays_in_its_definition() {
 }
 
 #[test]
-fn a_description_has_the_disks_that_run_whatever_the_next_start_would_have() {
+fn replicated_definition_has_live_disks_instead_of_persistent_ones() {
     let disk = |target: &str, bus: &str, slot: u8| {
         format!(
             "<disk type='file' device='disk'><source file='/{target}' index='1'/><target dev='{target}' bus='{bus}'/>\
@@ -155,7 +155,7 @@ fn a_description_has_the_disks_that_run_whatever_the_next_start_would_have() {
 }
 
 #[test]
-fn a_device_that_home_has_lost_is_left_out_of_the_start_and_stays_in_the_definition() {
+fn missing_hostdev_is_omitted_at_start_but_stays_in_definition() {
     for (kind, source) in [
         ("usb", "<vendor id='0x0529'/><product id='0x0001'/>"),
         ("usb", "<address bus='1' device='12'/>"),
@@ -177,7 +177,7 @@ fn a_device_that_home_has_lost_is_left_out_of_the_start_and_stays_in_the_definit
 }
 
 #[test]
-fn the_firmware_at_home_gets_only_variables_of_its_size() {
+fn failback_keeps_uefi_variables_only_if_size_matches_firmware() {
     const SMALL: u64 = 131_072;
     let xml = vm("", "").replace("<os>", "<os><loader type='pflash'>/code</loader><nvram>/own</nvram>");
     for (own, sent) in [(Some(SMALL), SMALL), (Some(SMALL), 540_672), (None, SMALL), (None, 540_672)] {

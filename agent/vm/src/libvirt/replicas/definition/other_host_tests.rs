@@ -1,4 +1,4 @@
-//! A host with other processors, other switches and another time zone.
+//! Tests a failover to a host with different CPUs, networks and time zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ fn derived(case: &Case) -> (Element, Vec<String>) {
 }
 
 #[test]
-fn an_unknown_processor_becomes_the_hosts_and_an_unknown_feature_is_left_out() {
+fn unknown_cpu_model_becomes_host_model_and_unknown_feature_is_dropped() {
     let processor = "<cpu mode='custom' match='exact'><model>Zen9</model><topology sockets='1' cores='2' threads='1'/>\
                      <feature policy='require' name='avx'/><feature policy='require' name='avx99'/></cpu>";
     let mut case = Case::of(&vm(processor, ""));
@@ -31,7 +31,7 @@ fn an_unknown_processor_becomes_the_hosts_and_an_unknown_feature_is_left_out() {
 }
 
 #[test]
-fn windows_keeps_the_enlightenments_that_the_host_has() {
+fn only_hyper_v_enlightenments_supported_by_host_are_kept() {
     let features = "<features><hyperv><vapic state='on'/><evmcs state='on'/><avic state='on'/></hyperv></features>";
     let kept = |vendor: &str, version, listed: &[&str]| {
         let mut case = Case::of(&vm(features, ""));
@@ -106,7 +106,7 @@ fn huge_pages_without_a_size_have_the_default_size_of_the_host() {
 }
 
 #[test]
-fn an_adapter_is_in_its_vlan_or_on_no_network() {
+fn vlan_adapter_is_connected_only_if_its_vlan_can_be_kept() {
     let tagged = "<interface type='bridge'><source bridge='br0'/><vlan><tag id='20'/></vlan></interface>";
     let grouped = "<interface type='network'><source network='default' portgroup='dmz'/></interface>";
     let joins = |adapter: &str, change: fn(&mut Host)| {
@@ -144,7 +144,7 @@ fn an_inactive_network_is_noted_with_the_command_that_starts_it() {
 }
 
 #[test]
-fn a_vm_does_not_come_home_by_plan_while_its_network_is_down() {
+fn inactive_network_blocks_planned_failback_but_stays_in_definition() {
     let xml = vm("", "<interface type='network'><mac address='52:54:00:00:00:01'/><source network='lab'/></interface>");
     let mut case = Case::of(&xml);
     case.terms.retired = Some(xml);
@@ -157,7 +157,7 @@ fn a_vm_does_not_come_home_by_plan_while_its_network_is_down() {
 }
 
 #[test]
-fn a_clock_in_local_time_keeps_its_zone_which_is_never_a_path() {
+fn localtime_clock_keeps_its_time_zone_and_rejects_paths() {
     let zone = |named: &str| {
         let mut case = Case { has: |_| true, ..Case::of(&vm("<clock offset='localtime'/>", "")) };
         case.host.time_zone = Some("UTC".to_owned());
@@ -171,7 +171,7 @@ fn a_clock_in_local_time_keeps_its_zone_which_is_never_a_path() {
 }
 
 #[test]
-fn a_trial_shares_no_address_and_no_memory_with_its_vm_and_passes_no_frame() {
+fn preflight_domain_has_no_macs_or_huge_pages_and_its_links_are_down() {
     let adapters = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='br0'/></interface>\
                     <interface type='direct'><mac address='52:54:00:00:00:02'/><source dev='ovs0' mode='bridge'/></interface>";
     let mut case = Case::of(&vm("<memoryBacking><hugepages/><locked/></memoryBacking>", adapters));

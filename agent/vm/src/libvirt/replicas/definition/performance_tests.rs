@@ -49,7 +49,7 @@ fn fallback_remedy(derived: Derived) -> Option<String> {
 }
 
 #[test]
-fn without_a_mount_of_its_page_size_a_vm_gets_normal_pages() {
+fn vm_gets_normal_pages_without_hugetlbfs_mount_of_its_page_size() {
     let root = host_root(&[SMALL_MOUNT], &["dev/hugepages"]);
     let remedy = fallback_remedy(derive_on(&root, GIGANTIC_PAGES, 2)).unwrap();
     assert!(remedy.contains("pagesize=1048576K") && remedy.contains("systemctl restart virtqemud"), "{remedy}");
@@ -58,7 +58,7 @@ fn without_a_mount_of_its_page_size_a_vm_gets_normal_pages() {
 }
 
 #[test]
-fn if_pages_and_mount_are_missing_the_remedy_has_both() {
+fn remedy_covers_both_missing_huge_pages_and_missing_mount() {
     let root = host_root(&[SMALL_MOUNT], &["dev/hugepages"]);
     let remedy = fallback_remedy(derive_on(&root, GIGANTIC_PAGES, 0)).unwrap();
     assert!(remedy.contains("virsh allocpages 1048576 2") && remedy.contains("/etc/fstab"), "{remedy}");
@@ -72,13 +72,13 @@ fn each_page_size_of_a_numa_vm_needs_a_mount() {
 }
 
 #[test]
-fn memfd_needs_no_mount() {
+fn memfd_huge_pages_need_no_hugetlbfs_mount() {
     let backing = format!("{GIGANTIC_PAGES}<source type='memfd'/>");
     assert_eq!(fallback_remedy(derive_on(&host_root(&[], &[]), &backing, 2)), None);
 }
 
 #[test]
-fn a_mount_counts_only_once_the_daemon_has_restarted() {
+fn hugetlbfs_mount_counts_only_after_libvirt_restart() {
     let table = [SMALL_MOUNT, GIGANTIC_MOUNT];
     let remedy = fallback_remedy(derive_on(&host_root(&table, &["dev/hugepages"]), GIGANTIC_PAGES, 2)).unwrap();
     assert!(remedy.contains("systemctl restart") && !remedy.contains("fstab"), "{remedy}");
@@ -86,7 +86,7 @@ fn a_mount_counts_only_once_the_daemon_has_restarted() {
 }
 
 #[test]
-fn a_mount_that_qemu_conf_omits_does_not_count() {
+fn hugetlbfs_mount_omitted_from_qemu_conf_does_not_count() {
     let root = host_root(&[SMALL_MOUNT, GIGANTIC_MOUNT], &["dev/hugepages", "mnt/huge 1G"]);
     for (configuration, is_used) in [
         ("#hugetlbfs_mount = \"/dev/hugepages\"\n", true),

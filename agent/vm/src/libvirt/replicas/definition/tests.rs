@@ -82,7 +82,7 @@ impl Case {
     }
 }
 
-/// The notes' codes and the obstacles' beside the text.
+/// Returns the derived XML, and the codes of its notes and obstacles.
 fn rewritten(xml: &str, wanted: &Wanted, host: &Host) -> (String, Vec<String>, Vec<String>) {
     let case = Case::of(xml);
     let wanted = Wanted { disks: case.wanted.disks.clone(), ..wanted.clone() };
@@ -96,7 +96,7 @@ fn elements<'a, 't>(document: &'a Document<'t>, name: &str) -> Vec<Node<'a, 't>>
 }
 
 #[test]
-fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
+fn failed_over_definition_keeps_vm_settings_and_adapts_to_host() {
     let (xml, notes, obstacles) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), &host());
     let codes = ["device_left_out", "device_left_out", "untrusted_definition", "machine_type", "medium_left_out"];
     let codes = codes.into_iter().chain(["disk_left_out", "adapter_unconnected", "adapter_unconnected"]);
@@ -108,7 +108,7 @@ fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
         (text_content(child(domain, "name").unwrap()).as_str(), Role::of(domain)),
         ("web", Some(wanted(VmRole::FailedOver).role))
     );
-    // People's own words, the guest's system, and how the VM is tuned.
+    // User-written text, the guest OS and tuning are kept.
     for kept in [
         "<title>Accounting &amp; mail</title>",
         "<description>keep &lt;this&gt;</description>",
@@ -132,7 +132,7 @@ fn a_failed_over_vm_keeps_what_it_is_and_gets_what_is_here() {
 }
 
 #[test]
-fn the_files_below_the_one_that_a_vm_writes_keep_their_owner() {
+fn backing_files_are_not_relabeled() {
     let (xml, ..) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), &host());
     let document = parse_domain(&xml).unwrap();
     let disks = elements(&document, "disk");
@@ -148,7 +148,7 @@ fn the_files_below_the_one_that_a_vm_writes_keep_their_owner() {
     };
     let path = |name: &str| format!("/r/web & co/{name}");
     assert_eq!(sources(disks[0]), [(path("run-1/images/vda.qcow2"), true)]);
-    // With any, libvirt's helper for AppArmor would not look for the files below.
+    // With a `backingStore` element, libvirt's AppArmor helper would not look for the backing files.
     assert!(child(disks[0], "backingStore").is_none());
     let raw = disks.iter().find(|disk| child(**disk, "target").unwrap().attribute("dev") == Some("sda")).unwrap();
     assert_eq!(sources(*raw), [(path("run-1/images/sda.raw"), false)]);
@@ -156,7 +156,7 @@ fn the_files_below_the_one_that_a_vm_writes_keep_their_owner() {
 }
 
 #[test]
-fn a_test_is_a_vm_of_its_own_on_no_network() {
+fn test_failover_gets_new_uuid_and_disconnected_adapters() {
     let (xml, notes, _) = rewritten(PRIMARY, &wanted(VmRole::Test), &host());
     assert!(notes.contains(&"test_unconnected".to_owned()) && !notes.contains(&"adapter_unconnected".to_owned()));
     // libvirt refuses a UUID in the guest's tables that is not the domain's.
@@ -174,7 +174,7 @@ fn a_test_is_a_vm_of_its_own_on_no_network() {
 }
 
 #[test]
-fn adapters_find_their_network_by_its_name_here() {
+fn adapters_connect_to_networks_by_mapped_local_name() {
     let mut host = host();
     host.networks.insert("backup".to_owned());
     host.described.insert("backup".to_owned(), Network { groups: ["slow".to_owned()].into(), ..Network::default() });
@@ -198,7 +198,7 @@ fn adapters_find_their_network_by_its_name_here() {
     };
     let connected = ["bridge br-dr false", "network backup slow false", "bridge ovs0 true"].map(str::to_owned);
     assert_eq!(sources(&host), (connected.to_vec(), 0));
-    // A bridge takes the place of a network, and the other way round.
+    // A network can be mapped to a bridge, and a bridge to a network.
     host.renamed =
         [("br0", "default"), ("backup/slow", "br-dr")].map(|(old, new)| (old.to_owned(), new.to_owned())).into();
     let swapped = ["network default false", "bridge br-dr false", "ethernet  false"].map(str::to_owned);
@@ -206,7 +206,7 @@ fn adapters_find_their_network_by_its_name_here() {
 }
 
 #[test]
-fn what_keeps_a_vm_from_running_is_known_before_it_is_defined() {
+fn missing_tpm_uefi_or_hypervisor_is_detected_before_defining_vm() {
     let bare = Host { uefi: false, tpm: false, ..host() };
     let vm = |kind: &str, architecture: &str, os: &str, devices: &str| {
         format!(
@@ -228,7 +228,7 @@ fn what_keeps_a_vm_from_running_is_known_before_it_is_defined() {
 }
 
 #[test]
-fn a_vm_is_bound_to_nothing_that_only_its_host_has() {
+fn unavailable_cpu_pinning_numa_and_huge_pages_are_dropped() {
     let xml = format!(
         "<domain type='kvm'><name>a</name><uuid>{OLD_ID}</uuid><memoryBacking><hugepages/><locked/></memoryBacking>\
          <vcpu cpuset='0-3,^2'>2</vcpu><cputune><shares>9</shares><vcpupin vcpu='0' cpuset='3'/>\
@@ -246,7 +246,7 @@ fn a_vm_is_bound_to_nothing_that_only_its_host_has() {
 }
 
 #[test]
-fn uefi_firmware_is_chosen_anew_and_its_variables_come_along() {
+fn uefi_firmware_is_reselected_and_variables_are_kept() {
     let vm = |os: &str| format!("<domain type='kvm'><name>a</name><uuid>{OLD_ID}</uuid>{os}<devices/></domain>");
     let machine = "<type arch='x86_64' machine='q35'>hvm</type>";
     let chosen = format!(
@@ -267,7 +267,7 @@ fn uefi_firmware_is_chosen_anew_and_its_variables_come_along() {
 }
 
 #[test]
-fn a_display_that_is_not_here_becomes_one_that_is() {
+fn unsupported_display_is_replaced_by_a_supported_one() {
     let spice = "<channel type='spicevmc'><target type='virtio' name='com.redhat.spice.0'/></channel>\
                  <graphics type='spice' port='5900' autoport='no'/><audio id='1' type='spice'/>\
                  <video><model type='qxl' ram='65536'/></video><video><model type='qxl'/></video>";
@@ -291,7 +291,7 @@ fn a_display_that_is_not_here_becomes_one_that_is() {
 }
 
 #[test]
-fn boot_files_are_the_copies_in_the_point_and_what_is_missing_is_named() {
+fn boot_files_come_from_recovery_point_and_missing_ones_are_reported() {
     let fwcfg = "<sysinfo type='fwcfg'><entry name='opt/com.coreos/config' file='/theirs/ignition'/></sysinfo>";
     let devices = "<disk device='cdrom'><driver type='qcow2'/><source file='/theirs/seed'/><target dev='sdb'/></disk>\
                    <interface type='network'><source network='default'/><filterref filter='clean-traffic'/></interface>\
@@ -318,7 +318,7 @@ fn boot_files_are_the_copies_in_the_point_and_what_is_missing_is_named() {
 }
 
 #[test]
-fn a_disk_of_the_point_is_never_missing_and_an_own_tap_is_not_unplugged_silently() {
+fn undeclared_disks_are_added_and_unplugged_tap_adapter_is_reported() {
     let mut case = Case::of(&vm("", "<interface type='ethernet'><target dev='web0'/></interface>"));
     case.wanted.disks = wanted(VmRole::FailedOver).disks;
     let derived = case.derive();
@@ -327,7 +327,7 @@ fn a_disk_of_the_point_is_never_missing_and_an_own_tap_is_not_unplugged_silently
 }
 
 #[test]
-fn variables_are_only_given_to_firmware_of_their_size() {
+fn uefi_variables_are_used_only_with_firmware_of_matching_size() {
     let (small, large) = (131_072, 540_672);
     let mut host = host();
     let (code, template) = ("/fw/code-4m".to_owned(), "/fw/variables-4m".to_owned());
@@ -342,7 +342,7 @@ fn variables_are_only_given_to_firmware_of_their_size() {
         (9, "", "/elsewhere", large, None, true),
         (9, "", "/elsewhere", small, None, false),
         (9, "firmware='efi'", "", small, None, false),
-        // It would ignore the variables if it chose the firmware itself.
+        // This libvirt would ignore the variables if it chose the firmware itself.
         (8, "firmware='efi'", "", large, Some("/fw/code-4m"), true),
     ] {
         let xml = vm("", "").replace("<os>", &format!("<os {os}><loader type='pflash'>{named}</loader>"));
@@ -357,7 +357,7 @@ fn variables_are_only_given_to_firmware_of_their_size() {
 }
 
 #[test]
-fn an_adapter_joins_only_a_network_that_its_primary_is_allowed_by_the_name_that_it_has_here() {
+fn adapter_joins_only_networks_authorized_for_its_site_by_local_name() {
     let adapters = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='theirs'/></interface>\
                     <interface type='network'><mac address='52:54:00:00:00:02'/><source network='default'/></interface>";
     let mut case = Case::of(&vm("", adapters));

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_reads_back_the_same_in_any_namespace() {
+    fn xml_tree_round_trips_with_namespaces() {
         let xml = "<domain xmlns:q='urn:q' xmlns:unused='urn:u'><!-- c --><title> a &amp; <![CDATA[<b>]]>\n</title>\
                    <q:line q:a='1'><q:arg value='\"&apos;&#10;'/><plain/></q:line>\
                    <metadata><x xmlns='urn:x' q:b='2' xml:lang='de'>mixed<y/><z xmlns=''/></x></metadata></domain>";
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_has_a_bound() {
+    fn xml_nesting_depth_is_limited() {
         let nested = |levels| format!("<domain>{}{}</domain>", "<a>".repeat(levels), "</a>".repeat(levels));
         assert!(Element::domain(&nested(MAX_DEPTH)).is_ok());
         assert_eq!(Element::domain(&nested(100_000)).unwrap_err().code, "domain_unreadable");
