@@ -169,12 +169,12 @@ mod tests {
     use super::super::owner::PRIVATE_FOLDER;
     use super::*;
 
-    struct Place {
+    struct Fixture {
         folder: tempfile::TempDir,
         ledger: Ledger,
     }
 
-    impl Place {
+    impl Fixture {
         fn new() -> Self {
             let folder = tempfile::tempdir().unwrap();
             fs::create_dir(folder.path().join(PRIVATE_FOLDER)).unwrap();
@@ -206,23 +206,23 @@ mod tests {
 
     #[test]
     fn used_disk_keeps_format_and_size_even_if_guest_writes_an_image_header() {
-        let place = Place::new();
-        let raw = place.at(1, &[7; 4096]).unwrap();
+        let fixture = Fixture::new();
+        let raw = fixture.at(1, &[7; 4096]).unwrap();
         assert_eq!((raw.format, raw.bytes), (ImageFormat::Raw, 4096));
-        place.ledger.disks.pin_formats(VmId(uuid::Uuid::from_u128(1))).unwrap();
+        fixture.ledger.disks.pin_formats(VmId(uuid::Uuid::from_u128(1))).unwrap();
         for content in [qcow2(3, 0, 512), [&b"vhdxfile"[..], &[0; 4088]].concat()] {
-            let image = place.at(1, &content).unwrap();
+            let image = fixture.at(1, &content).unwrap();
             assert_eq!((image.format, image.bytes), (ImageFormat::Raw, 4096));
         }
         for version in [2, 3] {
-            let image = place.at(version.into(), &qcow2(version, 0, 512)).unwrap();
+            let image = fixture.at(version.into(), &qcow2(version, 0, 512)).unwrap();
             assert_eq!((image.format, image.bytes), (ImageFormat::Qcow2, 64 << 20));
         }
     }
 
     #[test]
     fn unsupported_image_is_reported_with_path_and_remedy() {
-        let place = Place::new();
+        let fixture = Fixture::new();
         let other = |at: usize, what: &[u8]| {
             let mut bytes = vec![0; 4096];
             bytes[at..at + what.len()].copy_from_slice(what);
@@ -245,7 +245,7 @@ mod tests {
             (&other(0, b"QED\0"), "qed", "qemu-img convert -f qed -O qcow2 '"),
         ];
         for (number, (bytes, why, help)) in (10..).zip(cases) {
-            let refusal = place.at(number, bytes).unwrap_err();
+            let refusal = fixture.at(number, bytes).unwrap_err();
             assert!(refusal.message.contains(why) && refusal.message.contains(&format!("{number}.img")), "{refusal}");
             assert!(refusal.remedy.as_ref().unwrap().contains(help), "{refusal}");
         }
@@ -257,7 +257,7 @@ mod tests {
             format: None,
             readonly: false,
         };
-        let missing = inspect(&place.ledger, VmId(uuid::Uuid::from_u128(9)), &disk).unwrap_err();
+        let missing = inspect(&fixture.ledger, VmId(uuid::Uuid::from_u128(9)), &disk).unwrap_err();
         assert!(missing.message.contains("/none/disk.raw"), "{missing}");
     }
 }

@@ -205,12 +205,12 @@ mod tests {
 
     const REGION: Region = Region { offset: 5000, length: 9 * RECORD as u64 };
 
-    struct Bench {
+    struct Fixture {
         _folder: tempfile::TempDir,
         disks: Vec<PathBuf>,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new(count: usize) -> Self {
             let folder = tempfile::tempdir().unwrap();
             let disks: Vec<PathBuf> = (0..count).map(|index| folder.path().join(format!("{index}.raw"))).collect();
@@ -232,35 +232,35 @@ mod tests {
     #[test]
     fn consistent_disk_states_are_recognized_across_ring_wraparounds() {
         for count in 1..=3 {
-            let bench = Bench::new(count);
-            let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
-            assert_eq!(bench.check(&bench.copy()).unwrap(), 0);
+            let fixture = Fixture::new(count);
+            let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
+            assert_eq!(fixture.check(&fixture.copy()).unwrap(), 0);
             for number in 1..=70 {
                 assert_eq!(guest.step().unwrap(), number);
-                assert_eq!(bench.check(&bench.copy()).unwrap(), number, "{count} disks");
+                assert_eq!(fixture.check(&fixture.copy()).unwrap(), number, "{count} disks");
             }
         }
     }
 
     #[test]
     fn disks_from_different_points_in_time_are_refused() {
-        let bench = Bench::new(2);
-        let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
+        let fixture = Fixture::new(2);
+        let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for before in 1..=60 {
             guest.step().unwrap();
-            let early = bench.copy();
+            let early = fixture.copy();
             // With a gap of up to two records, the mixture can be a valid intermediate state.
             for later in 3..=20 {
-                let mut ahead = Guest::open(&bench.disks, REGION, false).unwrap();
+                let mut ahead = Guest::open(&fixture.disks, REGION, false).unwrap();
                 for _ in 0..later {
                     ahead.step().unwrap();
                 }
-                let late = bench.copy();
+                let late = fixture.copy();
                 let mixed = [early[0].clone(), late[1].clone()];
-                assert_eq!(bench.check(&mixed).unwrap_err().code, "no_instant", "{before} + {later}");
+                assert_eq!(fixture.check(&mixed).unwrap_err().code, "no_instant", "{before} + {later}");
                 let mixed = [late[0].clone(), early[1].clone()];
-                assert_eq!(bench.check(&mixed).unwrap_err().code, "no_instant", "{before} + {later}");
-                for (disk, bytes) in bench.disks.iter().zip(&early) {
+                assert_eq!(fixture.check(&mixed).unwrap_err().code, "no_instant", "{before} + {later}");
+                for (disk, bytes) in fixture.disks.iter().zip(&early) {
                     std::fs::write(disk, bytes).unwrap();
                 }
             }
@@ -269,58 +269,58 @@ mod tests {
 
     #[test]
     fn a_stale_block_or_a_flipped_bit_is_refused() {
-        let bench = Bench::new(2);
-        let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
+        let fixture = Fixture::new(2);
+        let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for _ in 0..40 {
             guest.step().unwrap();
         }
-        let old = bench.copy();
+        let old = fixture.copy();
         // Write one full ring and one more record, so that the newest is on the other disk. Otherwise the mixture could
         // be valid.
         for _ in 0..17 {
             guest.step().unwrap();
         }
-        let new = bench.copy();
+        let new = fixture.copy();
         for slot in 0..8 {
             let range = 8192 + slot * RECORD..8192 + (slot + 1) * RECORD;
             let mut mixed = new.clone();
             mixed[1][range.clone()].copy_from_slice(&old[1][range.clone()]);
-            assert!(bench.check(&mixed).is_err(), "slot {slot}");
+            assert!(fixture.check(&mixed).is_err(), "slot {slot}");
             let mut flipped = new.clone();
             flipped[0][range.start + 2000] ^= 1;
-            assert!(bench.check(&flipped).is_err(), "slot {slot}");
+            assert!(fixture.check(&flipped).is_err(), "slot {slot}");
         }
-        assert_eq!(bench.check(&[new[1].clone(), new[0].clone()]).unwrap_err().code, "no_instant");
+        assert_eq!(fixture.check(&[new[1].clone(), new[0].clone()]).unwrap_err().code, "no_instant");
     }
 
     #[test]
     fn restarted_guest_continues_but_refuses_inconsistent_disks() {
-        let bench = Bench::new(2);
-        let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
+        let fixture = Fixture::new(2);
+        let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for _ in 0..21 {
             guest.step().unwrap();
         }
         drop(guest);
-        assert_eq!(Guest::open(&bench.disks, REGION, false).unwrap().step().unwrap(), 22);
-        let file = File::options().write(true).open(&bench.disks[0]).unwrap();
+        assert_eq!(Guest::open(&fixture.disks, REGION, false).unwrap().step().unwrap(), 22);
+        let file = File::options().write(true).open(&fixture.disks[0]).unwrap();
         file.write_all_at(b"not a record", 8192).unwrap();
-        assert_eq!(Guest::open(&bench.disks, REGION, false).unwrap_err().code, "no_instant");
-        let mut fresh = Guest::open(&bench.disks, REGION, true).unwrap();
+        assert_eq!(Guest::open(&fixture.disks, REGION, false).unwrap_err().code, "no_instant");
+        let mut fresh = Guest::open(&fixture.disks, REGION, true).unwrap();
         assert_eq!(fresh.step().unwrap(), 1);
     }
 
     #[test]
     fn bytes_outside_the_region_are_untouched() {
-        let bench = Bench::new(1);
-        std::fs::write(&bench.disks[0], vec![0xAB; 64 << 10]).unwrap();
-        let mut guest = Guest::open(&bench.disks, REGION, true).unwrap();
+        let fixture = Fixture::new(1);
+        std::fs::write(&fixture.disks[0], vec![0xAB; 64 << 10]).unwrap();
+        let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for _ in 0..50 {
             guest.step().unwrap();
         }
-        let bytes = bench.copy().remove(0);
+        let bytes = fixture.copy().remove(0);
         assert!(bytes[..8192].iter().all(|byte| *byte == 0xAB));
         assert!(bytes[8192 + 8 * RECORD..].iter().all(|byte| *byte == 0xAB));
-        assert!(Guest::open(&bench.disks, Region { offset: 0, length: 1 << 20 }, false).is_err());
-        assert!(Guest::open(&bench.disks, Region { offset: 0, length: 100 }, false).is_err());
+        assert!(Guest::open(&fixture.disks, Region { offset: 0, length: 1 << 20 }, false).is_err());
+        assert!(Guest::open(&fixture.disks, Region { offset: 0, length: 100 }, false).is_err());
     }
 }

@@ -46,7 +46,7 @@ fn run(program: &str, arguments: &[&str]) -> Output {
     Command::new(program).args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output().unwrap()
 }
 
-fn good(program: &str, arguments: &[&str]) -> String {
+fn run_successfully(program: &str, arguments: &[&str]) -> String {
     let output = run(program, arguments);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program} {arguments:?}: {errors}");
@@ -54,7 +54,7 @@ fn good(program: &str, arguments: &[&str]) -> String {
 }
 
 fn virsh(arguments: &[&str]) -> String {
-    good("virsh", &[&["-q", "-c", URI], arguments].concat())
+    run_successfully("virsh", &[&["-q", "-c", URI], arguments].concat())
 }
 
 /// Writes as the guest would.
@@ -74,7 +74,7 @@ fn options(instant: &Instant, disk: usize, more: &str) -> String {
 
 fn assert_reads(instant: &Instant, disk: usize, pattern: u8, at: &str) {
     let read = format!("read -P {pattern} {at} 4k");
-    let said = good("qemu-io", &["-r", "-c", &read, "--image-opts", &options(instant, disk, "")]);
+    let said = run_successfully("qemu-io", &["-r", "-c", &read, "--image-opts", &options(instant, disk, "")]);
     assert!(said.contains("read 4096") && !said.contains("failed"), "{said}");
 }
 
@@ -82,7 +82,7 @@ fn assert_reads(instant: &Instant, disk: usize, pattern: u8, at: &str) {
 fn changed(instant: &Instant, disk: usize) -> Vec<(u64, u64)> {
     let context = instant.views[disk].changed.as_ref().expect("its changes are known");
     let options = options(instant, disk, &format!(",x-dirty-bitmap={context}"));
-    let map = good("qemu-img", &["map", "--output=json", "--image-opts", &options]);
+    let map = run_successfully("qemu-img", &["map", "--output=json", "--image-opts", &options]);
     let extents: Vec<serde_json::Value> = serde_json::from_str(&map).unwrap();
     // With `x-dirty-bitmap`, qemu-img reports dirty extents as having no data.
     let dirty = extents.iter().filter(|extent| extent["data"] == false);
@@ -95,7 +95,7 @@ fn checkpoints() -> String {
 
 /// Counts Landfall's bitmaps in the image of a stopped VM.
 fn bitmaps(image: &Path) -> usize {
-    good("qemu-img", &["info", "-U", image.to_str().unwrap()]).matches("name: landfall-").count()
+    run_successfully("qemu-img", &["info", "-U", image.to_str().unwrap()]).matches("name: landfall-").count()
 }
 
 async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
@@ -170,21 +170,21 @@ async fn scenario(folder: &Path) {
         guard: guard_program(),
     });
     let service = service.await.unwrap();
-    marks(&service).await;
-    refusals(&service, folder).await;
-    off(&service, &disks).await;
-    lost(&service, &disks[0]).await;
-    ended(&service, folder).await;
+    check_change_tracking(&service).await;
+    check_refusals(&service, folder).await;
+    check_stopped_vm(&service, &disks).await;
+    check_killed_qemu(&service, &disks[0]).await;
+    check_cleanup(&service, folder).await;
     assert_eq!(service.probe().await, Ok(()));
     assert_eq!(std::fs::read_dir(folder.join("vms/.landfall/scratch")).unwrap().count(), 0);
-    served(folder).await;
+    check_service_process(folder).await;
     virsh(&["destroy", VM]);
     daemon.kill().unwrap();
     daemon.wait().unwrap();
 }
 
 /// Checks the service with `kind = "libvirt"` through its socket, as the agent uses it.
-async fn served(folder: &Path) {
+async fn check_service_process(folder: &Path) {
     let path = folder.join("served");
     let text = format!(
         "node = \"s1\"\ndata_dir = \"/data\"\nlisten = \"127.0.0.1:7443\"\nsocket = \"/agent.sock\"\n[vm_service]\n\
@@ -210,8 +210,8 @@ async fn served(folder: &Path) {
 fn define(folder: &Path) -> [PathBuf; 2] {
     let disks = ["a'b, c.qcow2", "b.raw"].map(|name| folder.join(name));
     let [qcow2, raw] = [&disks[0], &disks[1]].map(|path| path.to_str().unwrap());
-    good("qemu-img", &["create", "-q", "-f", "qcow2", qcow2, "64M"]);
-    good("qemu-img", &["create", "-q", "-f", "raw", raw, "16M"]);
+    run_successfully("qemu-img", &["create", "-q", "-f", "qcow2", qcow2, "64M"]);
+    run_successfully("qemu-img", &["create", "-q", "-f", "raw", raw, "16M"]);
     let disk = |target: &str, format: &str, path: &str| {
         format!(
             "<disk type='file' device='disk'><driver name='qemu' type='{format}'/><source file='{}'/><target \
@@ -237,7 +237,7 @@ async fn instant(service: &Libvirt, since: Option<Mark>) -> Instant {
 }
 
 /// Checks a view of both disks, the changes since then, and that only the requested marks are kept.
-async fn marks(service: &Libvirt) {
+async fn check_change_tracking(service: &Libvirt) {
     let listed = service.list().await.unwrap();
     assert_eq!((listed.len(), listed[0].state, listed[0].vm.name.as_str()), (1, VmState::Running, "s & 'VM'"));
     assert_eq!(listed[0].images.iter().map(|image| image.bytes >> 20).collect::<Vec<_>>(), [8, 64, 16]);
@@ -274,7 +274,7 @@ async fn marks(service: &Libvirt) {
 }
 
 /// Checks a foreign backup job, concurrent readers and an older agent.
-async fn refusals(service: &Libvirt, folder: &Path) {
+async fn check_refusals(service: &Libvirt, folder: &Path) {
     assert_eq!(service.freeze(id(), HOLD).await.unwrap_err().code, "vm_runs");
     // Two concurrent readers, such as a sender and its predecessor, take turns.
     let read = async || service.thaw(instant(service, None).await.id()).await.unwrap().held;
@@ -290,7 +290,7 @@ async fn refusals(service: &Libvirt, folder: &Path) {
 }
 
 /// Checks views of a stopped VM.
-async fn off(service: &Libvirt, disks: &[PathBuf]) {
+async fn check_stopped_vm(service: &Libvirt, disks: &[PathBuf]) {
     write(0, 5, "32M", "4k");
     let last = instant(service, Some(mark(3))).await;
     assert_eq!(changed(&last, 0), [(32768, 64)]);
@@ -320,11 +320,11 @@ async fn off(service: &Libvirt, disks: &[PathBuf]) {
 }
 
 /// Checks that the bitmaps of a killed QEMU are discarded.
-async fn lost(service: &Libvirt, image: &Path) {
+async fn check_killed_qemu(service: &Libvirt, image: &Path) {
     let pid = std::fs::read_dir("/run/libvirt/qemu").unwrap().flatten().map(|entry| entry.path());
     let pid =
         pid.filter(|path| path.extension().is_some_and(|end| end == "pid")).find(|path| !path.ends_with("driver.pid"));
-    good("kill", &["-9", std::fs::read_to_string(pid.unwrap()).unwrap().trim()]);
+    run_successfully("kill", &["-9", std::fs::read_to_string(pid.unwrap()).unwrap().trim()]);
     until("the VM is off", || virsh(&["domstate", VM]).contains("shut off")).await;
     service.start(id()).await.unwrap();
     let unknown = instant(service, Some(mark(7))).await;
@@ -351,7 +351,7 @@ fn begin_by_hand(folder: &Path, socket: &str) {
 }
 
 /// Checks the cleanup of abandoned views, and stopping the VM.
-async fn ended(service: &Libvirt, folder: &Path) {
+async fn check_cleanup(service: &Libvirt, folder: &Path) {
     let short = service.instant(id(), Duration::from_millis(200), &Asked::default()).await.unwrap();
     until("the job ends automatically", || virsh(&["domjobinfo", VM]).contains("None")).await;
     assert!(!service.thaw(short.id()).await.unwrap().held);

@@ -30,7 +30,7 @@ async fn service_process() {
     }
 }
 
-struct Bench {
+struct Fixture {
     _root: tempfile::TempDir,
     path: PathBuf,
     folder: PathBuf,
@@ -40,7 +40,7 @@ struct Bench {
     started: Mutex<Vec<u32>>,
 }
 
-impl Bench {
+impl Fixture {
     fn new(node: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
         let (file, path) = (root.path().join("node.toml"), root.path().join("vms"));
@@ -92,7 +92,7 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         // Kill what a failed test leaves running, but only processes that this test started.
         let root = self._root.path().to_string_lossy().into_owned();
@@ -111,76 +111,76 @@ impl Drop for Bench {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn vm_survives_service_crash_and_is_adopted_after_restart() {
-    let bench = Bench::new("p1");
-    let first = bench.start().await;
-    assert_eq!(bench.ensure().await.unwrap(), Spawned::Answers);
-    write_vm(&bench.folder, 1, &guest_command());
-    let before = running(&bench.remote, 1).await;
-    progress(&bench.folder).await;
-    let pids = alive_in(&bench.folder);
-    bench.kill().await;
-    progress(&bench.folder).await;
-    assert_eq!(alive_in(&bench.folder), pids);
+    let fixture = Fixture::new("p1");
+    let first = fixture.start().await;
+    assert_eq!(fixture.ensure().await.unwrap(), Spawned::Answers);
+    write_vm(&fixture.folder, 1, &guest_command());
+    let before = running(&fixture.remote, 1).await;
+    progress(&fixture.folder).await;
+    let pids = alive_in(&fixture.folder);
+    fixture.kill().await;
+    progress(&fixture.folder).await;
+    assert_eq!(alive_in(&fixture.folder), pids);
     // The images stay locked while no service runs.
-    let image = std::fs::File::open(bench.folder.join("a.raw")).unwrap();
+    let image = std::fs::File::open(fixture.folder.join("a.raw")).unwrap();
     rustix::fs::flock(&image, rustix::fs::FlockOperation::NonBlockingLockExclusive).unwrap_err();
-    assert_ne!(bench.start().await, first);
-    let after = running(&bench.remote, 1).await;
+    assert_ne!(fixture.start().await, first);
+    let after = running(&fixture.remote, 1).await;
     assert_ne!(after.run, before.run, "nobody watched in between");
-    assert_eq!(alive_in(&bench.folder), pids);
-    let frozen = bench.remote.freeze(vm_id(1), Duration::from_secs(60)).await.unwrap();
+    assert_eq!(alive_in(&fixture.folder), pids);
+    let frozen = fixture.remote.freeze(vm_id(1), Duration::from_secs(60)).await.unwrap();
     assert_eq!(frozen.method, FreezeMethod::Stopped);
-    let still = content(&bench.folder);
-    assert!((0..20).all(|_| content(&bench.folder) == still));
-    assert!(bench.remote.thaw(frozen.freeze).await.unwrap().held);
-    bench.remote.stop(vm_id(1)).await.unwrap();
-    assert_eq!(alive_in(&bench.folder), Vec::<i32>::new());
-    assert_eq!(bench.remote.list().await.unwrap()[0].state, VmState::Stopped);
+    let still = content(&fixture.folder);
+    assert!((0..20).all(|_| content(&fixture.folder) == still));
+    assert!(fixture.remote.thaw(frozen.freeze).await.unwrap().held);
+    fixture.remote.stop(vm_id(1)).await.unwrap();
+    assert_eq!(alive_in(&fixture.folder), Vec::<i32>::new());
+    assert_eq!(fixture.remote.list().await.unwrap()[0].state, VmState::Stopped);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn vm_frozen_during_service_crash_is_resumed_after_restart() {
-    let bench = Bench::new("p1");
-    bench.start().await;
-    write_vm(&bench.folder, 1, &guest_command());
-    running(&bench.remote, 1).await;
-    progress(&bench.folder).await;
-    let pids = alive_in(&bench.folder);
-    let frozen = bench.remote.freeze(vm_id(1), Duration::from_secs(600)).await.unwrap();
-    bench.kill().await;
-    let still = content(&bench.folder);
-    assert!((0..20).all(|_| content(&bench.folder) == still));
-    assert_eq!(alive_in(&bench.folder), pids, "the hang-up of its session must not reach it");
-    bench.start().await;
-    progress(&bench.folder).await;
-    assert!(!bench.remote.thaw(frozen.freeze).await.unwrap().held, "that freeze is not this life's");
-    bench.remote.stop(vm_id(1)).await.unwrap();
+    let fixture = Fixture::new("p1");
+    fixture.start().await;
+    write_vm(&fixture.folder, 1, &guest_command());
+    running(&fixture.remote, 1).await;
+    progress(&fixture.folder).await;
+    let pids = alive_in(&fixture.folder);
+    let frozen = fixture.remote.freeze(vm_id(1), Duration::from_secs(600)).await.unwrap();
+    fixture.kill().await;
+    let still = content(&fixture.folder);
+    assert!((0..20).all(|_| content(&fixture.folder) == still));
+    assert_eq!(alive_in(&fixture.folder), pids, "the hang-up of its session must not reach it");
+    fixture.start().await;
+    progress(&fixture.folder).await;
+    assert!(!fixture.remote.thaw(frozen.freeze).await.unwrap().held, "that freeze is not this life's");
+    fixture.remote.stop(vm_id(1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn vm_whose_folder_was_removed_while_service_was_down_is_stopped() {
-    let bench = Bench::new("p1");
-    bench.start().await;
-    write_vm(&bench.folder, 1, &guest_command());
-    running(&bench.remote, 1).await;
-    progress(&bench.folder).await;
-    bench.kill().await;
-    let elsewhere = bench.path.parent().unwrap().join("elsewhere");
-    std::fs::rename(&bench.folder, &elsewhere).unwrap();
+    let fixture = Fixture::new("p1");
+    fixture.start().await;
+    write_vm(&fixture.folder, 1, &guest_command());
+    running(&fixture.remote, 1).await;
+    progress(&fixture.folder).await;
+    fixture.kill().await;
+    let elsewhere = fixture.path.parent().unwrap().join("elsewhere");
+    std::fs::rename(&fixture.folder, &elsewhere).unwrap();
     progress(&elsewhere).await;
-    bench.start().await;
+    fixture.start().await;
     until("its processes end", async || alive_in(&elsewhere).is_empty().then_some(())).await;
-    assert!(bench.remote.list().await.unwrap().is_empty());
+    assert!(fixture.remote.list().await.unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_startup_failure_reports_its_cause() {
-    let bench = Bench::new("p1");
-    bench.start().await;
-    let owner = bench.pid();
-    let other = Bench::new("p2");
+    let fixture = Fixture::new("p1");
+    fixture.start().await;
+    let owner = fixture.pid();
+    let other = Fixture::new("p2");
     std::fs::create_dir_all(other.path.join(".landfall")).unwrap();
-    let (theirs, ours) = (bench.path.join(".landfall/lock"), other.path.join(".landfall/lock"));
+    let (theirs, ours) = (fixture.path.join(".landfall/lock"), other.path.join(".landfall/lock"));
     std::fs::hard_link(theirs, ours).unwrap();
     let refusal = other.spawn.ensure().await.unwrap_err();
     assert_eq!(refusal.code, "vm_service_unreachable");
@@ -189,57 +189,57 @@ async fn service_startup_failure_reports_its_cause() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_second_service_starts_while_vm_path_is_hidden_by_a_mount() {
-    let bench = Bench::new("p1");
-    bench.start().await;
-    write_vm(&bench.folder, 1, &guest_command());
-    running(&bench.remote, 1).await;
-    progress(&bench.folder).await;
+    let fixture = Fixture::new("p1");
+    fixture.start().await;
+    write_vm(&fixture.folder, 1, &guest_command());
+    running(&fixture.remote, 1).await;
+    progress(&fixture.folder).await;
     // Simulate a mount over the path, which hides the original folder.
-    let hidden = bench.path.with_extension("hidden");
-    std::fs::rename(&bench.path, &hidden).unwrap();
-    std::fs::create_dir(&bench.path).unwrap();
-    let refusal = bench.ensure().await.unwrap_err();
+    let hidden = fixture.path.with_extension("hidden");
+    std::fs::rename(&fixture.path, &hidden).unwrap();
+    std::fs::create_dir(&fixture.path).unwrap();
+    let refusal = fixture.ensure().await.unwrap_err();
     assert_eq!(refusal.code, "folder_hidden", "{refusal}");
-    assert_eq!(std::fs::read_dir(&bench.path).unwrap().count(), 0, "nothing is written there");
+    assert_eq!(std::fs::read_dir(&fixture.path).unwrap().count(), 0, "nothing is written there");
     assert!(!alive_in(&hidden.join("vm")).is_empty());
-    std::fs::remove_dir(&bench.path).unwrap();
-    std::fs::rename(&hidden, &bench.path).unwrap();
-    assert_eq!(bench.ensure().await.unwrap(), Spawned::Answers);
-    report(&bench.remote, 1, "it is seen again", |vm| vm.fault.is_none() && vm.state == VmState::Running).await;
-    bench.remote.stop(vm_id(1)).await.unwrap();
+    std::fs::remove_dir(&fixture.path).unwrap();
+    std::fs::rename(&hidden, &fixture.path).unwrap();
+    assert_eq!(fixture.ensure().await.unwrap(), Spawned::Answers);
+    report(&fixture.remote, 1, "it is seen again", |vm| vm.fault.is_none() && vm.state == VmState::Running).await;
+    fixture.remote.stop(vm_id(1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_service_restarts_when_another_folder_is_mounted_at_vm_path() {
-    let bench = Bench::new("p1");
-    let first = bench.start().await;
+    let fixture = Fixture::new("p1");
+    let first = fixture.start().await;
     // Simulate a boot in which the VMs' file system is mounted late.
-    std::fs::rename(&bench.path, bench.path.with_extension("below")).unwrap();
-    write_vm(&bench.folder, 1, &guest_command());
-    assert_ne!(bench.start().await, first);
-    running(&bench.remote, 1).await;
-    bench.remote.stop(vm_id(1)).await.unwrap();
+    std::fs::rename(&fixture.path, fixture.path.with_extension("below")).unwrap();
+    write_vm(&fixture.folder, 1, &guest_command());
+    assert_ne!(fixture.start().await, first);
+    running(&fixture.remote, 1).await;
+    fixture.remote.stop(vm_id(1)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_restarts_with_changed_config_without_stopping_vms() {
-    let bench = Bench::new("p1");
-    let file = bench.path.with_file_name("node.toml");
+    let fixture = Fixture::new("p1");
+    let file = fixture.path.with_file_name("node.toml");
     let before = std::fs::read_to_string(&file).unwrap();
-    let first = bench.start().await;
-    write_vm(&bench.folder, 1, &guest_command());
-    running(&bench.remote, 1).await;
-    progress(&bench.folder).await;
-    let pids = alive_in(&bench.folder);
-    assert!(bench.remote.storage().await.unwrap().is_empty());
-    let place = bench.path.with_file_name("replicas");
+    let first = fixture.start().await;
+    write_vm(&fixture.folder, 1, &guest_command());
+    running(&fixture.remote, 1).await;
+    progress(&fixture.folder).await;
+    let pids = alive_in(&fixture.folder);
+    assert!(fixture.remote.storage().await.unwrap().is_empty());
+    let place = fixture.path.with_file_name("replicas");
     std::fs::write(&file, format!("{before}[[storage]]\nname = \"new\"\npath = {place:?}\n")).unwrap();
-    let started = async || matches!(bench.ensure().await, Ok(Spawned::Started(_))).then_some(());
+    let started = async || matches!(fixture.ensure().await, Ok(Spawned::Started(_))).then_some(());
     until("it begins anew", started).await;
-    assert_ne!(bench.pid(), first);
-    running(&bench.remote, 1).await;
-    assert_eq!(alive_in(&bench.folder), pids);
-    let storage = bench.remote.storage().await.unwrap();
+    assert_ne!(fixture.pid(), first);
+    running(&fixture.remote, 1).await;
+    assert_eq!(alive_in(&fixture.folder), pids);
+    let storage = fixture.remote.storage().await.unwrap();
     assert!(storage[0].fault.as_ref().unwrap().contains("replicas"), "{storage:?}");
-    bench.remote.stop(vm_id(1)).await.unwrap();
+    fixture.remote.stop(vm_id(1)).await.unwrap();
 }

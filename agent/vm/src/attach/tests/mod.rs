@@ -18,7 +18,7 @@ use crate::service::{
 
 /// A fake VM service that records its calls and returns preset results.
 #[derive(Default)]
-struct Scripted {
+struct FakeService {
     /// Every call, in order.
     calls: Mutex<Vec<String>>,
     /// The error that every call returns, if any.
@@ -31,7 +31,7 @@ struct Scripted {
     freezing: Option<Arc<Notify>>,
 }
 
-impl Scripted {
+impl FakeService {
     fn note(&self, call: String) -> Result<(), Refusal> {
         self.calls.lock().unwrap().push(call);
         self.refusal.lock().unwrap().clone().map_or(Ok(()), Err)
@@ -43,7 +43,7 @@ impl Scripted {
 }
 
 #[async_trait]
-impl VmService for Scripted {
+impl VmService for FakeService {
     async fn probe(&self) -> Result<(), Refusal> {
         self.note("probe".to_owned())
     }

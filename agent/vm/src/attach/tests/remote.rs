@@ -18,7 +18,7 @@ use crate::service::{FreezeMethod, Image, ImageFormat, KnownImage, VmRole, VmSta
 use crate::standstill::Standstill;
 use crate::vm_path::service_socket;
 
-fn served(service: Arc<Scripted>, folder: &Path) -> Remote {
+fn served(service: Arc<FakeService>, folder: &Path) -> Remote {
     let socket = folder.join("s.sock");
     let listener = listen(&socket).unwrap();
     tokio::spawn(serve(service, listener, std::future::pending()));
@@ -36,7 +36,7 @@ fn spec() -> VmSpec {
     }
 }
 
-fn scripted() -> Scripted {
+fn fake_service() -> FakeService {
     let image = Image {
         target: "vda".parse().unwrap(),
         path: "/vms/a/disk.raw".into(),
@@ -65,13 +65,13 @@ fn scripted() -> Scripted {
         images: vec![image],
         run: 4,
     };
-    Scripted { vms: vec![report], storage: vec![storage], frozen: Some(frozen), ..Scripted::default() }
+    FakeService { vms: vec![report], storage: vec![storage], frozen: Some(frozen), ..FakeService::default() }
 }
 
 #[tokio::test]
 async fn calls_and_results_round_trip_through_the_socket() {
     let folder = tempfile::tempdir().unwrap();
-    let service = Arc::new(scripted());
+    let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
     let registration = Registration {
         vm: spec(),
@@ -125,7 +125,7 @@ async fn calls_and_results_round_trip_through_the_socket() {
 #[tokio::test]
 async fn point_in_time_views_and_marks_round_trip_through_the_socket() {
     let folder = tempfile::tempdir().unwrap();
-    let service = Arc::new(scripted());
+    let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
     let (old, new) = (Mark(Root([1; 32])), Mark(Root([2; 32])));
     assert!(remote.abilities().await.unwrap().reads_by_instants);
@@ -142,7 +142,7 @@ async fn point_in_time_views_and_marks_round_trip_through_the_socket() {
 #[tokio::test]
 async fn vm_is_thawed_if_caller_is_cancelled_during_freeze() {
     let freezing = Arc::new(Notify::new());
-    let service = Arc::new(Scripted { freezing: Some(freezing.clone()), ..scripted() });
+    let service = Arc::new(FakeService { freezing: Some(freezing.clone()), ..fake_service() });
     let asked: Arc<dyn VmService> = service.clone();
     let sender =
         tokio::spawn(async move { Standstill::begin(&asked, vm_id(7), &[], Asked::default()).await.map(drop) });
@@ -161,7 +161,7 @@ async fn vm_is_thawed_if_caller_is_cancelled_during_freeze() {
 #[tokio::test]
 async fn errors_round_trip_through_the_socket_unchanged() {
     let folder = tempfile::tempdir().unwrap();
-    let service = Arc::new(scripted());
+    let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
     for class in [Class::Failed, Class::Usage, Class::Refused, Class::NotFound, Class::Unreachable] {
         let refusal = Refusal::new(class, "some_code", "it is 'so'").field("vm").remedy("do this");
@@ -178,7 +178,7 @@ async fn no_second_service_is_started_beside_one_that_cannot_reach_libvirt() {
     let folder = tempfile::tempdir().unwrap();
     let socket = service_socket(folder.path());
     std::fs::create_dir(socket.parent().unwrap()).unwrap();
-    let service = Arc::new(scripted());
+    let service = Arc::new(fake_service());
     *service.refusal.lock().unwrap() = Some(Refusal::new(Class::Unreachable, "libvirt_unreachable", "it is down"));
     tokio::spawn(serve(service, listen(&socket).unwrap(), std::future::pending()));
     let spawn = Spawn { program: "/bin/false".into(), arguments: Vec::new(), path: folder.path().to_owned() };
@@ -200,7 +200,7 @@ async fn raw(socket: &Path, request: &str, end: &str) -> String {
 #[tokio::test]
 async fn one_vm_is_listed_without_the_others_even_by_an_older_service() {
     let folder = tempfile::tempdir().unwrap();
-    let mut service = scripted();
+    let mut service = fake_service();
     let wanted = service.vms.clone();
     service.vms.push(VmReport { vm: VmSpec { id: vm_id(8), ..spec() }, ..wanted[0].clone() });
     let all = serde_json::to_string(&wire::VmList { vms: service.vms.clone() }).unwrap();
@@ -219,7 +219,7 @@ async fn one_vm_is_listed_without_the_others_even_by_an_older_service() {
 #[tokio::test]
 async fn invalid_request_gets_json_error_naming_the_problem() {
     let folder = tempfile::tempdir().unwrap();
-    let _remote = served(Arc::new(scripted()), folder.path());
+    let _remote = served(Arc::new(fake_service()), folder.path());
     let socket = folder.path().join("s.sock");
     let request = |line: &str, body: &str| {
         format!("{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
@@ -241,7 +241,7 @@ async fn invalid_request_gets_json_error_naming_the_problem() {
 #[tokio::test]
 async fn oversized_body_is_rejected_before_reaching_the_service() {
     let folder = tempfile::tempdir().unwrap();
-    let service = Arc::new(scripted());
+    let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
     let settings = [("key".to_owned(), "x".repeat(wire::BODY_MAX))].into();
     remote.apply_settings(&SettingsView { settings, ..SettingsView::default() }).await.unwrap_err();

@@ -22,7 +22,7 @@ use crate::directory::tests::until;
 
 /// The fake agent's state, which survives its restarts.
 #[derive(Default)]
-struct Notes {
+struct AgentState {
     /// The events that each new stream sends before it goes idle.
     scripts: Mutex<VecDeque<Vec<FeedEvent>>>,
     /// The start revision that each stream requested.
@@ -35,7 +35,7 @@ struct Notes {
 struct Agent(Option<Runtime>);
 
 impl Agent {
-    fn start(socket: &Path, notes: &Arc<Notes>) -> Self {
+    fn start(socket: &Path, notes: &Arc<AgentState>) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let router = Router::new()
             .route(wire::SETTINGS_WATCH, get(watch))
@@ -56,7 +56,7 @@ impl Drop for Agent {
 }
 
 async fn watch(
-    State(notes): State<Arc<Notes>>,
+    State(notes): State<Arc<AgentState>>,
     Query(query): Query<BTreeMap<String, u64>>,
 ) -> Sse<impl futures_util::Stream<Item = Result<Event, Infallible>>> {
     notes.froms.lock().unwrap().push(query.get("from").copied());
@@ -69,13 +69,13 @@ async fn watch(
     Sse::new(stream).keep_alive(KeepAlive::new().interval(wire::KEEP_ALIVE))
 }
 
-async fn applied(State(notes): State<Arc<Notes>>, body: Bytes) -> Json<()> {
+async fn applied(State(notes): State<Arc<AgentState>>, body: Bytes) -> Json<()> {
     let body: Applied = serde_json::from_slice(&body).unwrap();
     notes.applied.lock().unwrap().push(body.revision.number());
     Json(())
 }
 
-async fn status(State(notes): State<Arc<Notes>>, body: Bytes) -> Json<()> {
+async fn status(State(notes): State<Arc<AgentState>>, body: Bytes) -> Json<()> {
     *notes.status.lock().unwrap() = Some(serde_json::from_slice(&body).unwrap());
     Json(())
 }
@@ -90,20 +90,20 @@ fn change(revision: u64, key: &str, old: &str, new: &str, more: bool) -> FeedEve
     FeedEvent::Change(Change { key: key.to_owned(), old, new, revision: Revision::from_number(revision), more })
 }
 
-struct Bench {
+struct Fixture {
     _folder: tempfile::TempDir,
     socket: PathBuf,
-    notes: Arc<Notes>,
-    service: Arc<Scripted>,
+    notes: Arc<AgentState>,
+    service: Arc<FakeService>,
 }
 
-impl Bench {
+impl Fixture {
     /// Starts the link, without an agent.
     fn new(scripts: Vec<Vec<FeedEvent>>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("agent.sock");
-        let notes = Arc::new(Notes { scripts: Mutex::new(scripts.into()), ..Notes::default() });
-        let service = Arc::new(Scripted::default());
+        let notes = Arc::new(AgentState { scripts: Mutex::new(scripts.into()), ..AgentState::default() });
+        let service = Arc::new(FakeService::default());
         let link = Link::new(service.clone(), Arc::new(SocketLink::new(&socket)));
         tokio::spawn(async move { link.run().await });
         Self { _folder: folder, socket, notes, service }
@@ -128,89 +128,89 @@ impl Bench {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_changes_are_applied_in_order_one_whole_revision_at_a_time() {
-    let bench = Bench::new(vec![vec![
+    let fixture = Fixture::new(vec![vec![
         view(3, &[("a", "1"), ("b", "1")]),
         change(5, "a", "1", "2", true),
         change(5, "b", "1", "2", false),
         change(8, "a", "2", "3", false),
     ]]);
-    let _agent = bench.agent();
-    bench.acknowledged(&[3, 5, 8]).await;
+    let _agent = fixture.agent();
+    fixture.acknowledged(&[3, 5, 8]).await;
     let expected =
         [r#"apply 3 {"a": "1", "b": "1"}"#, r#"apply 5 {"a": "2", "b": "2"}"#, r#"apply 8 {"a": "3", "b": "2"}"#];
-    assert_eq!(bench.applications(), expected);
-    assert_eq!(bench.froms(), [None]);
+    assert_eq!(fixture.applications(), expected);
+    assert_eq!(fixture.froms(), [None]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_reconnects_and_resumes_settings_after_agent_restart() {
-    let bench = Bench::new(vec![
+    let fixture = Fixture::new(vec![
         vec![view(3, &[("a", "1")]), change(4, "a", "1", "2", true)],
         vec![view(3, &[("a", "1")]), change(4, "a", "1", "2", false), change(6, "a", "2", "3", false)],
     ]);
-    let agent = bench.agent();
-    bench.acknowledged(&[3]).await;
-    until("a status", async || bench.notes.status.lock().unwrap().take()).await;
-    let thawed = || bench.service.calls().iter().filter(|call| *call == "thaw all").count();
+    let agent = fixture.agent();
+    fixture.acknowledged(&[3]).await;
+    until("a status", async || fixture.notes.status.lock().unwrap().take()).await;
+    let thawed = || fixture.service.calls().iter().filter(|call| *call == "thaw all").count();
     let before = thawed();
     drop(agent);
     until("what it had frozen to go on", async || (thawed() > before).then_some(())).await;
-    let _agent = bench.agent();
+    let _agent = fixture.agent();
     // Revision 4 was incomplete, so it is sent again. Revision 3 is acknowledged again to the restarted agent.
-    bench.acknowledged(&[3, 3, 4, 6]).await;
-    assert_eq!(bench.applications().len(), 3);
-    let status = until("a status again", async || bench.notes.status.lock().unwrap().take()).await;
+    fixture.acknowledged(&[3, 3, 4, 6]).await;
+    assert_eq!(fixture.applications().len(), 3);
+    let status = until("a status again", async || fixture.notes.status.lock().unwrap().take()).await;
     assert_eq!((status.state, status.reason, status.pid), (Health::Running, None, std::process::id()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_of_another_cluster_are_applied_despite_equal_revision() {
-    let bench = Bench::new(vec![vec![view(9, &[("a", "old")])], vec![view(9, &[("a", "new")])]]);
-    let agent = bench.agent();
-    bench.acknowledged(&[9]).await;
+    let fixture = Fixture::new(vec![vec![view(9, &[("a", "old")])], vec![view(9, &[("a", "new")])]]);
+    let agent = fixture.agent();
+    fixture.acknowledged(&[9]).await;
     drop(agent);
-    let _other = bench.agent();
-    bench.acknowledged(&[9, 9]).await;
-    assert_eq!(bench.applications(), [r#"apply 9 {"a": "old"}"#, r#"apply 9 {"a": "new"}"#]);
-    assert_eq!(bench.froms(), [None, None], "what the former one had says nothing");
+    let _other = fixture.agent();
+    fixture.acknowledged(&[9, 9]).await;
+    assert_eq!(fixture.applications(), [r#"apply 9 {"a": "old"}"#, r#"apply 9 {"a": "new"}"#]);
+    assert_eq!(fixture.froms(), [None, None], "what the former one had says nothing");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_resync_accepts_snapshot_with_lower_revision() {
-    let bench = Bench::new(vec![vec![
+    let fixture = Fixture::new(vec![vec![
         view(9, &[("a", "1")]),
         FeedEvent::Resync(Resync { from: Revision::from_number(2) }),
         view(2, &[("a", "7")]),
         change(3, "a", "7", "8", false),
     ]]);
-    let _agent = bench.agent();
-    bench.acknowledged(&[9, 2, 3]).await;
-    assert_eq!(bench.applications()[2], r#"apply 3 {"a": "8"}"#);
+    let _agent = fixture.agent();
+    fixture.acknowledged(&[9, 2, 3]).await;
+    assert_eq!(fixture.applications()[2], r#"apply 3 {"a": "8"}"#);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inconsistent_settings_change_triggers_full_reload() {
     for wrong in [change(4, "a", "5", "2", false), change(2, "a", "1", "2", false)] {
-        let bench = Bench::new(vec![vec![view(3, &[("a", "1")]), wrong], vec![view(4, &[("a", "2")])]]);
-        let _agent = bench.agent();
-        bench.acknowledged(&[3, 4]).await;
-        assert_eq!(bench.froms(), [None, None]);
+        let fixture = Fixture::new(vec![vec![view(3, &[("a", "1")]), wrong], vec![view(4, &[("a", "2")])]]);
+        let _agent = fixture.agent();
+        fixture.acknowledged(&[3, 4]).await;
+        assert_eq!(fixture.froms(), [None, None]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_that_fail_to_apply_are_retried_and_not_acknowledged() {
-    let bench = Bench::new((0..200).map(|_| vec![view(3, &[("a", "1")])]).collect());
-    *bench.service.refusal.lock().unwrap() = Some(Refusal::new(Class::Failed, "disk_full", "no room"));
-    let _agent = bench.agent();
-    let status = until("a status", async || bench.notes.status.lock().unwrap().take()).await;
+    let fixture = Fixture::new((0..200).map(|_| vec![view(3, &[("a", "1")])]).collect());
+    *fixture.service.refusal.lock().unwrap() = Some(Refusal::new(Class::Failed, "disk_full", "no room"));
+    let _agent = fixture.agent();
+    let status = until("a status", async || fixture.notes.status.lock().unwrap().take()).await;
     assert_eq!(status.state, Health::Degraded);
     assert!(status.reason.unwrap().contains("no room"));
-    until("a second attempt", async || (bench.applications().len() > 1).then_some(())).await;
-    let calls = bench.service.calls();
+    until("a second attempt", async || (fixture.applications().len() > 1).then_some(())).await;
+    let calls = fixture.service.calls();
     let first = calls.iter().position(|call| call.starts_with("apply")).unwrap();
     assert!(!calls[first..].contains(&"thaw all".to_owned()), "the agent is there, and may be reading: {calls:?}");
-    assert!(bench.notes.applied.lock().unwrap().is_empty());
-    *bench.service.refusal.lock().unwrap() = None;
-    bench.acknowledged(&[3]).await;
+    assert!(fixture.notes.applied.lock().unwrap().is_empty());
+    *fixture.service.refusal.lock().unwrap() = None;
+    fixture.acknowledged(&[3]).await;
 }

@@ -242,12 +242,12 @@ mod tests {
     const RAW: ImageFormat = ImageFormat::Raw;
     const QCOW2: ImageFormat = ImageFormat::Qcow2;
 
-    struct Place {
+    struct Fixture {
         folder: tempfile::TempDir,
         disk: DiskFile,
     }
 
-    impl Place {
+    impl Fixture {
         fn new() -> Self {
             let folder = tempfile::tempdir().unwrap();
             let (target, path) = ("vda".parse().unwrap(), folder.path().join("disk"));
@@ -269,7 +269,7 @@ mod tests {
             DiskFormats::open(&self.folder.path().join("vms.json")).unwrap()
         }
 
-        fn look(&self, disks: &DiskFormats, seems: ImageFormat) -> Result<ImageFormat, String> {
+        fn resolve(&self, disks: &DiskFormats, seems: ImageFormat) -> Result<ImageFormat, String> {
             let metadata = std::fs::metadata(&self.disk.path).unwrap();
             disks.resolve_format(vm(), &self.disk, &metadata, seems).map_err(|refusal| refusal.code)
         }
@@ -288,95 +288,95 @@ mod tests {
 
     #[test]
     fn raw_image_stays_raw_despite_guest_writes_and_restarts() {
-        let mut place = Place::new();
-        let disks = place.open();
-        assert_eq!(place.look(&disks, RAW), Ok(RAW));
+        let mut fixture = Fixture::new();
+        let disks = fixture.open();
+        assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
         disks.pin_formats(vm()).unwrap();
-        assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
+        assert_eq!(fixture.resolve(&disks, QCOW2), Ok(RAW));
         drop(disks);
-        assert_eq!(place.look(&place.open(), QCOW2), Ok(RAW));
+        assert_eq!(fixture.resolve(&fixture.open(), QCOW2), Ok(RAW));
         // A declared format takes precedence, and is remembered after the declaration is removed.
-        place.disk.format = Some(QCOW2);
-        assert_eq!(place.look(&place.open(), QCOW2), Ok(QCOW2));
-        place.disk.format = None;
-        assert_eq!(place.look(&place.open(), QCOW2), Ok(QCOW2));
+        fixture.disk.format = Some(QCOW2);
+        assert_eq!(fixture.resolve(&fixture.open(), QCOW2), Ok(QCOW2));
+        fixture.disk.format = None;
+        assert_eq!(fixture.resolve(&fixture.open(), QCOW2), Ok(QCOW2));
     }
 
     #[test]
     fn image_format_is_probed_until_a_guest_may_have_written_it() {
-        let place = Place::new();
-        let disks = place.open();
-        assert_eq!(place.look(&disks, RAW), Ok(RAW));
-        place.replace(2048);
-        assert_eq!(place.look(&disks, QCOW2), Ok(QCOW2));
-        place.replace(4096);
-        assert_eq!(place.look(&disks, RAW), Ok(RAW));
+        let fixture = Fixture::new();
+        let disks = fixture.open();
+        assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
+        fixture.replace(2048);
+        assert_eq!(fixture.resolve(&disks, QCOW2), Ok(QCOW2));
+        fixture.replace(4096);
+        assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
         // The same file has changed its format, perhaps through a guest that runs outside this service.
-        assert_eq!(place.look(&disks, QCOW2), Err("format_unclear".to_owned()));
+        assert_eq!(fixture.resolve(&disks, QCOW2), Err("format_unclear".to_owned()));
     }
 
     #[test]
     fn used_image_that_changes_format_is_refused_unless_replaced_by_raw_file() {
-        let place = Place::new();
-        let disks = place.open();
-        assert_eq!(place.look(&disks, RAW), Ok(RAW));
+        let fixture = Fixture::new();
+        let disks = fixture.open();
+        assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
         disks.pin_formats(vm()).unwrap();
-        place.replace(1024);
-        assert_eq!(place.look(&disks, QCOW2), Err("format_unclear".to_owned()));
-        assert_eq!(place.look(&disks, RAW), Ok(RAW));
+        fixture.replace(1024);
+        assert_eq!(fixture.resolve(&disks, QCOW2), Err("format_unclear".to_owned()));
+        assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
         disks.pin_formats(vm()).unwrap();
-        assert_eq!(place.look(&disks, QCOW2), Ok(RAW), "the new file is known since the guest ran with it");
+        assert_eq!(fixture.resolve(&disks, QCOW2), Ok(RAW), "the new file is known since the guest ran with it");
 
-        let place = Place::new();
-        let disks = place.open();
-        assert_eq!(place.look(&disks, QCOW2), Ok(QCOW2));
+        let fixture = Fixture::new();
+        let disks = fixture.open();
+        assert_eq!(fixture.resolve(&disks, QCOW2), Ok(QCOW2));
         disks.pin_formats(vm()).unwrap();
-        std::fs::write(&place.disk.path, [0; 4096]).unwrap();
-        assert_eq!(place.look(&disks, RAW), Err("format_unclear".to_owned()), "a lost header is no conversion");
-        place.replace(512);
-        assert_eq!(place.look(&disks, RAW), Ok(RAW));
+        std::fs::write(&fixture.disk.path, [0; 4096]).unwrap();
+        assert_eq!(fixture.resolve(&disks, RAW), Err("format_unclear".to_owned()), "a lost header is no conversion");
+        fixture.replace(512);
+        assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
     }
 
     /// Returns the disk of a VM that is new to this service, committed as `format` with its current size.
-    fn come(format: ImageFormat) -> (Place, DiskFormats) {
-        let place = Place::new();
-        let disks = place.open();
-        disks.set_committed(vm(), vec![KnownImage { target: place.disk.target.clone(), format, bytes: 1024 }]);
-        (place, disks)
+    fn newly_arrived(format: ImageFormat) -> (Fixture, DiskFormats) {
+        let fixture = Fixture::new();
+        let disks = fixture.open();
+        disks.set_committed(vm(), vec![KnownImage { target: fixture.disk.target.clone(), format, bytes: 1024 }]);
+        (fixture, disks)
     }
 
     #[test]
     fn newly_arrived_image_uses_committed_format_instead_of_probing() {
-        let (place, disks) = come(RAW);
-        assert!(disks.is_known(vm(), &place.disk.target));
-        assert!(!place.open().is_known(vm(), &place.disk.target));
-        assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
+        let (fixture, disks) = newly_arrived(RAW);
+        assert!(disks.is_known(vm(), &fixture.disk.target));
+        assert!(!fixture.open().is_known(vm(), &fixture.disk.target));
+        assert_eq!(fixture.resolve(&disks, QCOW2), Ok(RAW));
         // The same holds after the image is copied to another file.
-        place.replace(1024);
-        assert_eq!(place.look(&disks, QCOW2), Ok(RAW));
-        assert_eq!(place.look(&come(QCOW2).1, QCOW2), Ok(QCOW2));
+        fixture.replace(1024);
+        assert_eq!(fixture.resolve(&disks, QCOW2), Ok(RAW));
+        assert_eq!(fixture.resolve(&newly_arrived(QCOW2).1, QCOW2), Ok(QCOW2));
     }
 
     #[test]
     fn format_differing_from_committed_one_is_an_error_until_declared() {
         for (was, now) in [(RAW, QCOW2), (QCOW2, RAW)] {
-            let (mut place, disks) = come(was);
-            place.replace(4096);
-            let metadata = std::fs::metadata(&place.disk.path).unwrap();
-            let refusal = disks.resolve_format(vm(), &place.disk, &metadata, now).unwrap_err();
+            let (mut fixture, disks) = newly_arrived(was);
+            fixture.replace(4096);
+            let metadata = std::fs::metadata(&fixture.disk.path).unwrap();
+            let refusal = disks.resolve_format(vm(), &fixture.disk, &metadata, now).unwrap_err();
             let told = refusal.to_string();
             assert!(told.contains("'vda' is replicated as") && told.contains(was.word()), "{told}");
             assert!(refusal.remedy.unwrap().contains(&format!("add format = \"{}\"", now.word())), "{told}");
-            place.disk.format = Some(now);
-            assert_eq!(place.look(&disks, now), Ok(now));
+            fixture.disk.format = Some(now);
+            assert_eq!(fixture.resolve(&disks, now), Ok(now));
         }
     }
 
     #[test]
     fn corrupt_disk_format_file_is_renamed_and_ignored() {
-        let place = Place::new();
-        std::fs::write(place.folder.path().join("disks.json"), b"{").unwrap();
-        assert_eq!(place.look(&place.open(), QCOW2), Ok(QCOW2));
-        assert!(place.folder.path().join("disks.json.unreadable").exists());
+        let fixture = Fixture::new();
+        std::fs::write(fixture.folder.path().join("disks.json"), b"{").unwrap();
+        assert_eq!(fixture.resolve(&fixture.open(), QCOW2), Ok(QCOW2));
+        assert!(fixture.folder.path().join("disks.json.unreadable").exists());
     }
 }

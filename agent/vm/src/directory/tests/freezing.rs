@@ -21,7 +21,7 @@ async fn service_with_guest(path: &Path, options: Options) -> (Directory, PathBu
 
 /// Returns a freeze that expires after `hold`. On a slow machine, `hold` doubles until freezing takes at most half of
 /// it.
-async fn brief(service: &Directory, mut hold: Duration) -> Frozen {
+async fn short_freeze(service: &Directory, mut hold: Duration) -> Frozen {
     loop {
         let asked = Instant::now();
         match service.freeze(vm_id(1), hold).await {
@@ -70,15 +70,15 @@ async fn a_frozen_vm_writes_no_byte_until_it_is_thawed() {
 }
 
 /// A clock that ends a freeze whenever it is read, as the freeze's timer can at any moment.
-struct Ending(Arc<freeze::Freeze>);
+struct FreezeEndingClock(Arc<freeze::Freeze>);
 
-impl std::fmt::Debug for Ending {
+impl std::fmt::Debug for FreezeEndingClock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Ending")
     }
 }
 
-impl Clock for Ending {
+impl Clock for FreezeEndingClock {
     fn now(&self) -> Time {
         self.0.end(&*TestClock::shared());
         Time::default()
@@ -97,7 +97,7 @@ async fn freeze_expiring_while_vm_is_being_paused_resumes_the_vm() {
     let session = vm.core.lock().processes.as_ref().unwrap().session;
     let freeze =
         service.inner.freezes.open(FreezeId(1), &vm, Time(LONG), PauseMarker::for_vm(path.path(), vm.id)).unwrap();
-    freeze.pause_vm(session, &Ending(freeze.clone())).unwrap();
+    freeze.pause_vm(session, &FreezeEndingClock(freeze.clone())).unwrap();
     progress(&folder).await;
     service.stop(vm_id(1)).await.unwrap();
 }
@@ -122,7 +122,7 @@ async fn exited_guest_process_is_not_treated_as_foreign_writer() {
 async fn unthawed_freeze_expires_and_is_reported_as_not_held() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
-    let frozen = brief(&service, Duration::from_millis(300)).await;
+    let frozen = short_freeze(&service, Duration::from_millis(300)).await;
     progress(&folder).await;
     let thawed = service.thaw(frozen.freeze).await.unwrap();
     assert!(!thawed.held && thawed.stood_still_micros >= 100_000, "{thawed:?}");
@@ -175,7 +175,7 @@ async fn externally_paused_vm_stays_paused_after_thaw() {
         assert!(alive_in(&folder).into_iter().all(processes::Process::is_paused), "the thaw let it go on");
     }
     // An expiring freeze does not resume the VM either.
-    let frozen = brief(&service, Duration::from_millis(50)).await;
+    let frozen = short_freeze(&service, Duration::from_millis(50)).await;
     until("the freeze is over", async || service.freeze(vm_id(1), LONG).await.ok()).await;
     assert!(!service.thaw(frozen.freeze).await.unwrap().held);
     // Nor does a restart of the service, unless the marker file shows that a freeze paused the VM.
@@ -210,9 +210,9 @@ async fn dropping_the_service_resumes_frozen_vms() {
 }
 
 /// Replaces FICLONE, which the test machine's file system may lack. The VM is paused, so a plain copy is equivalent.
-struct Copying;
+struct CopyingReflink;
 
-impl Reflink for Copying {
+impl Reflink for CopyingReflink {
     fn reflink(&self, source: &File, target: &File) -> io::Result<()> {
         let (mut source, mut target) = (source, target);
         io::copy(&mut source, &mut target).map(drop)
@@ -222,10 +222,10 @@ impl Reflink for Copying {
 #[tokio::test(flavor = "multi_thread")]
 async fn vm_resumes_immediately_if_freeze_uses_reflinks() {
     let path = tempfile::tempdir().unwrap();
-    let with_copies = Options { reflink: Arc::new(Copying), ..options("p1", path.path()) };
+    let with_copies = Options { reflink: Arc::new(CopyingReflink), ..options("p1", path.path()) };
     let (service, folder) = service_with_guest(path.path(), with_copies).await;
     for hold in [LONG, LONG, Duration::from_millis(300)] {
-        let frozen = brief(&service, hold).await;
+        let frozen = short_freeze(&service, hold).await;
         assert_eq!(frozen.method, FreezeMethod::Cloned);
         progress(&folder).await;
         let copies = paths(&frozen);
@@ -270,9 +270,9 @@ async fn frozen_stopped_vm_cannot_start_and_any_change_updates_its_run_id() {
 }
 
 /// A process that keeps `script`'s descriptors until it is dropped.
-struct Stranger(std::process::Child);
+struct ForeignProcess(std::process::Child);
 
-impl Stranger {
+impl ForeignProcess {
     fn new(script: &str) -> Self {
         let script = format!("{script}; echo; read line");
         let mut command = Command::new("sh");
@@ -283,7 +283,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for ForeignProcess {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         self.0.wait().unwrap();
@@ -298,7 +298,7 @@ async fn image_with_foreign_writer_cannot_be_frozen_until_writer_exits() {
     let service = Directory::open(options("p1", path.path())).await.unwrap();
     let idle = report(&service, 1, "it is listed", |report| report.images.len() == 2).await;
     assert!(idle.stopped_only && idle.state == VmState::Stopped);
-    let writer = Stranger::new(&format!("exec 3>>'{}'", folder.join("b.raw").display()));
+    let writer = ForeignProcess::new(&format!("exec 3>>'{}'", folder.join("b.raw").display()));
     let refusal = service.freeze(vm_id(1), LONG).await.unwrap_err();
     assert_eq!(refusal.code, "stopped_only");
     assert!(refusal.message.contains("b.raw") && refusal.message.contains("(sh)"), "{refusal}");
@@ -316,7 +316,7 @@ async fn image_locked_by_another_process_is_reported_by_name() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     write_vm(&folder, 1, &guest_command());
-    let holder = Stranger::new(&format!("exec 3<'{}'; flock -x 3", folder.join("a.raw").display()));
+    let holder = ForeignProcess::new(&format!("exec 3<'{}'; flock -x 3", folder.join("a.raw").display()));
     let service = Directory::open(options("p1", path.path())).await.unwrap();
     let report_locked = report(&service, 1, "the lock is seen", |report| report.fault.is_some()).await;
     let fault = report_locked.fault.unwrap();

@@ -9,7 +9,7 @@ fn hidden(report: &VmReport) -> bool {
 }
 
 /// Scans often enough to notice a removed folder and stop its VM.
-async fn look_again(service: &Directory) {
+async fn rescan(service: &Directory) {
     for _ in 0..5 {
         _ = service.inner.scan().await;
     }
@@ -32,7 +32,7 @@ async fn mount_over_vm_path_stops_no_vm_starts_none_and_writes_nothing() {
     assert_eq!((&shown.vm, &shown.images), (&before.vm, &before.images), "it is as it was last described");
     let fault = shown.fault.unwrap();
     assert!(fault.message.contains(path.to_str().unwrap()) && fault.remedy.unwrap().contains("mount"));
-    look_again(&service).await;
+    rescan(&service).await;
     assert_eq!(service.probe().await.unwrap_err().code, "folder_hidden");
     assert_eq!(service.list().await.unwrap().len(), 2, "the one that is off is kept, too; the other one is not taken");
     for refused in [
@@ -48,7 +48,7 @@ async fn mount_over_vm_path_stops_no_vm_starts_none_and_writes_nothing() {
     assert_eq!(alive_in(&below.join("one")), pids);
 
     fs::rename(&path, root.path().join("unmounted")).unwrap();
-    look_again(&service).await;
+    rescan(&service).await;
     assert_eq!(alive_in(&below.join("one")), pids, "nor does it end where there is nothing at all");
     fs::rename(&below, &path).unwrap();
     report(&service, 1, "all is well again", |vm| vm.fault.is_none() && vm.state == VmState::Running).await;
@@ -75,14 +75,14 @@ async fn vm_with_hidden_folder_keeps_running_across_service_restart() {
     report(&service, 1, "the reason is told", hidden).await;
     // A different VM is now at that path.
     write_vm(&disk.join("one"), 2, &guest_command());
-    look_again(&service).await;
+    rescan(&service).await;
     assert!(hidden(&report(&service, 1, "it is listed", |_| true).await));
     fs::remove_dir_all(&disk).unwrap();
 
     drop(service);
     let service = until("the path is free", async || Directory::open(options("p1", &path)).await.ok()).await;
     report(&service, 1, "it is taken over undescribed", hidden).await;
-    look_again(&service).await;
+    rescan(&service).await;
     assert_eq!(alive_in(&away.join("one")), pids);
     fs::rename(&away, &disk).unwrap();
     let seen = report(&service, 1, "it is seen again", |vm| vm.fault.is_none()).await;

@@ -309,7 +309,7 @@ mod tests {
     const SOURCE: &str = "file='/vms/web.qcow2'";
 
     /// Runs the hook for a VM of this name. Returns whether it succeeded, and its stderr.
-    fn asked(hook: &Hook, name: &str, operation: &str) -> (bool, String) {
+    fn run_hook(hook: &Hook, name: &str, operation: &str) -> (bool, String) {
         let id = name.strip_prefix("landfall-helper-").map_or(VM.parse().unwrap(), |n| helper_id(n.parse().unwrap()));
         let xml = format!(
             "<domain type='kvm'>\n  <name>{name}</name>\n  <uuid>{id}</uuid>\n  <title>&lt;uuid&gt;</title>\n  \
@@ -333,25 +333,25 @@ mod tests {
         let hook = Hook::new(root.path(), root.path().join("it's $(here)/locks"));
         let vm: VmId = VM.parse().unwrap();
         assert!(hook.install().unwrap() && !hook.install().unwrap());
-        assert!(asked(&hook, "web", "prepare").0);
+        assert!(run_hook(&hook, "web", "prepare").0);
         hook.lock(vm, true).unwrap();
         assert!(hook.is_locked(vm) && !hook.is_locked(PROBE_VM));
         for name in ["web", "&lt;uuid&gt;x&lt;/uuid&gt;", "a b $HOME `id`"] {
-            let (started, said) = asked(&hook, name, "prepare");
+            let (started, said) = run_hook(&hook, name, "prepare");
             assert!(
                 !started && said.contains(BLOCKED_MESSAGE) && said.contains("`landfall failover status`"),
                 "{said}"
             );
         }
         for operation in ["start", "stopped", "release", "migrate"] {
-            assert!(asked(&hook, "web", operation).0, "{operation}");
+            assert!(run_hook(&hook, "web", operation).0, "{operation}");
         }
         hook.lock(vm, false).unwrap();
         hook.lock(vm, false).unwrap();
-        assert!(asked(&hook, "web", "prepare").0);
+        assert!(run_hook(&hook, "web", "prepare").0);
         // After Landfall is uninstalled, the hook must not block any VM.
         fs::remove_dir_all(&hook.locks).unwrap();
-        assert!(asked(&hook, "web", "prepare").0);
+        assert!(run_hook(&hook, "web", "prepare").0);
         hook.lock(vm, false).unwrap();
     }
 
@@ -361,8 +361,8 @@ mod tests {
         let hook = Hook::new(root.path(), root.path().join("locks"));
         hook.install().unwrap();
         hook.reserve(VM.parse().unwrap(), &[SOURCE.to_owned()]).unwrap();
-        assert!(asked(&hook, "web", "prepare").1.contains(HALF_WRITTEN_MESSAGE));
-        assert!(asked(&hook, "landfall-helper-1", "prepare").0);
+        assert!(run_hook(&hook, "web", "prepare").1.contains(HALF_WRITTEN_MESSAGE));
+        assert!(run_hook(&hook, "landfall-helper-1", "prepare").0);
     }
 
     #[test]
@@ -373,7 +373,7 @@ mod tests {
         fs::write(&hook.file, "#!/bin/sh\n").unwrap();
         assert!(hook.install().unwrap());
         hook.lock(VM.parse().unwrap(), true).unwrap();
-        assert!(!asked(&hook, "web", "prepare").0);
+        assert!(!run_hook(&hook, "web", "prepare").0);
         let listed = fs::read_dir(folder_of(&hook.file)).unwrap().count();
         assert_eq!(listed, 1, "libvirt runs every file in there");
     }

@@ -262,7 +262,7 @@ mod tests {
     }
 
     /// Returns a machine disk with an extra entry, whose name or type Landfall never writes.
-    fn planted(folder: &Path, name: &str, kind: EntryType) -> PathBuf {
+    fn disk_with_entry(folder: &Path, name: &str, kind: EntryType) -> PathBuf {
         let mut archive = Builder::new(Vec::new());
         for (name, kind) in [(XML_ENTRY, EntryType::Regular), (name, kind)] {
             let mut header = Header::new_ustar();
@@ -310,14 +310,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         for name in ["tpm/../../etc/passwd", "tpm//etc/passwd", "tpm/..", "tpm/", "tpm/.lock", "tpm/a/b", "files/../a"]
         {
-            let refusal = read(&planted(folder.path(), name, EntryType::Regular)).unwrap_err();
+            let refusal = read(&disk_with_entry(folder.path(), name, EntryType::Regular)).unwrap_err();
             assert!(refusal.code == "machine_damaged" && refusal.message.contains(name), "{refusal}");
         }
         for kind in [EntryType::Symlink, EntryType::Link, EntryType::Directory, EntryType::Char] {
-            assert_eq!(read(&planted(folder.path(), "tpm/a", kind)).unwrap_err().code, "machine_damaged");
+            assert_eq!(read(&disk_with_entry(folder.path(), "tpm/a", kind)).unwrap_err().code, "machine_damaged");
         }
         // Unknown entries from a newer version are ignored.
-        assert_eq!(read(&planted(folder.path(), "newer", EntryType::Regular)).unwrap().xml, "x");
+        assert_eq!(read(&disk_with_entry(folder.path(), "newer", EntryType::Regular)).unwrap().xml, "x");
     }
 
     #[test]

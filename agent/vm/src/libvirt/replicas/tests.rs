@@ -113,7 +113,7 @@ impl Site {
 }
 
 /// Runs blocking work on a thread outside the async runtime.
-fn blocked<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+fn on_blocking_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap())
 }
 
@@ -134,7 +134,7 @@ fn store(node: &TestNode, folder: &Path, vm: &str, xml: &str) -> ReplicaStore {
     let content: Vec<_> = sources.iter().map(|(spec, source)| (spec.clone(), source as &dyn Readable)).collect();
     let (assignment, sender) = (Epoch::from_number(1), SenderEpoch::from_number(1));
     let epochs = Epochs { assignment, cluster: Fingerprint([1; 32]), sender };
-    blocked(|| {
+    on_blocking_thread(|| {
         let mut store = ReplicaStore::open(folder, id(vm)).unwrap();
         store.take_in(&epochs, &content, (1, UnixMillis(1)), &MachineClock).unwrap();
         store
@@ -144,7 +144,7 @@ fn store(node: &TestNode, folder: &Path, vm: &str, xml: &str) -> ReplicaStore {
 fn run(store: &mut ReplicaStore, id: u128, test: bool) -> Startup {
     let newest = store.manifest().newest().unwrap();
     let point = PointName { sequence: newest.sequence, root: newest.root };
-    let made = blocked(|| {
+    let made = on_blocking_thread(|| {
         let made = store.begin_run(PromotionId(id), point, test).unwrap();
         made.make(&|_| false, &mut |_| Ok(())).unwrap();
         made
@@ -184,19 +184,19 @@ fn replica_operation_futures_are_send() {
 #[tokio::test]
 async fn libvirt_replica_goes_through_test_failover_adoption_and_retirement() {
     let Some(site) = Site::start() else { return };
-    a_replica_is_seen_and_never_starts(&site).await;
-    what_a_failover_would_find_is_known_before(&site).await;
-    a_test_runs_beside_it_on_no_network(&site).await;
-    a_failover_runs_and_can_be_taken_back(&site).await;
-    a_step_that_a_crash_cut_off_is_done_again(&site).await;
-    a_lock_holds_whoever_asks(&site).await;
-    a_vm_becomes_this_nodes_own_and_is_set_aside(&site).await;
-    a_description_that_libvirt_does_not_take_can_be_corrected(&site).await;
-    libvirt_lets_no_free_text_become_an_option_of_qemu(&site).await;
-    a_hook_that_libvirt_may_not_run_does_not_stay(&site).await;
+    replica_is_defined_but_cannot_start(&site).await;
+    preflight_check_reports_failover_problems(&site).await;
+    test_failover_runs_without_network(&site).await;
+    failover_starts_and_can_be_cancelled(&site).await;
+    interrupted_registration_can_be_repeated(&site).await;
+    lock_blocks_starts_by_virsh_and_landfall(&site).await;
+    failed_over_vm_is_adopted_and_retired(&site).await;
+    rejected_definition_can_be_corrected(&site).await;
+    libvirt_escapes_free_text_in_qemu_options(&site).await;
+    non_executable_hook_is_removed(&site).await;
 }
 
-async fn a_hook_that_libvirt_may_not_run_does_not_stay(site: &Site) {
+async fn non_executable_hook_is_removed(site: &Site) {
     let (node, hooks) = (&site.node, "/etc/libvirt/hooks/qemu.d");
     node.run_in_namespace(&["mount", "-t", "tmpfs", "none", hooks]);
     site.replicas.prove_lock().await.unwrap();
@@ -213,7 +213,7 @@ async fn a_hook_that_libvirt_may_not_run_does_not_stay(site: &Site) {
     node.run(&["create", &file.to_string_lossy(), "--paused"]).await.unwrap();
 }
 
-async fn a_replica_is_seen_and_never_starts(site: &Site) {
+async fn replica_is_defined_but_cannot_start(site: &Site) {
     let (node, replicas) = (&site.node, &site.replicas);
     let registration = site.registration(VM, "web & mail", None);
     for _ in 0..2 {
@@ -243,7 +243,7 @@ async fn a_replica_is_seen_and_never_starts(site: &Site) {
     assert!(node.xml(VM).await.contains("<name>web &amp; mail</name>"));
 }
 
-async fn what_a_failover_would_find_is_known_before(site: &Site) {
+async fn preflight_check_reports_failover_problems(site: &Site) {
     let command = [launching::LIBVIRT.to_owned()];
     for _ in 0..2 {
         site.replicas.can_run(id(VM), &command, &TERMS).await.unwrap();
@@ -264,7 +264,7 @@ async fn what_a_failover_would_find_is_known_before(site: &Site) {
     fs::remove_dir_all(&registration.folder).unwrap();
 }
 
-async fn a_test_runs_beside_it_on_no_network(site: &Site) {
+async fn test_failover_runs_without_network(site: &Site) {
     let (node, replicas, before) = (&site.node, &site.replicas, site.stamps());
     let run = site.registration(TEST, "web & mail - Test", Some(site.run(1, true)));
     replicas.register(&run, &TERMS).await.unwrap();
@@ -282,7 +282,7 @@ async fn a_test_runs_beside_it_on_no_network(site: &Site) {
     assert_eq!(site.stamps(), before, "the replica's own files were changed");
 }
 
-async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
+async fn failover_starts_and_can_be_cancelled(site: &Site) {
     let (node, replicas, before) = (&site.node, &site.replicas, site.stamps());
     let run = site.registration(VM, "web & mail", Some(site.run(2, false)));
     // QEMU's user cannot get to the images.
@@ -314,7 +314,7 @@ async fn a_failover_runs_and_can_be_taken_back(site: &Site) {
 }
 
 /// Drops `call` after it has been pending `steps` times. Returns true if it succeeded before that.
-async fn cut(steps: usize, call: impl Future<Output = Result<(), Refusal>>) -> bool {
+async fn cancel_after(steps: usize, call: impl Future<Output = Result<(), Refusal>>) -> bool {
     let (mut call, mut left) = (pin!(call), steps);
     poll_fn(|context| match call.as_mut().poll(context) {
         Poll::Ready(done) => Poll::Ready(done.is_ok()),
@@ -327,18 +327,18 @@ async fn cut(steps: usize, call: impl Future<Output = Result<(), Refusal>>) -> b
     .await
 }
 
-async fn a_step_that_a_crash_cut_off_is_done_again(site: &Site) {
+async fn interrupted_registration_can_be_repeated(site: &Site) {
     let (node, replicas) = (&site.node, &site.replicas);
     // Another name each time, so that the domain must be removed on the way.
     let replica = site.registration(VM, "web & mail", None);
     let run = site.registration(VM, "web", Some(site.run(5, false)));
     let stride = if std::env::var_os("LANDFALL_LONG").is_some() { 1 } else { 7 };
     for steps in (0..).step_by(stride) {
-        let is_whole = cut(steps, replicas.register(&run, &TERMS)).await;
+        let is_whole = cancel_after(steps, replicas.register(&run, &TERMS)).await;
         replicas.register(&run, &TERMS).await.unwrap();
         let xml = node.xml(VM).await;
         assert!(xml.contains("part=\"failed-over\"") && xml.contains("<name>web</name>"), "{steps}: {xml}");
-        let is_whole = cut(steps, replicas.register(&replica, &TERMS)).await && is_whole;
+        let is_whole = cancel_after(steps, replicas.register(&replica, &TERMS)).await && is_whole;
         replicas.register(&replica, &TERMS).await.unwrap();
         let xml = node.xml(VM).await;
         assert!(xml.contains("part=\"replica\"") && xml.contains("<name>web &amp; mail</name>"), "{steps}: {xml}");
@@ -349,7 +349,7 @@ async fn a_step_that_a_crash_cut_off_is_done_again(site: &Site) {
     }
 }
 
-async fn a_lock_holds_whoever_asks(site: &Site) {
+async fn lock_blocks_starts_by_virsh_and_landfall(site: &Site) {
     let (node, replicas) = (&site.node, &site.replicas);
     replicas.register(&site.registration(VM, "web & mail", Some(site.run(3, false))), &TERMS).await.unwrap();
     // libvirt has not loaded the hook yet, so the lock fails without leaving partial state.
@@ -376,7 +376,7 @@ async fn a_lock_holds_whoever_asks(site: &Site) {
     replicas.start(id(VM)).await.unwrap();
 }
 
-async fn a_vm_becomes_this_nodes_own_and_is_set_aside(site: &Site) {
+async fn failed_over_vm_is_adopted_and_retired(site: &Site) {
     let (node, replicas, promotion) = (&site.node, &site.replicas, PromotionId(7));
     for _ in 0..2 {
         replicas.adopt(id(VM)).await.unwrap();
@@ -406,7 +406,7 @@ async fn a_vm_becomes_this_nodes_own_and_is_set_aside(site: &Site) {
     assert_eq!(replicas.start(id(VM)).await.unwrap_err().code, "vm_is_replica");
 }
 
-async fn a_description_that_libvirt_does_not_take_can_be_corrected(site: &Site) {
+async fn rejected_definition_can_be_corrected(site: &Site) {
     let folder = site.node.folder.path().join("other");
     let xml = PRIMARY.replace(VM, OTHER).replace("model='itco'", "model='of-tomorrow'");
     let mut store = store(&site.node, &folder, OTHER, &xml);
@@ -428,7 +428,7 @@ async fn a_description_that_libvirt_does_not_take_can_be_corrected(site: &Site) 
 }
 
 /// The allow-list passes any text at these places, because libvirt escapes it.
-async fn libvirt_lets_no_free_text_become_an_option_of_qemu(site: &Site) {
+async fn libvirt_escapes_free_text_in_qemu_options(site: &Site) {
     let entry = |table: &str, name: &str| format!("<{table}><entry name='{name}'>a,path=/x</entry></{table}>");
     let tables =
         [("bios", "vendor"), ("system", "family"), ("baseBoard", "asset"), ("chassis", "sku"), ("oemStrings", "a")];

@@ -61,9 +61,9 @@ const HOSTILE: [(&str, &str); 44] = [
 ];
 
 /// A seeded pseudorandom number generator.
-struct Numbers(u64);
+struct Random(u64);
 
-impl Numbers {
+impl Random {
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end
@@ -76,7 +76,7 @@ fn at<'a>(domain: &'a mut Element, path: &str) -> &'a mut Element {
 }
 
 /// A real definition with hostile parts anywhere among its own, and with paths in attributes that the list allows.
-fn hostile(numbers: &mut Numbers) -> Element {
+fn hostile(numbers: &mut Random) -> Element {
     let mut domain = Element::domain(tests::PRIMARY).unwrap();
     for _ in 0..1 + numbers.below(6) {
         let (path, xml) = HOSTILE[numbers.below(HOSTILE.len())];
@@ -103,7 +103,7 @@ fn hostile(numbers: &mut Numbers) -> Element {
 #[test]
 fn foreign_paths_programs_and_sockets_never_reach_the_derived_definition() {
     for seed in 0..1500 {
-        let xml = hostile(&mut Numbers(seed)).to_string();
+        let xml = hostile(&mut Random(seed)).to_string();
         let mut case = Case::of(&xml);
         // Every path exists, so none is dropped merely because it is missing.
         case.has = |_| true;
