@@ -1,7 +1,7 @@
 //! Tests the agent and the VM service as two processes or tasks that communicate only through sockets.
 
-mod away;
 mod remote;
+mod separate_process;
 mod settings;
 
 use std::sync::{Arc, Mutex};

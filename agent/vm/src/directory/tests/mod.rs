@@ -2,7 +2,7 @@
 
 mod folders;
 mod freezing;
-mod hidden;
+mod hidden_folders;
 mod replicas;
 
 use std::fs::{self, File};

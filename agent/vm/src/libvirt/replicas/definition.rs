@@ -276,11 +276,11 @@ fn format_list<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
 }
 
 #[cfg(test)]
+mod failback_tests;
+#[cfg(test)]
 mod firmware_tests;
 #[cfg(test)]
 mod foreign_tests;
-#[cfg(test)]
-mod home_tests;
 #[cfg(test)]
 mod other_host_tests;
 #[cfg(test)]

@@ -51,7 +51,8 @@ impl Fixture {
             root.path().join("agent.sock"),
         );
         std::fs::write(&file, text).unwrap();
-        let command = rerun("attach::tests::away::service_process", SERVICE_VARIABLE, file.to_str().unwrap());
+        let command =
+            rerun("attach::tests::separate_process::service_process", SERVICE_VARIABLE, file.to_str().unwrap());
         let spawn = Spawn {
             program: PathBuf::from(&command[0]),
             arguments: command[1..].iter().map(Into::into).collect(),
