@@ -7,7 +7,7 @@ use landfall_vm::site::Reservation;
 use super::instants::begin;
 use super::{FIRST, Hosts, OldDefinition, SECOND, Vm, defined, is_refused, is_reported, noticed};
 
-pub async fn a_lock_bars_every_start(hosts: &dyn Hosts) {
+pub async fn lock_blocks_start_and_incoming_migration(hosts: &dyn Hosts) {
     let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
     let vm = defined(hosts, FIRST, "barred").await;
     first.lock(vm.id, true).await.unwrap();
@@ -38,7 +38,7 @@ pub async fn a_lock_bars_every_start(hosts: &dyn Hosts) {
 }
 
 /// `vm` runs on the first host.
-pub async fn a_lock_stops_nothing(hosts: &dyn Hosts, vm: &Vm) {
+pub async fn lock_leaves_vm_running_and_unlock_restarts_it_only_after_shut_down(hosts: &dyn Hosts, vm: &Vm) {
     let service = hosts.service(FIRST);
     let before = noticed(service, vm, VmState::Running).await;
     service.lock(vm.id, true).await.unwrap();
@@ -68,7 +68,7 @@ pub async fn a_lock_stops_nothing(hosts: &dyn Hosts, vm: &Vm) {
     is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
 }
 
-pub async fn reserved_images_bar_a_start(hosts: &dyn Hosts) {
+pub async fn reserved_image_blocks_start(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = defined(hosts, FIRST, "reserved").await;
     let other = defined(hosts, FIRST, "neighbour").await;

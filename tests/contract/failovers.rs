@@ -50,7 +50,7 @@ async fn users(service: &dyn VmService, file: &Path) -> Vec<User> {
     users
 }
 
-pub async fn a_replica_only_waits(hosts: &dyn Hosts) {
+pub async fn replica_can_be_registered_but_not_started_read_or_adopted(hosts: &dyn Hosts) {
     let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
     let vm = defined(hosts, FIRST, "replicated").await;
     let registration = replica(hosts, noticed(first, &vm, VmState::Stopped).await.vm);
@@ -76,7 +76,7 @@ pub async fn a_replica_only_waits(hosts: &dyn Hosts) {
     is_refused(second.start(vm.id).await, "not_found");
 }
 
-pub async fn a_vm_fails_over_and_comes_home(hosts: &dyn Hosts) {
+pub async fn vm_fails_over_and_back_to_its_original_image(hosts: &dyn Hosts) {
     let vm = running(hosts, FIRST, "moving").await;
     let away = failover(hosts, FIRST, &vm, &[MACHINE_DISK, "vda"], "away").await;
     let retired = set_aside(hosts, &vm).await;

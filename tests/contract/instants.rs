@@ -39,7 +39,7 @@ pub fn read(hosts: &dyn Hosts, host: usize, instant: &Instant, target: &str) -> 
     bytes
 }
 
-pub async fn an_instant_of_a_running_vm_holds_until_it_stops(hosts: &dyn Hosts) {
+pub async fn instant_of_running_vm_is_valid_until_vm_stops(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = running(hosts, FIRST, "read").await;
     is_refused(service.freeze(vm.id, HOLD).await, "vm_runs");
@@ -66,7 +66,7 @@ pub async fn an_instant_of_a_running_vm_holds_until_it_stops(hosts: &dyn Hosts) 
     assert!(!held(service, &instant).await);
 }
 
-pub async fn an_instant_of_a_vm_that_is_off_holds_until_it_starts(hosts: &dyn Hosts) {
+pub async fn instant_of_stopped_vm_is_valid_until_vm_starts(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = defined(hosts, FIRST, "off").await;
     let instant = begin(service, &vm).await;
@@ -86,7 +86,7 @@ pub async fn an_instant_of_a_vm_that_is_off_holds_until_it_starts(hosts: &dyn Ho
 }
 
 /// The first one is never ended, as when its agent has died.
-pub async fn one_reader_waits_for_the_other(hosts: &dyn Hosts) {
+pub async fn second_instant_waits_until_first_expires(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = defined(hosts, FIRST, "twice").await;
     let first = service.instant(vm.id, Duration::from_secs(1), &Asked::default()).await.unwrap();

@@ -63,18 +63,18 @@ pub trait Hosts {
 pub async fn check(hosts: &dyn Hosts) {
     // Begun first: a guest that still boots misses the power button, and is asked again only 10 s later.
     let booted = running(hosts, FIRST, "locked").await;
-    reports::abilities_are_declared(hosts).await;
-    reports::a_report_follows_its_vm(hosts).await;
-    reports::a_migration_may_leave_a_definition(hosts).await;
-    reports::a_saved_vm_is_an_obstacle(hosts).await;
-    bars::a_lock_bars_every_start(hosts).await;
-    bars::a_lock_stops_nothing(hosts, &booted).await;
-    bars::reserved_images_bar_a_start(hosts).await;
-    instants::an_instant_of_a_running_vm_holds_until_it_stops(hosts).await;
-    instants::an_instant_of_a_vm_that_is_off_holds_until_it_starts(hosts).await;
-    instants::one_reader_waits_for_the_other(hosts).await;
-    failovers::a_replica_only_waits(hosts).await;
-    failovers::a_vm_fails_over_and_comes_home(hosts).await;
+    reports::service_declares_that_it_defines_vms_and_supports_instants(hosts).await;
+    reports::report_reflects_vm_state_and_missing_image(hosts).await;
+    reports::definition_left_by_migration_is_recognized_as_migrated(hosts).await;
+    reports::saved_vm_is_reported_as_obstacle_and_crash_consistent(hosts).await;
+    bars::lock_blocks_start_and_incoming_migration(hosts).await;
+    bars::lock_leaves_vm_running_and_unlock_restarts_it_only_after_shut_down(hosts, &booted).await;
+    bars::reserved_image_blocks_start(hosts).await;
+    instants::instant_of_running_vm_is_valid_until_vm_stops(hosts).await;
+    instants::instant_of_stopped_vm_is_valid_until_vm_starts(hosts).await;
+    instants::second_instant_waits_until_first_expires(hosts).await;
+    failovers::replica_can_be_registered_but_not_started_read_or_adopted(hosts).await;
+    failovers::vm_fails_over_and_back_to_its_original_image(hosts).await;
 }
 
 /// What `service` reports of a VM now.

@@ -10,12 +10,12 @@ use super::{
     FIRST, Hosts, OldDefinition, SECOND, defined, disk, is_refused, is_reported, noticed, running, targets, until,
 };
 
-pub async fn abilities_are_declared(hosts: &dyn Hosts) {
+pub async fn service_declares_that_it_defines_vms_and_supports_instants(hosts: &dyn Hosts) {
     let abilities = hosts.service(FIRST).abilities().await.unwrap();
     assert!(abilities.defines_vms && abilities.reads_by_instants, "{abilities:?}");
 }
 
-pub async fn a_report_follows_its_vm(hosts: &dyn Hosts) {
+pub async fn report_reflects_vm_state_and_missing_image(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = defined(hosts, FIRST, "reported").await;
     let off = is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
@@ -46,7 +46,7 @@ pub async fn a_report_follows_its_vm(hosts: &dyn Hosts) {
     assert!(hosts.start(FIRST, &vm).is_err());
 }
 
-pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
+pub async fn definition_left_by_migration_is_recognized_as_migrated(hosts: &dyn Hosts) {
     let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
     let vm = running(hosts, FIRST, "migrated").await;
     hosts.migrate(FIRST, SECOND, &vm, OldDefinition::Stays).unwrap();
@@ -80,7 +80,7 @@ pub async fn a_migration_may_leave_a_definition(hosts: &dyn Hosts) {
     hosts.destroy(FIRST, &vm);
 }
 
-pub async fn a_saved_vm_is_an_obstacle(hosts: &dyn Hosts) {
+pub async fn saved_vm_is_reported_as_obstacle_and_crash_consistent(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = running(hosts, FIRST, "saved").await;
     let obstacles =

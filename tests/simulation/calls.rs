@@ -51,6 +51,6 @@ async fn late_answers(seed: u64) -> String {
 }
 
 #[test]
-fn a_request_whose_answer_takes_long_is_carried_out_once() {
-    each_seed("calls::a_request_whose_answer_takes_long_is_carried_out_once", 4, late_answers);
+fn slow_request_is_executed_exactly_once() {
+    each_seed("calls::slow_request_is_executed_exactly_once", 4, late_answers);
 }

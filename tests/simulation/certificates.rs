@@ -82,8 +82,8 @@ async fn weeks(seed: u64) -> String {
 }
 
 #[test]
-fn certificates_are_renewed_for_weeks_and_found_again_after_a_sleep_or_a_wrong_date() {
-    let test = "certificates::certificates_are_renewed_for_weeks_and_found_again_after_a_sleep_or_a_wrong_date";
+fn certificates_renew_for_weeks_and_after_long_downtime_or_clock_reset() {
+    let test = "certificates::certificates_renew_for_weeks_and_after_long_downtime_or_clock_reset";
     each_seed(test, 2, weeks);
 }
 
@@ -107,7 +107,7 @@ async fn witness(seed: u64) -> String {
 }
 
 #[test]
-fn a_witness_asks_for_its_certificate_even_after_that_has_ended() {
-    let test = "certificates::a_witness_asks_for_its_certificate_even_after_that_has_ended";
+fn witness_renews_its_certificate_even_after_expiry() {
+    let test = "certificates::witness_renews_its_certificate_even_after_expiry";
     each_seed(test, 2, witness);
 }

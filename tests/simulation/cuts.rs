@@ -75,18 +75,18 @@ async fn deaf(seed: u64) -> String {
 }
 
 #[test]
-fn an_owner_that_is_cut_off_stops_before_another_acts() {
-    each_seed("cuts::an_owner_that_is_cut_off_stops_before_another_acts", 8, both_ways);
+fn isolated_leader_steps_down_before_new_leader_acts() {
+    each_seed("cuts::isolated_leader_steps_down_before_new_leader_acts", 8, both_ways);
 }
 
 #[test]
-fn an_owner_that_nobody_hears_stops_before_another_acts() {
-    each_seed("cuts::an_owner_that_nobody_hears_stops_before_another_acts", 5, mute);
+fn leader_that_cannot_send_steps_down_before_new_leader_acts() {
+    each_seed("cuts::leader_that_cannot_send_steps_down_before_new_leader_acts", 5, mute);
 }
 
 #[test]
-fn an_owner_that_hears_nobody_stops_before_another_acts() {
-    each_seed("cuts::an_owner_that_hears_nobody_stops_before_another_acts", 5, deaf);
+fn leader_that_cannot_receive_steps_down_before_new_leader_acts() {
+    each_seed("cuts::leader_that_cannot_receive_steps_down_before_new_leader_acts", 5, deaf);
 }
 
 /// A node that does not own the CAP is cut off and returns: the owner owns it all the time, under one term.
@@ -108,8 +108,8 @@ async fn bystander(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_that_was_cut_off_and_returns_leaves_the_owner_alone() {
-    each_seed("cuts::a_node_that_was_cut_off_and_returns_leaves_the_owner_alone", 5, bystander);
+fn isolated_follower_rejoins_without_changing_the_leader() {
+    each_seed("cuts::isolated_follower_rejoins_without_changing_the_leader", 5, bystander);
 }
 
 /// The owner's machine stands still, and goes on with a lease that is over.
@@ -127,8 +127,8 @@ async fn stood_still(seed: u64) -> String {
 }
 
 #[test]
-fn an_owner_that_stood_still_acts_only_once_a_majority_has_confirmed_it() {
-    each_seed("cuts::an_owner_that_stood_still_acts_only_once_a_majority_has_confirmed_it", 3, stood_still);
+fn leader_paused_beyond_its_lease_does_not_act_on_resume() {
+    each_seed("cuts::leader_paused_beyond_its_lease_does_not_act_on_resume", 3, stood_still);
 }
 
 /// Two clusters under one audit: two owners that know nothing of each other.
@@ -144,12 +144,12 @@ async fn two_clusters(seed: u64) -> String {
 
 /// The audit can fail: where two act at once, it is seen.
 #[test]
-fn two_that_act_at_once_are_caught() {
+fn audit_detects_two_simultaneous_leaders() {
     if is_child(two_clusters) {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let faults = run("cuts::two_that_act_at_once_are_caught", 0, &folder.path().join("trace"));
+    let faults = run("cuts::audit_detects_two_simultaneous_leaders", 0, &folder.path().join("trace"));
     assert!(faults.contains("act at once"), "{faults}");
 }
 
@@ -183,6 +183,6 @@ async fn forgotten(seed: u64) -> String {
 }
 
 #[test]
-fn two_nodes_that_have_forgotten_each_other_speak_again() {
-    each_seed("cuts::two_nodes_that_have_forgotten_each_other_speak_again", 1, forgotten);
+fn gossip_resumes_after_partition_long_enough_to_forget_the_peer() {
+    each_seed("cuts::gossip_resumes_after_partition_long_enough_to_forget_the_peer", 1, forgotten);
 }

@@ -43,6 +43,6 @@ async fn die(seed: u64) -> String {
 }
 
 #[test]
-fn the_owner_knows_a_death_once_its_time_is_over() {
-    each_seed("deaths::the_owner_knows_a_death_once_its_time_is_over", 6, die);
+fn leader_marks_dead_node_down_when_its_timeout_expires() {
+    each_seed("deaths::leader_marks_dead_node_down_when_its_timeout_expires", 6, die);
 }

@@ -40,11 +40,11 @@ async fn two_elections(seed: u64) -> String {
 }
 
 #[test]
-fn three_agents_elect_twice_with_the_same_trace() {
+fn same_seed_reproduces_the_trace_of_two_elections() {
     if is_child(two_elections) {
         return;
     }
-    let test = "elections::three_agents_elect_twice_with_the_same_trace";
+    let test = "elections::same_seed_reproduces_the_trace_of_two_elections";
     let folder = tempfile::tempdir().unwrap();
     let mut digests = std::collections::BTreeSet::new();
     let seeds = seeds(rounds(5, 1_000));
@@ -88,8 +88,8 @@ async fn hung_disk(seed: u64) -> String {
 }
 
 #[test]
-fn an_owner_whose_disk_hangs_is_succeeded() {
-    each_seed("elections::an_owner_whose_disk_hangs_is_succeeded", 3, hung_disk);
+fn leader_with_hung_disk_is_replaced() {
+    each_seed("elections::leader_with_hung_disk_is_replaced", 3, hung_disk);
 }
 
 /// More than half of all datagrams are lost: what the owner writes has mostly not got through when it is heard no more.
@@ -117,8 +117,8 @@ async fn last_entry(seed: u64) -> String {
 }
 
 #[test]
-fn an_owner_that_alone_has_the_last_entry_leads_again() {
-    each_seed("elections::an_owner_that_alone_has_the_last_entry_leads_again", 8, last_entry);
+fn leader_is_elected_when_only_the_old_leader_has_the_last_entry() {
+    each_seed("elections::leader_is_elected_when_only_the_old_leader_has_the_last_entry", 8, last_entry);
 }
 
 /// Where the witness is in [`World::with_witness`].
@@ -146,8 +146,8 @@ async fn witness_has_it(seed: u64) -> String {
 }
 
 #[test]
-fn an_entry_that_only_the_dead_owner_and_the_witness_have_is_passed_on_by_the_witness() {
-    let test = "elections::an_entry_that_only_the_dead_owner_and_the_witness_have_is_passed_on_by_the_witness";
+fn witness_forwards_log_entry_that_only_it_and_the_dead_leader_have() {
+    let test = "elections::witness_forwards_log_entry_that_only_it_and_the_dead_leader_have";
     each_seed(test, 8, witness_has_it);
 }
 
@@ -186,8 +186,8 @@ async fn slow_disk(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_whose_disk_is_slow_keeps_nobody_waiting_and_accuses_nobody() {
-    each_seed("elections::a_node_whose_disk_is_slow_keeps_nobody_waiting_and_accuses_nobody", 6, slow_disk);
+fn slow_disk_delays_writes_within_bounds_and_marks_no_node_down() {
+    each_seed("elections::slow_disk_delays_writes_within_bounds_and_marks_no_node_down", 6, slow_disk);
 }
 
 /// How many datagrams the nodes send one another in ten seconds.
@@ -224,8 +224,8 @@ async fn failed_disk(seed: u64) -> String {
 }
 
 #[test]
-fn an_owner_whose_disk_fails_is_succeeded_and_votes_again_only_once_it_was_started_anew() {
-    let test = "elections::an_owner_whose_disk_fails_is_succeeded_and_votes_again_only_once_it_was_started_anew";
+fn leader_with_failed_disk_is_replaced_and_catches_up_after_restart() {
+    let test = "elections::leader_with_failed_disk_is_replaced_and_catches_up_after_restart";
     each_seed(test, 3, failed_disk);
 }
 
@@ -247,8 +247,8 @@ async fn in_step(seed: u64) -> String {
 }
 
 #[test]
-fn two_nodes_that_stand_in_step_are_parted() {
-    each_seed("elections::two_nodes_that_stand_in_step_are_parted", 5, in_step);
+fn nodes_started_simultaneously_elect_a_leader() {
+    each_seed("elections::nodes_started_simultaneously_elect_a_leader", 5, in_step);
 }
 
 /// Each sync takes longer than a claim may in a cluster of several.
@@ -264,6 +264,6 @@ async fn alone_with_a_slow_disk(seed: u64) -> String {
 }
 
 #[test]
-fn a_sole_voter_with_a_slow_disk_owns_the_cap_again() {
-    each_seed("elections::a_sole_voter_with_a_slow_disk_owns_the_cap_again", 1, alone_with_a_slow_disk);
+fn sole_voter_with_slow_disk_regains_leadership() {
+    each_seed("elections::sole_voter_with_slow_disk_regains_leadership", 1, alone_with_a_slow_disk);
 }

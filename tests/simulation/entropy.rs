@@ -60,7 +60,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
 }
 
 #[test]
-fn a_pinned_thread_has_the_stream_of_its_seed_and_another_has_the_kernels() {
+fn seeded_thread_has_repeatable_randomness_and_unseeded_thread_does_not() {
     use std::hash::{BuildHasher, RandomState};
     let order = |seed: Option<u64>| {
         let thread = std::thread::spawn(move || {

@@ -40,8 +40,8 @@ async fn holidays(seed: u64) -> String {
 }
 
 #[test]
-fn a_site_that_was_off_for_three_weeks_has_an_owner_as_soon_as_a_majority_is_back() {
-    let test = "expired::a_site_that_was_off_for_three_weeks_has_an_owner_as_soon_as_a_majority_is_back";
+fn site_with_expired_certificates_elects_leader_once_majority_is_back() {
+    let test = "expired::site_with_expired_certificates_elects_leader_once_majority_is_back";
     each_seed(test, 2, holidays);
 }
 
@@ -62,8 +62,8 @@ async fn removed(seed: u64) -> String {
 }
 
 #[test]
-fn a_removed_member_gets_no_new_certificate() {
-    each_seed("expired::a_removed_member_gets_no_new_certificate", 2, removed);
+fn removed_member_cannot_renew_its_certificate() {
+    each_seed("expired::removed_member_cannot_renew_its_certificate", 2, removed);
 }
 
 /// A witness was off while the CA was replaced: its certificate looks good to itself, and nobody else accepts it.
@@ -86,7 +86,7 @@ async fn retired(seed: u64) -> String {
 }
 
 #[test]
-fn a_member_that_was_off_while_the_ca_was_replaced_gets_a_certificate_of_the_new_one() {
-    let test = "expired::a_member_that_was_off_while_the_ca_was_replaced_gets_a_certificate_of_the_new_one";
+fn member_offline_during_ca_rotation_gets_certificate_from_new_ca() {
+    let test = "expired::member_offline_during_ca_rotation_gets_certificate_from_new_ca";
     each_seed(test, 2, retired);
 }

@@ -105,8 +105,8 @@ async fn comes_and_goes(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_that_comes_and_goes_is_left_alone_until_it_is_steady() {
-    each_seed("flapping::a_node_that_comes_and_goes_is_left_alone_until_it_is_steady", 3, comes_and_goes);
+fn flapping_node_is_quarantined_until_stable_or_restored_by_operator() {
+    each_seed("flapping::flapping_node_is_quarantined_until_stable_or_restored_by_operator", 3, comes_and_goes);
 }
 
 /// Every other node has come and gone: an operator is refused the one that he names, and an owner that must go has one.
@@ -130,6 +130,6 @@ async fn all_others(seed: u64) -> String {
 }
 
 #[test]
-fn where_every_other_node_comes_and_goes_the_cap_still_has_an_heir() {
-    each_seed("flapping::where_every_other_node_comes_and_goes_the_cap_still_has_an_heir", 2, all_others);
+fn leadership_can_be_transferred_when_all_followers_are_quarantined() {
+    each_seed("flapping::leadership_can_be_transferred_when_all_followers_are_quarantined", 2, all_others);
 }

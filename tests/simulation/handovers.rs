@@ -61,8 +61,8 @@ async fn moves(seed: u64) -> String {
 }
 
 #[test]
-fn the_cap_is_given_at_once() {
-    each_seed("handovers::the_cap_is_given_at_once", 8, moves);
+fn leadership_transfer_completes_faster_than_an_election() {
+    each_seed("handovers::leadership_transfer_completes_faster_than_an_election", 8, moves);
 }
 
 /// A node misses one move, and is needed for the next: it receives the command, or it is the target.
@@ -84,8 +84,12 @@ async fn move_with_lagging_node(seed: u64) -> String {
 }
 
 #[test]
-fn a_move_waits_for_a_node_that_has_missed_the_previous_one() {
-    each_seed("handovers::a_move_waits_for_a_node_that_has_missed_the_previous_one", 4, move_with_lagging_node);
+fn leadership_transfer_waits_for_node_that_missed_the_previous_transfer() {
+    each_seed(
+        "handovers::leadership_transfer_waits_for_node_that_missed_the_previous_transfer",
+        4,
+        move_with_lagging_node,
+    );
 }
 
 /// Asks the owner to give the CAP to `next`, and goes on.
@@ -125,8 +129,8 @@ async fn cut_on_the_way(seed: u64) -> String {
 }
 
 #[test]
-fn a_cut_while_the_cap_is_given_leaves_one_owner() {
-    each_seed("handovers::a_cut_while_the_cap_is_given_leaves_one_owner", 12, cut_on_the_way);
+fn partition_during_leadership_transfer_leaves_one_leader() {
+    each_seed("handovers::partition_during_leadership_transfer_leaves_one_leader", 12, cut_on_the_way);
 }
 
 /// The node that is to own it dies while it is given the CAP.
@@ -149,8 +153,8 @@ async fn heir_dies(seed: u64) -> String {
 }
 
 #[test]
-fn where_the_next_owner_dies_another_is_elected_in_time() {
-    each_seed("handovers::where_the_next_owner_dies_another_is_elected_in_time", 8, heir_dies);
+fn leader_is_elected_in_time_if_transfer_target_dies() {
+    each_seed("handovers::leader_is_elected_in_time_if_transfer_target_dies", 8, heir_dies);
 }
 
 /// An agent that is told to stop gives the CAP away first.
@@ -170,6 +174,6 @@ async fn retires(seed: u64) -> String {
 }
 
 #[test]
-fn an_agent_that_stops_gives_the_cap_away_first() {
-    each_seed("handovers::an_agent_that_stops_gives_the_cap_away_first", 5, retires);
+fn stopping_leader_transfers_leadership_first() {
+    each_seed("handovers::stopping_leader_transfers_leadership_first", 5, retires);
 }

@@ -345,7 +345,7 @@ fn unexplained(settings: &[Entry<RegisterCall, RegisterAnswer>]) -> Vec<&Entry<R
 }
 
 #[test]
-fn a_refusal_that_no_write_explains_is_found() {
+fn checker_detects_revision_conflict_without_concurrent_write() {
     let entry = |call, began, answer| Entry { call, began, answer };
     let (read, refused) = (RegisterAnswer::Value(1), RegisterAnswer::Refused);
     let mut settings = vec![
@@ -416,6 +416,6 @@ async fn histories(seed: u64) -> String {
 }
 
 #[test]
-fn settings_places_and_locates_are_linearizable_whatever_fails() {
-    each_seed("histories::settings_places_and_locates_are_linearizable_whatever_fails", 15, histories);
+fn settings_and_replica_placement_are_linearizable_under_faults() {
+    each_seed("histories::settings_and_replica_placement_are_linearizable_under_faults", 15, histories);
 }

@@ -26,7 +26,7 @@ pub fn contradiction(asked: &[Asked]) -> Option<[&Asked; 2]> {
 }
 
 #[test]
-fn an_older_home_after_a_newer_one_and_two_nodes_in_one_epoch_are_found() {
+fn checker_detects_stale_replica_location_and_two_hosts_in_one_epoch() {
     let told = |home, began, ended| Asked { call: (), began, answer: Some((home, ended)) };
     let (first, second) = (Some((3, 1)), Some((5, 2)));
     let fine = [told(None, 0, 1), told(first, 2, 9), told(second, 3, 4), told(second, 10, 11)];

@@ -52,8 +52,8 @@ async fn over_a_lossy_line(seed: u64) -> String {
 }
 
 #[test]
-fn a_line_that_loses_one_packet_in_a_hundred_is_filled() {
-    each_seed("lines::a_line_that_loses_one_packet_in_a_hundred_is_filled", 2, over_a_lossy_line);
+fn throughput_stays_high_with_one_percent_packet_loss() {
+    each_seed("lines::throughput_stays_high_with_one_percent_packet_loss", 2, over_a_lossy_line);
 }
 
 async fn small_change_sets(seed: u64) -> String {
@@ -71,6 +71,6 @@ async fn small_change_sets(seed: u64) -> String {
 }
 
 #[test]
-fn a_connection_that_sends_little_may_not_send_much_at_once() {
-    each_seed("lines::a_connection_that_sends_little_may_not_send_much_at_once", 1, small_change_sets);
+fn congestion_window_stays_small_on_mostly_idle_connection() {
+    each_seed("lines::congestion_window_stays_small_on_mostly_idle_connection", 1, small_change_sets);
 }

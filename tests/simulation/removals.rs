@@ -61,8 +61,8 @@ async fn removed(seed: u64) -> String {
 }
 
 #[test]
-fn a_removed_node_is_out_within_a_second_and_stays_out() {
-    each_seed("removals::a_removed_node_is_out_within_a_second_and_stays_out", 6, removed);
+fn removed_node_is_disconnected_within_a_second_and_cannot_reconnect() {
+    each_seed("removals::removed_node_is_disconnected_within_a_second_and_cannot_reconnect", 6, removed);
 }
 
 /// Writes until the state is on disk as a snapshot, in which every node is still a member.
@@ -104,10 +104,6 @@ async fn removed_before_a_restart(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_that_starts_again_without_a_quorum_believes_nobody_who_was_removed() {
-    each_seed(
-        "removals::a_node_that_starts_again_without_a_quorum_believes_nobody_who_was_removed",
-        2,
-        removed_before_a_restart,
-    );
+fn node_restarted_without_quorum_still_rejects_removed_member() {
+    each_seed("removals::node_restarted_without_quorum_still_rejects_removed_member", 2, removed_before_a_restart);
 }

@@ -84,8 +84,8 @@ async fn put_back(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_whose_disk_was_put_back_takes_no_part_any_more() {
-    each_seed("rollback::a_node_whose_disk_was_put_back_takes_no_part_any_more", 6, put_back);
+fn node_with_rolled_back_disk_never_votes_again() {
+    each_seed("rollback::node_with_rolled_back_disk_never_votes_again", 6, put_back);
 }
 
 /// A node starts and reaches nobody: what the others remember of it is not known.
@@ -108,8 +108,8 @@ async fn unasked(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_takes_no_part_before_the_others_have_answered() {
-    each_seed("rollback::a_node_takes_no_part_before_the_others_have_answered", 3, unasked);
+fn restarted_node_does_not_vote_until_peers_confirm_its_state() {
+    each_seed("rollback::restarted_node_does_not_vote_until_peers_confirm_its_state", 3, unasked);
 }
 
 /// Nodes lose their power, one, two or all of them at any moment, and start again with what their disks have.
@@ -142,8 +142,8 @@ async fn untouched(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_that_lost_nothing_but_its_power_raises_no_alarm() {
-    each_seed("rollback::a_node_that_lost_nothing_but_its_power_raises_no_alarm", 8, untouched);
+fn power_loss_is_not_mistaken_for_disk_rollback() {
+    each_seed("rollback::power_loss_is_not_mistaken_for_disk_rollback", 8, untouched);
 }
 
 /// The disk of the founder is put back from a time when it was alone, and the others live.
@@ -175,6 +175,6 @@ async fn of_before(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_whose_disk_is_of_the_time_before_the_others_acts_beside_nobody() {
-    each_seed("rollback::a_node_whose_disk_is_of_the_time_before_the_others_acts_beside_nobody", 4, of_before);
+fn founder_rolled_back_to_single_node_state_does_not_become_second_leader() {
+    each_seed("rollback::founder_rolled_back_to_single_node_state_does_not_become_second_leader", 4, of_before);
 }

@@ -95,7 +95,7 @@ impl Hosts for Simulated {
 }
 
 #[test]
-fn the_simulated_service_keeps_the_contract() {
+fn simulated_vm_service_passes_the_contract_tests() {
     landfall_kit::sim::run(async {
         let hosts = Simulated::new();
         Box::pin(contract::check(&hosts)).await;

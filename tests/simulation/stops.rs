@@ -37,6 +37,6 @@ async fn all_in_turn(seed: u64) -> String {
 }
 
 #[test]
-fn a_node_that_is_told_to_stop_is_given_nothing_new_from_then_on() {
-    each_seed("stops::a_node_that_is_told_to_stop_is_given_nothing_new_from_then_on", 4, all_in_turn);
+fn gracefully_stopped_node_is_excluded_from_placement_immediately() {
+    each_seed("stops::gracefully_stopped_node_is_excluded_from_placement_immediately", 4, all_in_turn);
 }

@@ -182,10 +182,6 @@ async fn storm(seed: u64) -> String {
 }
 
 #[test]
-fn whatever_happens_to_five_nodes_there_is_one_owner_and_one_state_once_it_is_over() {
-    each_seed(
-        "storm::whatever_happens_to_five_nodes_there_is_one_owner_and_one_state_once_it_is_over",
-        rounds(4, 10_000),
-        storm,
-    );
+fn five_nodes_converge_on_one_leader_and_state_after_random_faults() {
+    each_seed("storm::five_nodes_converge_on_one_leader_and_state_after_random_faults", rounds(4, 10_000), storm);
 }

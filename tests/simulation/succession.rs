@@ -45,6 +45,6 @@ async fn placed_by_the_next(seed: u64) -> String {
 }
 
 #[test]
-fn the_next_owner_places_nothing_on_the_node_of_the_dead_one() {
-    each_seed("succession::the_next_owner_places_nothing_on_the_node_of_the_dead_one", 3, placed_by_the_next);
+fn new_leader_places_no_replica_on_the_dead_leader() {
+    each_seed("succession::new_leader_places_no_replica_on_the_dead_leader", 3, placed_by_the_next);
 }

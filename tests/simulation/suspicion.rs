@@ -64,7 +64,7 @@ async fn life(seed: u64) -> String {
 
 #[test]
 #[ignore = "a measurement"]
-fn what_another_pace_of_gossip_would_do() {
+fn measure_failure_detection_by_gossip_interval_and_packet_loss() {
     if is_child(life) {
         return;
     }
@@ -74,7 +74,7 @@ fn what_another_pace_of_gossip_would_do() {
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     for number in 0..ROWS {
-        let lives = lives("suspicion::what_another_pace_of_gossip_would_do", number, ROWS);
+        let lives = lives("suspicion::measure_failure_detection_by_gossip_interval_and_packet_loss", number, ROWS);
         let told = |line: &String| line.split(' ').map(|number| number.parse().unwrap()).collect::<Vec<i64>>();
         let lives: Vec<Vec<i64>> = lives.iter().map(told).collect();
         let sum = |at: usize| lives.iter().map(|life| life[at]).sum::<i64>();

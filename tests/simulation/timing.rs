@@ -134,7 +134,7 @@ pub fn silent(world: &World, at: usize) -> Vec<(usize, MemberId)> {
 
 #[test]
 #[ignore = "a measurement"]
-fn what_other_leases_would_do() {
+fn measure_leader_stability_by_lease_length_and_packet_loss() {
     if is_child(life) {
         return;
     }
@@ -144,7 +144,7 @@ fn what_other_leases_would_do() {
     );
     println!("|---|---|---|---|---|---|---|---|");
     for row in 0..ROWS {
-        let lives = lives("timing::what_other_leases_would_do", row, ROWS);
+        let lives = lives("timing::measure_leader_stability_by_lease_length_and_packet_loss", row, ROWS);
         let lives: Vec<Life> = lives.iter().map(|line| Life::of_line(line)).collect();
         let hours = LIFE.as_secs_f64() * lives.len() as f64 / 3600.0;
         let sum = |of: fn(&Life) -> u64| lives.iter().map(of).sum::<u64>() as f64;

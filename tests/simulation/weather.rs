@@ -29,8 +29,8 @@ async fn lossy(seed: u64) -> String {
 }
 
 #[test]
-fn one_datagram_in_ten_lost_for_three_minutes_changes_no_owner() {
-    each_seed("weather::one_datagram_in_ten_lost_for_three_minutes_changes_no_owner", 3, lossy);
+fn ten_percent_packet_loss_does_not_change_the_leader() {
+    each_seed("weather::ten_percent_packet_loss_does_not_change_the_leader", 3, lossy);
 }
 
 /// A rough network, an owner that dies, one that is cut off, and calm in the end.
@@ -57,8 +57,8 @@ async fn rough(seed: u64) -> String {
 }
 
 #[test]
-fn a_rough_network_never_gives_two_owners_and_one_once_it_is_calm() {
-    each_seed("weather::a_rough_network_never_gives_two_owners_and_one_once_it_is_calm", 5, rough);
+fn unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery() {
+    each_seed("weather::unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery", 5, rough);
 }
 
 /// How long a cluster of five must be left in peace, in minutes: ten, and a day in the long form.
@@ -93,7 +93,7 @@ async fn five(seed: u64) -> String {
 }
 
 #[test]
-fn five_nodes_one_of_them_slow_hold_nobody_for_dead_where_one_in_ten_is_lost() {
+fn no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss() {
     let lives = rounds(LIVES.0, LIVES.1);
-    each_seed("weather::five_nodes_one_of_them_slow_hold_nobody_for_dead_where_one_in_ten_is_lost", lives, five);
+    each_seed("weather::no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss", lives, five);
 }

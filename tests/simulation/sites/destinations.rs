@@ -108,11 +108,15 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn points_and_copies_last_until_the_next_destination_has_a_point() {
-    each_seed("sites::destinations::points_and_copies_last_until_the_next_destination_has_a_point", 2, history);
+fn local_points_continue_until_new_replica_site_has_a_point() {
+    each_seed("sites::destinations::local_points_continue_until_new_replica_site_has_a_point", 2, history);
 }
 
 #[test]
-fn they_last_so_in_further_histories() {
-    each_seed("sites::destinations::they_last_so_in_further_histories", 14, |seed| history(seed + 2));
+fn local_points_continue_until_new_replica_site_has_a_point_in_further_histories() {
+    each_seed(
+        "sites::destinations::local_points_continue_until_new_replica_site_has_a_point_in_further_histories",
+        14,
+        |seed| history(seed + 2),
+    );
 }

@@ -267,18 +267,22 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn a_recovery_needs_nothing_from_the_broken_part() {
-    each_seed("sites::disasters::a_recovery_needs_nothing_from_the_broken_part", FAULTS, history);
+fn vm_is_recovered_while_the_fault_remains_unrepaired() {
+    each_seed("sites::disasters::vm_is_recovered_while_the_fault_remains_unrepaired", FAULTS, history);
 }
 
 #[test]
-fn it_needs_nothing_in_further_histories() {
-    each_seed("sites::disasters::it_needs_nothing_in_further_histories", 60 - FAULTS, |seed| history(seed + FAULTS));
+fn vm_is_recovered_while_the_fault_remains_unrepaired_in_further_histories() {
+    each_seed(
+        "sites::disasters::vm_is_recovered_while_the_fault_remains_unrepaired_in_further_histories",
+        60 - FAULTS,
+        |seed| history(seed + FAULTS),
+    );
 }
 
 #[test]
-fn no_undo_keeps_the_last_point_although_a_disk_was_added() {
-    each_seed("sites::disasters::no_undo_keeps_the_last_point_although_a_disk_was_added", 1, |seed| async move {
+fn restore_with_no_undo_keeps_last_point_if_a_disk_was_added() {
+    each_seed("sites::disasters::restore_with_no_undo_keeps_last_point_if_a_disk_was_added", 1, |seed| async move {
         live(small_history(seed), async |history| {
             let target = history.world.read(0, "point create db").await["point"].clone();
             let id = history.id(DB);
@@ -297,37 +301,42 @@ fn no_undo_keeps_the_last_point_although_a_disk_was_added() {
 }
 
 #[test]
-fn a_restore_that_is_refused_at_its_commit_shortens_its_pin() {
-    each_seed("sites::disasters::a_restore_that_is_refused_at_its_commit_shortens_its_pin", 1, |seed| async move {
-        live(small_history(seed), async |history| {
-            let mut points = [0; 2];
-            for point in &mut points {
-                *point = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
-                history.pass(A_WHILE).await;
-            }
-            history.hypervisors().hosts[0].holds_shutdowns = true;
-            // Both commands pass the plan's checks, but only one run can be committed.
-            let restore =
-                |point: u64| Box::pin(history.world.call(0, &format!("vm restore db --point {point} --yes --no-wait")));
-            let (first, second) = tokio::join!(restore(points[0]), restore(points[1]));
-            assert_ne!(first.code == Some(0), second.code == Some(0), "{first:?} {second:?}");
-            if second.code == Some(0) {
-                points.reverse();
-            }
-            let away = history.world.state(AWAY).unwrap();
-            let [started, refused] = points.map(|point| {
-                let mut labels = away.site.labels_of(history.id(DB), Default::default());
-                labels.find(|label| label.point.sequence == point && label.text.contains("target")).unwrap().until.0
-            });
-            assert!(refused + 60_000 < started, "the refused restore keeps its pin until {refused}");
-        })
-        .await
-    });
+fn restore_refused_at_commit_shortens_retention_of_its_target_point() {
+    each_seed(
+        "sites::disasters::restore_refused_at_commit_shortens_retention_of_its_target_point",
+        1,
+        |seed| async move {
+            live(small_history(seed), async |history| {
+                let mut points = [0; 2];
+                for point in &mut points {
+                    *point = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
+                    history.pass(A_WHILE).await;
+                }
+                history.hypervisors().hosts[0].holds_shutdowns = true;
+                // Both commands pass the plan's checks, but only one run can be committed.
+                let restore = |point: u64| {
+                    Box::pin(history.world.call(0, &format!("vm restore db --point {point} --yes --no-wait")))
+                };
+                let (first, second) = tokio::join!(restore(points[0]), restore(points[1]));
+                assert_ne!(first.code == Some(0), second.code == Some(0), "{first:?} {second:?}");
+                if second.code == Some(0) {
+                    points.reverse();
+                }
+                let away = history.world.state(AWAY).unwrap();
+                let [started, refused] = points.map(|point| {
+                    let mut labels = away.site.labels_of(history.id(DB), Default::default());
+                    labels.find(|label| label.point.sequence == point && label.text.contains("target")).unwrap().until.0
+                });
+                assert!(refused + 60_000 < started, "the refused restore keeps its pin until {refused}");
+            })
+            .await
+        },
+    );
 }
 
 #[test]
-fn a_flag_that_discards_data_is_confirmed_by_name() {
-    each_seed("sites::disasters::a_flag_that_discards_data_is_confirmed_by_name", 1, |seed| async move {
+fn options_that_discard_data_require_confirmation_by_name() {
+    each_seed("sites::disasters::options_that_discard_data_require_confirmation_by_name", 1, |seed| async move {
         live(small_history(seed), async |history| {
             let restore = history.restore_to_newest().await + " --no-undo";
             history.assert_needs_name(HOME, &restore).await;
@@ -339,8 +348,8 @@ fn a_flag_that_discards_data_is_confirmed_by_name() {
 }
 
 #[test]
-fn a_cancelled_failover_keeps_the_last_images_of_a_full_site() {
-    let name = "sites::disasters::a_cancelled_failover_keeps_the_last_images_of_a_full_site";
+fn cancelled_failover_keeps_unreplicated_images_at_site_low_on_space() {
+    let name = "sites::disasters::cancelled_failover_keeps_unreplicated_images_at_site_low_on_space";
     each_seed(name, 2, |seed| async move {
         live(small_history(seed).with_busy_guests(1), async |history| {
             if !history.world.ground.is_mounted() {

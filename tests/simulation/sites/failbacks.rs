@@ -174,11 +174,15 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn a_failback_outlives_either_site_and_each_host() {
-    each_seed("sites::failbacks::a_failback_outlives_either_site_and_each_host", 4, history);
+fn failback_interrupted_by_site_or_host_loss_loses_no_write() {
+    each_seed("sites::failbacks::failback_interrupted_by_site_or_host_loss_loses_no_write", 4, history);
 }
 
 #[test]
-fn it_does_so_at_every_step_in_further_histories() {
-    each_seed("sites::failbacks::it_does_so_at_every_step_in_further_histories", 59, |seed| history(seed + 4));
+fn failback_interrupted_by_site_or_host_loss_loses_no_write_in_further_histories() {
+    each_seed(
+        "sites::failbacks::failback_interrupted_by_site_or_host_loss_loses_no_write_in_further_histories",
+        59,
+        |seed| history(seed + 4),
+    );
 }

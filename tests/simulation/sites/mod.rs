@@ -304,38 +304,42 @@ fn no_write_is_lost_and_no_vm_runs_twice() {
 }
 
 #[test]
-fn the_same_holds_in_further_histories() {
-    each_seed("sites::the_same_holds_in_further_histories", 36, |seed| history(seed + 4));
+fn no_write_is_lost_and_no_vm_runs_twice_in_further_histories() {
+    each_seed("sites::no_write_is_lost_and_no_vm_runs_twice_in_further_histories", 36, |seed| history(seed + 4));
 }
 
 #[test]
-fn a_vm_goes_back_only_in_its_own_disks_and_lineage() {
-    each_seed("sites::a_vm_goes_back_only_in_its_own_disks_and_lineage", 4, history_of_disks);
+fn restore_and_failback_never_mix_up_disks_or_lineages() {
+    each_seed("sites::restore_and_failback_never_mix_up_disks_or_lineages", 4, history_of_disks);
 }
 
 #[test]
-fn a_vm_goes_back_so_in_further_histories() {
-    each_seed("sites::a_vm_goes_back_so_in_further_histories", 8, |seed| history_of_disks(seed + 4));
+fn restore_and_failback_never_mix_up_disks_or_lineages_in_further_histories() {
+    each_seed("sites::restore_and_failback_never_mix_up_disks_or_lineages_in_further_histories", 8, |seed| {
+        history_of_disks(seed + 4)
+    });
 }
 
 #[test]
-fn a_failed_over_vm_outlives_its_host() {
-    each_seed("sites::a_failed_over_vm_outlives_its_host", 4, history_of_an_outage);
+fn failed_over_vm_survives_loss_of_its_host() {
+    each_seed("sites::failed_over_vm_survives_loss_of_its_host", 4, history_of_an_outage);
 }
 
 #[test]
-fn a_vm_outlives_its_host_in_further_histories() {
-    each_seed("sites::a_vm_outlives_its_host_in_further_histories", 8, |seed| history_of_an_outage(seed + 4));
+fn failed_over_vm_survives_loss_of_its_host_in_further_histories() {
+    each_seed("sites::failed_over_vm_survives_loss_of_its_host_in_further_histories", 8, |seed| {
+        history_of_an_outage(seed + 4)
+    });
 }
 
 #[test]
-fn a_seed_repeats_its_history() {
+fn same_seed_reproduces_the_same_history() {
     if is_child(history) {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
     let [first, second] = ["first", "second"].map(|name| {
-        let trace = run("sites::a_seed_repeats_its_history", 1, &folder.path().join(name));
+        let trace = run("sites::same_seed_reproduces_the_same_history", 1, &folder.path().join(name));
         // Without root, paths and free room differ from run to run, and datagrams have both.
         if rustix::process::geteuid().is_root() { trace } else { trace.lines().take(8).collect() }
     });

@@ -89,12 +89,12 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn production_survives_a_lost_link() {
-    each_seed("sites::partitions::production_survives_a_lost_link", 1, history);
+fn failover_during_link_failure_never_overwrites_production() {
+    each_seed("sites::partitions::failover_during_link_failure_never_overwrites_production", 1, history);
 }
 
 #[test]
-fn production_survives_a_lost_link_in_further_histories() {
-    let name = "sites::partitions::production_survives_a_lost_link_in_further_histories";
+fn failover_during_link_failure_never_overwrites_production_in_further_histories() {
+    let name = "sites::partitions::failover_during_link_failure_never_overwrites_production_in_further_histories";
     each_seed(name, 20, |seed| history(seed + 1));
 }

@@ -76,6 +76,6 @@ async fn tight_history(seed: u64) -> String {
 }
 
 #[test]
-fn no_write_is_lost_with_tight_room_and_slow_lines() {
-    each_seed("sites::proportions::no_write_is_lost_with_tight_room_and_slow_lines", 2, tight_history);
+fn no_write_is_lost_with_low_disk_space_and_slow_links() {
+    each_seed("sites::proportions::no_write_is_lost_with_low_disk_space_and_slow_links", 2, tight_history);
 }

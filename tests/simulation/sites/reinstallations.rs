@@ -142,12 +142,16 @@ fn no_write_is_lost_when_the_replica_site_is_reinstalled() {
 }
 
 #[test]
-fn none_is_lost_in_further_histories() {
-    each_seed("sites::reinstallations::none_is_lost_in_further_histories", 24, |seed| history(seed + 2));
+fn no_write_is_lost_when_the_replica_site_is_reinstalled_in_further_histories() {
+    each_seed(
+        "sites::reinstallations::no_write_is_lost_when_the_replica_site_is_reinstalled_in_further_histories",
+        24,
+        |seed| history(seed + 2),
+    );
 }
 
 #[test]
-fn an_imported_failover_is_reported_until_site_failover_starts_its_vms() {
+fn imported_failover_is_reported_until_site_failover_starts_its_vms() {
     tell(2, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             let failover = format!("site failover {} --yes", cap(HOME));
@@ -177,7 +181,7 @@ fn an_imported_failover_is_reported_until_site_failover_starts_its_vms() {
 }
 
 #[test]
-fn home_replicates_again_to_a_reinstalled_site_from_which_it_took_its_vms_back() {
+fn replication_resumes_to_reinstalled_site_after_forced_failover_from_it() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             history.expect(HOME, &format!("site failover {} --yes", cap(HOME)), 0).await;

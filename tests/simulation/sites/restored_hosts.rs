@@ -268,60 +268,73 @@ impl History {
 }
 
 #[test]
-fn no_write_is_lost_when_a_host_is_restored() {
-    each_seed("sites::restored_hosts::no_write_is_lost_when_a_host_is_restored", 1, history);
+fn no_write_is_lost_when_host_is_restored_from_backup() {
+    each_seed("sites::restored_hosts::no_write_is_lost_when_host_is_restored_from_backup", 1, history);
 }
 
 #[test]
-fn none_is_lost_in_further_histories() {
-    each_seed("sites::restored_hosts::none_is_lost_in_further_histories", 10, |seed| history(seed + 1));
-}
-
-#[test]
-fn a_restored_host_waits_until_its_vms_take_the_newer_data() {
-    each_seed("sites::restored_hosts::a_restored_host_waits_until_its_vms_take_the_newer_data", 1, |seed| async move {
-        live(sites(seed, 1), async |history| {
-            let backup = history.back_up();
-            history.pass(A_WHILE).await;
-            let newer = history.restore_and_wait(backup).await;
-            history.vms().for_each(|vm| _ = history.hypervisors().start(HOST, history.id(vm)));
-            let plan = history.expect(HOME, "vm restore --behind --dry-run", 0).await;
-            assert!(plan.contains("needs a resync") && !plan.contains("0.0 MiB differ"), "{plan}");
-            history.expect(HOME, "vm restore --behind", 3).await;
-            history.pass(A_WHILE).await;
-            assert!(history.newest_states() == newer, "a plan replaces the newer data");
-
-            // A restore that is cancelled after it has sent the older disks has chosen nothing.
-            history.hypervisors().hosts[HOST].holds_shutdowns = true;
-            history.expect(HOME, &format!("vm restore db --point {} --yes --no-wait", newer[0].0), 0).await;
-            history.pass(INTERVAL).await;
-            history.expect(HOME, "site cancel --yes", 0).await;
-            history.hypervisors().hosts[HOST].holds_shutdowns = false;
-            history.pass(A_WHILE).await;
-            assert!(history.newest_states()[0].0 > newer[0].0, "the restore was cancelled too early");
-            for site in [HOME, AWAY] {
-                let remedy = history.remedy_for_wait(site, 0).await.unwrap_or_default();
-                assert!(remedy.contains(&format!("--point {}`", newer[0].0)), "site {site} advises: {remedy}");
-            }
-
-            let replaced: Vec<Disks> = history.vms().map(|vm| history.hypervisors().ledger.disks(vm).clone()).collect();
-            history.vms().for_each(|vm| history.hypervisors().ledger.permit(vm, Permit::Restore { before: None }));
-            history.expect(HOME, "vm restore --behind --yes", 0).await;
-            history.check_all_protected().await;
-            let contains = |all: &Disks, part: &Disks| part.iter().all(|(disk, writes)| writes.is_subset(&all[disk]));
-            for vm in history.vms() {
-                assert!(contains(history.hypervisors().ledger.disks(vm), &newer[vm].1), "the VM lacks the newer data");
-                history.check_kept_for_a_week(vm, |disks| contains(disks, &replaced[vm]));
-            }
-        })
-        .await
-    });
-}
-
-#[test]
-fn a_resync_accepts_the_restored_disks_and_keeps_the_newer_data() {
+fn no_write_is_lost_when_host_is_restored_from_backup_in_further_histories() {
     each_seed(
-        "sites::restored_hosts::a_resync_accepts_the_restored_disks_and_keeps_the_newer_data",
+        "sites::restored_hosts::no_write_is_lost_when_host_is_restored_from_backup_in_further_histories",
+        10,
+        |seed| history(seed + 1),
+    );
+}
+
+#[test]
+fn host_restored_from_backup_suspends_replication_until_vms_get_newer_data() {
+    each_seed(
+        "sites::restored_hosts::host_restored_from_backup_suspends_replication_until_vms_get_newer_data",
+        1,
+        |seed| async move {
+            live(sites(seed, 1), async |history| {
+                let backup = history.back_up();
+                history.pass(A_WHILE).await;
+                let newer = history.restore_and_wait(backup).await;
+                history.vms().for_each(|vm| _ = history.hypervisors().start(HOST, history.id(vm)));
+                let plan = history.expect(HOME, "vm restore --behind --dry-run", 0).await;
+                assert!(plan.contains("needs a resync") && !plan.contains("0.0 MiB differ"), "{plan}");
+                history.expect(HOME, "vm restore --behind", 3).await;
+                history.pass(A_WHILE).await;
+                assert!(history.newest_states() == newer, "a plan replaces the newer data");
+
+                // A restore that is cancelled after it has sent the older disks has chosen nothing.
+                history.hypervisors().hosts[HOST].holds_shutdowns = true;
+                history.expect(HOME, &format!("vm restore db --point {} --yes --no-wait", newer[0].0), 0).await;
+                history.pass(INTERVAL).await;
+                history.expect(HOME, "site cancel --yes", 0).await;
+                history.hypervisors().hosts[HOST].holds_shutdowns = false;
+                history.pass(A_WHILE).await;
+                assert!(history.newest_states()[0].0 > newer[0].0, "the restore was cancelled too early");
+                for site in [HOME, AWAY] {
+                    let remedy = history.remedy_for_wait(site, 0).await.unwrap_or_default();
+                    assert!(remedy.contains(&format!("--point {}`", newer[0].0)), "site {site} advises: {remedy}");
+                }
+
+                let replaced: Vec<Disks> =
+                    history.vms().map(|vm| history.hypervisors().ledger.disks(vm).clone()).collect();
+                history.vms().for_each(|vm| history.hypervisors().ledger.permit(vm, Permit::Restore { before: None }));
+                history.expect(HOME, "vm restore --behind --yes", 0).await;
+                history.check_all_protected().await;
+                let contains =
+                    |all: &Disks, part: &Disks| part.iter().all(|(disk, writes)| writes.is_subset(&all[disk]));
+                for vm in history.vms() {
+                    assert!(
+                        contains(history.hypervisors().ledger.disks(vm), &newer[vm].1),
+                        "the VM lacks the newer data"
+                    );
+                    history.check_kept_for_a_week(vm, |disks| contains(disks, &replaced[vm]));
+                }
+            })
+            .await
+        },
+    );
+}
+
+#[test]
+fn resync_after_host_restore_accepts_older_disks_and_retains_newer_point() {
+    each_seed(
+        "sites::restored_hosts::resync_after_host_restore_accepts_older_disks_and_retains_newer_point",
         1,
         |seed| async move {
             live(sites(seed, 1), async |history| {
@@ -352,8 +365,8 @@ fn a_resync_accepts_the_restored_disks_and_keeps_the_newer_data() {
 }
 
 #[test]
-fn a_failover_does_not_start_from_the_undo_point_of_a_restored_host() {
-    let name = "sites::restored_hosts::a_failover_does_not_start_from_the_undo_point_of_a_restored_host";
+fn failover_does_not_start_from_undo_point_of_host_restored_from_backup() {
+    let name = "sites::restored_hosts::failover_does_not_start_from_undo_point_of_host_restored_from_backup";
     each_seed(name, 1, |seed| async move {
         live(sites(seed, 1), async |history| {
             let backup = history.back_up();
@@ -384,28 +397,32 @@ fn a_failover_does_not_start_from_the_undo_point_of_a_restored_host() {
 }
 
 #[test]
-fn no_failover_ends_the_wait_without_a_choice() {
-    each_seed("sites::restored_hosts::no_failover_ends_the_wait_without_a_choice", 1, |seed| async move {
-        live(sites(seed, 1), async |history| {
-            let backup = history.back_up();
-            history.pass(A_WHILE).await;
-            let newer = history.restore_and_wait(backup).await;
-            let answer = history.type_at(HOST, "failover planned db --yes", false).await;
-            assert_eq!(answer.failure()["code"], "behind_replica", "{answer:?}");
+fn cancelled_failover_does_not_let_restored_host_overwrite_newer_replica() {
+    each_seed(
+        "sites::restored_hosts::cancelled_failover_does_not_let_restored_host_overwrite_newer_replica",
+        1,
+        |seed| async move {
+            live(sites(seed, 1), async |history| {
+                let backup = history.back_up();
+                history.pass(A_WHILE).await;
+                let newer = history.restore_and_wait(backup).await;
+                let answer = history.type_at(HOST, "failover planned db --yes", false).await;
+                assert_eq!(answer.failure()["code"], "behind_replica", "{answer:?}");
 
-            history.world.power_off(&[HOST]).await;
-            history.pass(A_WHILE).await;
-            history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
-            history.repair(1, true).await;
-            history.pass(A_WHILE).await;
-            history.expect(AWAY, "site cancel --yes", 0).await;
-            history.pass(2 * A_WHILE).await;
-            for (vm, (point, disks)) in history.newest_states().into_iter().enumerate() {
-                assert!(disks == newer[vm].1, "the restored host replaces the newer data");
-                let remedy = history.remedy_for_wait(HOME, vm).await.unwrap_or_default();
-                assert!(remedy.contains(&format!("--point {point}`")), "{remedy}");
-            }
-        })
-        .await
-    });
+                history.world.power_off(&[HOST]).await;
+                history.pass(A_WHILE).await;
+                history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
+                history.repair(1, true).await;
+                history.pass(A_WHILE).await;
+                history.expect(AWAY, "site cancel --yes", 0).await;
+                history.pass(2 * A_WHILE).await;
+                for (vm, (point, disks)) in history.newest_states().into_iter().enumerate() {
+                    assert!(disks == newer[vm].1, "the restored host replaces the newer data");
+                    let remedy = history.remedy_for_wait(HOME, vm).await.unwrap_or_default();
+                    assert!(remedy.contains(&format!("--point {point}`")), "{remedy}");
+                }
+            })
+            .await
+        },
+    );
 }

@@ -207,13 +207,15 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn a_restore_outlives_each_command_and_loss() {
-    each_seed("sites::restores::a_restore_outlives_each_command_and_loss", SEEDS_IN_CI, history);
+fn restore_interrupted_by_command_or_site_loss_loses_no_write() {
+    each_seed("sites::restores::restore_interrupted_by_command_or_site_loss_loses_no_write", SEEDS_IN_CI, history);
 }
 
 #[test]
-fn it_does_so_at_every_step_in_further_histories() {
-    each_seed("sites::restores::it_does_so_at_every_step_in_further_histories", PAIRS - SEEDS_IN_CI, |seed| {
-        history(seed + SEEDS_IN_CI)
-    });
+fn restore_interrupted_by_command_or_site_loss_loses_no_write_in_further_histories() {
+    each_seed(
+        "sites::restores::restore_interrupted_by_command_or_site_loss_loses_no_write_in_further_histories",
+        PAIRS - SEEDS_IN_CI,
+        |seed| history(seed + SEEDS_IN_CI),
+    );
 }

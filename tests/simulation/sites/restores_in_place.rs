@@ -101,13 +101,17 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn a_restore_in_place_ends_at_its_point_whatever_breaks() {
-    each_seed("sites::restores_in_place::a_restore_in_place_ends_at_its_point_whatever_breaks", 2, history);
+fn in_place_restore_reaches_its_target_despite_faults() {
+    each_seed("sites::restores_in_place::in_place_restore_reaches_its_target_despite_faults", 2, history);
 }
 
 #[test]
-fn it_ends_so_in_further_histories() {
-    each_seed("sites::restores_in_place::it_ends_so_in_further_histories", 14, |seed| history(seed + 2));
+fn in_place_restore_reaches_its_target_despite_faults_in_further_histories() {
+    each_seed(
+        "sites::restores_in_place::in_place_restore_reaches_its_target_despite_faults_in_further_histories",
+        14,
+        |seed| history(seed + 2),
+    );
 }
 
 /// Odd seeds restore in place.
@@ -159,9 +163,9 @@ async fn replication_after_a_restore(seed: u64) -> String {
 }
 
 #[test]
-fn the_restored_state_is_the_newest_point_and_replication_continues() {
+fn restored_state_becomes_newest_point_and_replication_continues() {
     each_seed(
-        "sites::restores_in_place::the_restored_state_is_the_newest_point_and_replication_continues",
+        "sites::restores_in_place::restored_state_becomes_newest_point_and_replication_continues",
         2,
         replication_after_a_restore,
     );

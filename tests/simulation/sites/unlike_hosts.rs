@@ -160,11 +160,15 @@ async fn history(seed: u64) -> String {
 }
 
 #[test]
-fn a_vm_outlives_unlike_hosts_and_lost_storage() {
-    each_seed("sites::unlike_hosts::a_vm_outlives_unlike_hosts_and_lost_storage", 2, history);
+fn vm_survives_heterogeneous_hosts_and_storage_loss() {
+    each_seed("sites::unlike_hosts::vm_survives_heterogeneous_hosts_and_storage_loss", 2, history);
 }
 
 #[test]
-fn it_does_so_in_further_histories() {
-    each_seed("sites::unlike_hosts::it_does_so_in_further_histories", 20, |seed| history(seed + 2));
+fn vm_survives_heterogeneous_hosts_and_storage_loss_in_further_histories() {
+    each_seed(
+        "sites::unlike_hosts::vm_survives_heterogeneous_hosts_and_storage_loss_in_further_histories",
+        20,
+        |seed| history(seed + 2),
+    );
 }

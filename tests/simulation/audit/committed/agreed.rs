@@ -37,7 +37,7 @@ impl Agreed {
 }
 
 #[test]
-fn states_that_differ_and_an_owner_that_lacks_something_are_found() {
+fn audit_detects_diverged_states_and_leader_missing_acknowledged_entry() {
     let at = |index, incarnation| State { applied: Position::new(0, index), incarnation, ..State::default() };
     let mut seen = Agreed::default();
     assert_eq!((seen.see(&Arc::new(at(3, 0))), seen.see(&Arc::new(at(3, 0)))), (None, None));

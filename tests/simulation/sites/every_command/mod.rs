@@ -151,12 +151,12 @@ fn type_in(situations: Range<usize>) {
 }
 
 #[test]
-fn each_works_for_a_failed_over_vm_and_on_a_quiet_day() {
+fn vm_and_point_commands_work_in_normal_operation_and_after_failover() {
     type_in(0..3);
 }
 
 #[test]
-fn each_works_or_advises_in_the_other_phases() {
+fn vm_and_point_commands_work_or_give_a_remedy_in_the_other_phases() {
     type_in(3..SITUATIONS.len());
 }
 
@@ -171,7 +171,7 @@ fn commands(words: &str) -> Vec<String> {
 }
 
 #[test]
-fn each_has_a_row() {
+fn command_table_covers_every_vm_and_point_command() {
     let mut all = [commands("vm"), commands("point")].concat();
     all.retain(|command| ROWS.iter().all(|row| row.command != command));
     assert!(all.is_empty(), "give {all:?} a row in every_command/rows.rs");

@@ -129,17 +129,17 @@ async fn healthy_nights(seed: u64, nights: usize) -> String {
 }
 
 #[test]
-fn two_healthy_nights_send_no_alert_but_a_long_break_does() {
+fn only_long_link_outage_alerts_over_two_nights() {
     tell(1, |seed| healthy_nights(seed, 2));
 }
 
 #[test]
-fn thirty_healthy_nights_send_no_alert_but_a_long_break_does() {
+fn only_long_link_outage_alerts_over_thirty_nights() {
     tell(1, |seed| healthy_nights(seed, 30));
 }
 
 #[test]
-fn disabling_an_unprotected_vm_ends_its_alert_without_a_protection_rule() {
+fn disabling_unprotected_vm_clears_its_alert_without_a_protection_rule() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             history.expect(HOME, "site protect --off", 0).await;

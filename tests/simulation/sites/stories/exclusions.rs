@@ -22,7 +22,7 @@ impl History {
 }
 
 #[test]
-fn an_exclusion_follows_a_renamed_disk_and_not_the_name() {
+fn disk_exclusion_follows_renamed_disk_and_not_its_old_name() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);

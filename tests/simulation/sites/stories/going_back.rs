@@ -30,7 +30,7 @@ impl History {
 }
 
 #[test]
-fn a_vm_that_is_restored_without_a_disk_while_home_fails_it_over_comes_to_a_choice() {
+fn restore_dropping_a_disk_during_forced_failover_at_home_is_resolvable() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -51,7 +51,7 @@ fn a_vm_that_is_restored_without_a_disk_while_home_fails_it_over_comes_to_a_choi
 }
 
 #[test]
-fn a_restore_by_time_never_brings_an_abandoned_lineage_back() {
+fn restore_by_time_never_selects_an_abandoned_lineage() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -81,7 +81,7 @@ fn a_restore_by_time_never_brings_an_abandoned_lineage_back() {
 }
 
 #[test]
-fn a_time_after_a_restore_does_not_bring_back_what_that_has_set_aside() {
+fn restore_by_time_refuses_point_that_an_earlier_restore_replaced() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(1, "settings set rewind=off", 0).await;
@@ -104,7 +104,7 @@ fn a_time_after_a_restore_does_not_bring_back_what_that_has_set_aside() {
 }
 
 #[test]
-fn a_vm_that_is_failed_over_goes_back_by_the_same_command() {
+fn failed_over_vm_can_be_restored_and_stays_failed_over() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -130,7 +130,7 @@ fn a_vm_that_is_failed_over_goes_back_by_the_same_command() {
 }
 
 #[test]
-fn a_vm_that_has_moved_goes_back_to_before_its_move_and_is_protected_again() {
+fn moved_vm_can_be_restored_to_before_its_move_and_is_protected_again() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -153,7 +153,7 @@ fn a_vm_that_has_moved_goes_back_to_before_its_move_and_is_protected_again() {
 }
 
 #[test]
-fn a_vm_comes_home_to_its_own_images_although_its_replication_was_ended_at_either_site() {
+fn failback_reuses_original_images_after_replication_was_disabled() {
     tell(2, |seed| async move {
         live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
             let own = history.images_of_db();
@@ -171,7 +171,7 @@ fn a_vm_comes_home_to_its_own_images_although_its_replication_was_ended_at_eithe
 }
 
 #[test]
-fn a_time_that_the_clock_has_shown_twice_is_refused_and_a_far_one_costs_no_tick() {
+fn restore_refuses_time_repeated_by_clock_jump_and_accepts_earlier_time() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -194,7 +194,7 @@ fn a_time_that_the_clock_has_shown_twice_is_refused_and_a_far_one_costs_no_tick(
 }
 
 #[test]
-fn a_guest_that_shuts_down_after_its_move_was_given_up_starts_again_unless_a_person_stops_it() {
+fn guest_shutting_down_after_aborted_failover_restarts_unless_stopped_by_user() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, db) = (history.host_of_db(), history.id(DB));

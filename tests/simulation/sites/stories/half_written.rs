@@ -36,7 +36,7 @@ impl History {
 }
 
 #[test]
-fn an_abandoned_image_stays_blocked_until_its_users_are_known() {
+fn half_written_image_stays_blocked_while_search_for_its_users_fails() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             // The VM is back at home on other images, so no failback will complete this one.
@@ -54,7 +54,7 @@ fn an_abandoned_image_stays_blocked_until_its_users_are_known() {
 }
 
 #[test]
-fn an_image_that_is_abandoned_for_the_second_time_is_renamed_too() {
+fn half_written_image_is_renamed_without_overwriting_an_earlier_one() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (image, _) = history.leave_half_written_image(PromotionId(1));
@@ -69,7 +69,7 @@ fn an_image_that_is_abandoned_for_the_second_time_is_renamed_too() {
 }
 
 #[test]
-fn a_half_written_image_stays_blocked_while_its_record_cannot_be_read() {
+fn half_written_image_stays_blocked_while_its_record_is_unreadable() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;

@@ -6,7 +6,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 #[test]
-fn a_repeated_failback_writes_the_images_that_the_definition_names_now() {
+fn repeated_failback_writes_to_images_of_the_current_definition() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -26,7 +26,7 @@ fn a_repeated_failback_writes_the_images_that_the_definition_names_now() {
 
 /// The ledger fails a start from the outdated copy. The seed decides how far the failback has come.
 #[test]
-fn a_vm_never_starts_from_a_copy_that_replaces_its_image_during_the_failback() {
+fn vm_never_starts_from_stale_image_swapped_in_during_failback() {
     tell(3, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -58,7 +58,7 @@ fn a_vm_never_starts_from_a_copy_that_replaces_its_image_during_the_failback() {
 }
 
 #[test]
-fn a_failback_leaves_an_image_alone_that_a_vm_on_another_host_uses() {
+fn failback_does_not_overwrite_image_used_by_vm_on_another_host() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, used) = (history.host_of_db(), history.images_of_db()[0].clone());
@@ -77,7 +77,7 @@ fn a_failback_leaves_an_image_alone_that_a_vm_on_another_host_uses() {
 }
 
 #[test]
-fn a_failback_through_a_replica_finds_a_vm_that_is_defined_during_its_search() {
+fn failback_does_not_overwrite_image_of_vm_defined_during_in_use_check() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, db) = (history.host_of_db(), history.id(DB));

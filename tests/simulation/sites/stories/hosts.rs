@@ -7,7 +7,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 #[test]
-fn a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts_as_running() {
+fn migrated_vm_replicates_from_new_host_despite_leftover_definition() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, since) = (history.host_of_db(), history.now() + A_WHILE / 2);
@@ -23,7 +23,7 @@ fn a_vm_that_has_left_its_definition_behind_is_sent_from_its_new_host_and_counts
 }
 
 #[test]
-fn a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it() {
+fn repaired_host_blocks_stale_definition_and_doctor_reports_it() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let dead = history.host_of_db();
@@ -51,7 +51,7 @@ fn a_repaired_host_bars_the_definition_of_a_vm_that_has_left_and_doctor_names_it
 }
 
 #[test]
-fn a_failed_over_vm_is_not_stopped_on_a_host_that_could_not_bar_it() {
+fn failed_over_vm_keeps_running_after_migration_to_host_without_start_block() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -72,7 +72,7 @@ fn a_failed_over_vm_is_not_stopped_on_a_host_that_could_not_bar_it() {
 }
 
 #[test]
-fn a_vm_returns_to_its_own_images_although_their_host_has_rebooted() {
+fn failback_reuses_original_images_after_their_host_rebooted() {
     tell(2, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, db) = (history.host_of_db(), history.id(DB));
@@ -92,7 +92,7 @@ fn a_vm_returns_to_its_own_images_although_their_host_has_rebooted() {
 }
 
 #[test]
-fn a_host_does_not_send_its_old_disks_of_a_vm_that_was_switched_off_right_after_a_migration() {
+fn stale_disks_are_not_replicated_if_vm_stops_right_after_migration() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, db) = (history.host_of_db(), history.id(DB));
@@ -114,7 +114,7 @@ fn a_host_does_not_send_its_old_disks_of_a_vm_that_was_switched_off_right_after_
 }
 
 #[test]
-fn a_vm_that_has_run_unseen_on_other_disks_does_not_move_with_its_old_ones() {
+fn planned_failover_is_refused_if_another_host_may_have_newer_disks() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (first, db) = (history.host_of_db(), history.id(DB));
@@ -158,7 +158,7 @@ fn a_vm_that_has_run_unseen_on_other_disks_does_not_move_with_its_old_ones() {
 }
 
 #[test]
-fn a_vm_with_a_second_definition_is_sent_and_moved_while_that_host_stays_in_sight() {
+fn vm_defined_on_two_reachable_hosts_replicates_and_fails_over() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, db) = (history.host_of_db(), history.id(DB));
@@ -176,7 +176,7 @@ fn a_vm_with_a_second_definition_is_sent_and_moved_while_that_host_stays_in_sigh
 }
 
 #[test]
-fn a_vm_that_migrates_just_before_a_move_runs_at_the_other_site() {
+fn planned_failover_right_after_migration_starts_vm_at_other_site() {
     tell(2, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, db) = (history.host_of_db(), history.id(DB));
@@ -191,7 +191,7 @@ fn a_vm_that_migrates_just_before_a_move_runs_at_the_other_site() {
 }
 
 #[test]
-fn an_old_definition_does_not_replace_the_replica_when_the_newer_one_is_removed() {
+fn stale_definition_does_not_overwrite_replica_after_newer_one_is_removed() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (first, db) = (history.host_of_db(), history.id(DB));
@@ -214,7 +214,7 @@ fn an_old_definition_does_not_replace_the_replica_when_the_newer_one_is_removed(
 }
 
 #[test]
-fn a_labelled_point_stays_usable_when_its_vm_returns_from_another_host() {
+fn labelled_point_stays_usable_after_migration_and_failback() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
@@ -235,7 +235,7 @@ fn a_labelled_point_stays_usable_when_its_vm_returns_from_another_host() {
 }
 
 #[test]
-fn a_forced_cancellation_does_not_give_up_a_host_that_another_host_reaches() {
+fn forced_cancel_is_refused_if_vm_host_is_reachable_through_another_host() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;

@@ -5,7 +5,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 #[test]
-fn a_former_home_bars_its_old_copies_after_a_failback_to_a_site_that_it_does_not_know() {
+fn former_home_blocks_old_copies_after_failback_to_site_unknown_to_it() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
             history.lose_home().await;
@@ -20,7 +20,7 @@ fn a_former_home_bars_its_old_copies_after_a_failback_to_a_site_that_it_does_not
 }
 
 #[test]
-fn an_adopted_vm_is_replicated_to_its_old_copy_once_that_is_off() {
+fn adopted_vm_replicates_to_former_home_once_old_copy_is_stopped() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -44,7 +44,7 @@ fn an_adopted_vm_is_replicated_to_its_old_copy_once_that_is_off() {
 }
 
 #[test]
-fn a_vm_that_runs_at_home_again_is_protected_by_a_site_that_has_ended_its_replication() {
+fn failback_protects_vm_at_home_after_other_site_disabled_its_replication() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
@@ -69,7 +69,7 @@ fn a_vm_that_runs_at_home_again_is_protected_by_a_site_that_has_ended_its_replic
 }
 
 #[test]
-fn a_failed_over_vm_that_somebody_defines_anew_is_no_old_copy() {
+fn redefined_failed_over_vm_is_not_mistaken_for_an_old_copy() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;

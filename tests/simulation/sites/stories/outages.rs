@@ -57,7 +57,7 @@ impl History {
 }
 
 #[test]
-fn a_vm_starts_from_its_newest_point_when_its_host_dies_and_comes_home_with_it() {
+fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
     tell(2, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -90,7 +90,7 @@ fn a_vm_starts_from_its_newest_point_when_its_host_dies_and_comes_home_with_it()
 }
 
 #[test]
-fn no_point_from_before_a_failover_goes_until_it_is_completed() {
+fn points_from_before_failover_are_retained_until_it_is_completed() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -119,7 +119,7 @@ fn no_point_from_before_a_failover_goes_until_it_is_completed() {
 }
 
 #[test]
-fn after_a_cancel_no_failover_takes_the_cancelled_points_unasked() {
+fn new_failover_ignores_points_of_cancelled_failover_by_default() {
     tell(2, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -146,7 +146,7 @@ fn after_a_cancel_no_failover_takes_the_cancelled_points_unasked() {
 }
 
 #[test]
-fn a_host_is_freed_for_its_reboot_without_loss() {
+fn drain_with_restart_moves_failed_over_vm_without_data_loss() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -176,7 +176,7 @@ fn a_host_is_freed_for_its_reboot_without_loss() {
 }
 
 #[test]
-fn the_survivor_of_two_hosts_starts_the_vm_after_cluster_recover() {
+fn survivor_of_two_hosts_starts_vm_after_cluster_recover() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, TWO_HOSTS], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -202,7 +202,7 @@ fn the_survivor_of_two_hosts_starts_the_vm_after_cluster_recover() {
 }
 
 #[test]
-fn a_second_copy_that_has_fallen_behind_still_starts_the_vm() {
+fn vm_starts_from_lagging_second_copy_after_host_loss() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -232,7 +232,7 @@ fn a_second_copy_that_has_fallen_behind_still_starts_the_vm() {
 }
 
 #[test]
-fn a_site_that_has_missed_the_end_of_its_handover_learns_it_although_the_vm_has_newer_points() {
+fn site_learns_of_missed_handover_completion_despite_newer_points() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);

@@ -42,7 +42,7 @@ impl History {
 }
 
 #[test]
-fn the_story_of_the_tutorial_reads_as_its_snapshot() {
+fn tutorial_output_matches_snapshot() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let mut story = history.show(HOME, &["status", "vm list"]).await;
@@ -81,7 +81,7 @@ fn the_story_of_the_tutorial_reads_as_its_snapshot() {
 }
 
 #[test]
-fn both_sites_give_the_same_takeover_verdict() {
+fn both_sites_report_not_ready_when_replica_storage_is_full() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             if !history.world.ground.is_mounted() {
@@ -102,7 +102,7 @@ fn both_sites_give_the_same_takeover_verdict() {
 }
 
 #[test]
-fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
+fn disk_can_be_excluded_and_included_during_replication() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             for wrong in
@@ -137,7 +137,7 @@ fn a_disk_is_excluded_and_included_while_its_vm_replicates() {
 }
 
 #[test]
-fn a_failover_to_an_older_point_keeps_a_disk_that_was_excluded_since() {
+fn failover_to_older_point_includes_disk_that_was_excluded_later() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let point = history.world.read(HOME, "point create db").await["point"].clone();
@@ -154,7 +154,7 @@ fn a_failover_to_an_older_point_keeps_a_disk_that_was_excluded_since() {
 }
 
 #[test]
-fn a_disk_cannot_be_excluded_away_from_home() {
+fn disk_exclusion_is_refused_away_from_the_home_site() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.expect(HOME, "site failover home.example.com --yes", 0).await;

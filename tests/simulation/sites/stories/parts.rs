@@ -37,7 +37,7 @@ async fn outrun(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)
 }
 
 #[test]
-fn status_names_both_rates_and_with_more_room_the_rounds_are_closed_on_both_copies() {
+fn backlog_shows_change_and_link_rates_and_clears_with_more_spool_space() {
     tell(1, |seed| {
         outrun(seed, 8 * A_WHILE, async |history| {
             let status = history.world.call(0, "status").await.stdout;
@@ -56,7 +56,7 @@ fn status_names_both_rates_and_with_more_room_the_rounds_are_closed_on_both_copi
 }
 
 #[test]
-fn a_failover_amid_parts_starts_from_the_last_whole_point_and_frees_their_room() {
+fn failover_during_batched_transfer_uses_last_complete_point_and_frees_batches() {
     tell(1, |seed| {
         outrun(seed, 8 * A_WHILE, async |history| {
             let last = points_in(&history.replica_on(history.hosts_with_parts()[0])).pop().unwrap();
@@ -69,7 +69,7 @@ fn a_failover_amid_parts_starts_from_the_last_whole_point_and_frees_their_room()
 }
 
 #[test]
-fn a_planned_failover_stops_no_vm_amid_parts() {
+fn planned_failover_does_not_stop_vm_during_batched_transfer() {
     tell(1, |seed| {
         // Before the second round has ended, so that the sender has no fault yet.
         outrun(seed, A_WHILE, async |history| {
@@ -127,11 +127,11 @@ async fn check_first_copy(seed: u64, has_part: bool) -> String {
 }
 
 #[test]
-fn a_first_copy_stays_with_a_silent_holder_that_has_a_part() {
+fn initial_replication_stays_on_unreachable_host_that_has_a_batch() {
     tell(1, |seed| check_first_copy(seed, true));
 }
 
 #[test]
-fn a_first_copy_leaves_a_silent_holder_that_has_nothing() {
+fn initial_replication_moves_off_unreachable_host_that_has_no_data() {
     tell(1, |seed| check_first_copy(seed, false));
 }

@@ -31,7 +31,7 @@ impl History {
 }
 
 #[test]
-fn a_former_replica_site_does_not_start_a_vm_that_runs_at_home() {
+fn former_replica_site_refuses_failover_of_vm_running_at_home() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             history.expect(0, "vm set db --frequency 30", 0).await;
@@ -44,7 +44,7 @@ fn a_former_replica_site_does_not_start_a_vm_that_runs_at_home() {
 }
 
 #[test]
-fn a_site_that_was_unpaired_does_not_take_its_peer_for_lost() {
+fn unpaired_site_does_not_treat_refusing_peer_as_lost() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.unpair(0, 1).await;
@@ -62,7 +62,7 @@ fn a_site_that_was_unpaired_does_not_take_its_peer_for_lost() {
 }
 
 #[test]
-fn the_second_site_that_fails_a_vm_over_raises_an_alert() {
+fn second_site_to_fail_over_the_same_vm_reports_split_brain() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             history.replace_away().await;
@@ -93,7 +93,7 @@ fn the_second_site_that_fails_a_vm_over_raises_an_alert() {
 }
 
 #[test]
-fn a_home_that_refuses_this_site_is_not_adopted_as_if_it_were_lost() {
+fn site_adopt_requires_name_if_home_is_up_but_refuses_connections() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);

@@ -15,7 +15,7 @@ fn quoted_commands(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn site_protect_gives_the_commands_that_move_vms_to_a_new_replica_site() {
+fn site_protect_prints_working_commands_to_switch_replica_site() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             let protect = format!("site protect --to {}", cap(2));
@@ -41,7 +41,7 @@ fn site_protect_gives_the_commands_that_move_vms_to_a_new_replica_site() {
 }
 
 #[test]
-fn both_sites_warn_before_a_failover_of_a_vm_that_has_a_new_uuid() {
+fn both_sites_warn_when_vm_is_recreated_with_a_new_uuid() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, "site protect --off", 0).await;
@@ -81,7 +81,7 @@ fn plant_branch(folder: &Path, id: PromotionId) -> PathBuf {
 }
 
 #[test]
-fn a_retired_vm_is_removed_with_its_branches_unless_an_image_may_be_in_use() {
+fn storage_remove_deletes_retired_vm_and_branches_unless_image_may_be_in_use() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);

@@ -43,7 +43,7 @@ impl History {
 }
 
 #[test]
-fn a_failover_starts_from_the_target_of_a_restore_that_is_not_replicated() {
+fn failover_after_unreplicated_restore_starts_from_restore_target() {
     tell(1, |seed| async move {
         live(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;
@@ -64,7 +64,7 @@ fn a_failover_starts_from_the_target_of_a_restore_that_is_not_replicated() {
 }
 
 #[test]
-fn a_failover_drops_no_disk_for_a_restore_and_names_the_choice() {
+fn failover_uses_newer_point_and_warns_if_restore_target_lacks_a_disk() {
     tell(1, |seed| async move {
         live(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;
@@ -85,7 +85,7 @@ fn a_failover_drops_no_disk_for_a_restore_and_names_the_choice() {
 }
 
 #[test]
-fn changes_that_a_restore_has_dropped_need_no_space() {
+fn changes_discarded_by_restore_need_no_space_at_replica_site() {
     tell(1, |seed| async move {
         live(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;

@@ -6,7 +6,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, live};
 
 #[test]
-fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
+fn failback_reuses_original_images_and_keeps_old_copy_as_remote_branch() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
             let own = history.images_of_db();
@@ -42,7 +42,7 @@ fn a_vm_comes_home_in_rounds_and_its_old_copy_stays_at_the_other_site() {
 }
 
 #[test]
-fn a_moved_vm_comes_home_if_it_is_off_and_is_refused_beforehand_if_it_is_saved() {
+fn failback_accepts_stopped_vm_and_refuses_saved_vm() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.expect(0, "failover planned db --yes --wait", 0).await;
@@ -61,7 +61,7 @@ fn a_moved_vm_comes_home_if_it_is_off_and_is_refused_beforehand_if_it_is_saved()
 }
 
 #[test]
-fn rounds_go_on_while_the_vm_runs_and_then_nothing_returns_to_the_old_copy() {
+fn failback_copies_while_vm_runs_and_overwritten_old_copy_cannot_be_chosen() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -90,7 +90,7 @@ fn rounds_go_on_while_the_vm_runs_and_then_nothing_returns_to_the_old_copy() {
 }
 
 #[test]
-fn vms_that_move_from_a_site_without_room_for_replicas_keep_their_points_at_the_new_one() {
+fn moved_vms_get_local_points_if_former_site_has_no_space_for_replicas() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             if !history.world.ground.is_mounted() {
@@ -117,7 +117,7 @@ fn vms_that_move_from_a_site_without_room_for_replicas_keep_their_points_at_the_
 }
 
 #[test]
-fn a_vm_that_blocks_a_failback_is_named_at_both_sites_with_the_way_around_it() {
+fn vm_blocking_failback_is_reported_at_both_sites_with_workaround() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;

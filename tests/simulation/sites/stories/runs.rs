@@ -44,7 +44,7 @@ impl History {
 }
 
 #[test]
-fn a_vm_that_does_not_start_returns_from_every_planned_move_and_still_gets_its_own_images() {
+fn planned_moves_roll_back_if_vm_fails_to_start_at_destination() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let own = history.images_of_db();
@@ -69,7 +69,7 @@ fn a_vm_that_does_not_start_returns_from_every_planned_move_and_still_gets_its_o
 }
 
 #[test]
-fn a_move_to_another_host_shows_in_status_and_can_be_called_off() {
+fn move_to_another_host_shows_in_status_and_can_be_cancelled() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -92,7 +92,7 @@ fn a_move_to_another_host_shows_in_status_and_can_be_called_off() {
 }
 
 #[test]
-fn a_lost_host_that_returns_after_the_vm_was_adopted_does_not_adopt_its_old_copy() {
+fn lost_host_returning_after_site_adopt_does_not_adopt_its_old_copy() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -111,7 +111,7 @@ fn a_lost_host_that_returns_after_the_vm_was_adopted_does_not_adopt_its_old_copy
 }
 
 #[test]
-fn a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_first() {
+fn failed_over_vm_with_lost_images_restarts_from_newest_point() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -137,7 +137,7 @@ fn a_vm_whose_images_are_gone_starts_from_its_newest_point_and_not_from_its_firs
 }
 
 #[test]
-fn a_move_that_was_planned_while_the_other_site_was_silent_still_counts_its_memory() {
+fn failover_planned_while_peer_was_unreachable_still_checks_memory() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
@@ -161,7 +161,7 @@ fn a_move_that_was_planned_while_the_other_site_was_silent_still_counts_its_memo
 
 #[test]
 fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
-    tell(1, |seed| async move {
+    run_scenario(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.limit_memory_to_one_vm().await;
             history.hypervisors().hosts[0].holds_shutdowns = true;
@@ -180,7 +180,7 @@ fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
 
 #[test]
 fn later_of_two_unchecked_planned_failovers_is_cancelled_if_only_one_vm_fits() {
-    tell(1, |seed| async move {
+    run_scenario(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.limit_memory_to_one_vm().await;
             let web = history.id(WEB);
@@ -199,7 +199,7 @@ fn later_of_two_unchecked_planned_failovers_is_cancelled_if_only_one_vm_fits() {
 
 #[test]
 fn test_and_unplanned_failover_warn_of_missing_memory_without_being_refused() {
-    tell(1, |seed| async move {
+    run_scenario(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             history.hypervisors().needs.insert(db, Needs { memory: 12, network: false, firmware: false });
@@ -220,7 +220,7 @@ fn test_and_unplanned_failover_warn_of_missing_memory_without_being_refused() {
 }
 
 #[test]
-fn a_vm_that_is_migrated_to_its_lost_host_is_not_taken_for_the_lost_run() {
+fn vm_migrated_to_formerly_lost_host_is_not_mistaken_for_stale_copy() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -240,7 +240,7 @@ fn a_vm_that_is_migrated_to_its_lost_host_is_not_taken_for_the_lost_run() {
 }
 
 #[test]
-fn an_empty_host_is_no_copy_of_a_vm_that_has_never_started() {
+fn wiped_host_is_not_in_sync_for_failed_over_vm_that_never_started() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let db = history.id(DB);

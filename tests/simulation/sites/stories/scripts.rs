@@ -23,7 +23,7 @@ impl History {
 }
 
 #[test]
-fn stopping_a_test_failover_waits_until_its_images_are_deleted() {
+fn stopping_test_failover_waits_until_its_images_are_deleted() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             for host in history.world.agents_of(1) {
@@ -38,7 +38,7 @@ fn stopping_a_test_failover_waits_until_its_images_are_deleted() {
 }
 
 #[test]
-fn a_test_failover_that_is_stopped_while_it_starts_leaves_no_branch() {
+fn test_failover_stopped_during_startup_leaves_no_branch() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let replica = history.hypervisors().hosts[1].storage().join(history.id(DB).to_string());
@@ -58,7 +58,7 @@ fn a_test_failover_that_is_stopped_while_it_starts_leaves_no_branch() {
 }
 
 #[test]
-fn vm_enable_waits_for_a_host_that_has_just_restarted() {
+fn vm_enable_waits_for_host_that_has_just_restarted() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "site protect --off").await;
@@ -88,7 +88,7 @@ fn vm_enable_waits_for_a_host_that_has_just_restarted() {
 }
 
 #[test]
-fn vm_enable_does_not_mistake_a_restart_of_the_replica_host_for_a_firewall() {
+fn vm_enable_does_not_mistake_replica_host_restart_for_a_firewall() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "site protect --off").await;
@@ -111,7 +111,7 @@ fn vm_enable_does_not_mistake_a_restart_of_the_replica_host_for_a_firewall() {
 }
 
 #[test]
-fn the_broker_moves_directly_after_a_new_ca() {
+fn broker_move_succeeds_immediately_after_ca_rotation() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "cluster rotate-ca").await;

@@ -42,7 +42,7 @@ impl History {
 }
 
 #[test]
-fn a_failback_does_not_replace_production_that_never_stopped() {
+fn failback_is_refused_if_production_kept_running_at_home() {
     tell(1, |seed| async move {
         live(two_sites(seed, SHARED), async |history| {
             history.fail_over_without_link().await;
@@ -66,7 +66,7 @@ fn a_failback_does_not_replace_production_that_never_stopped() {
 }
 
 #[test]
-fn home_can_be_kept_at_either_site_while_the_link_is_down() {
+fn either_site_can_resolve_split_brain_for_home_while_link_is_down() {
     tell(1, |seed| async move {
         live(two_sites(seed, ONE_HOST), async |history| {
             history.fail_over_without_link().await;
@@ -92,7 +92,7 @@ fn home_can_be_kept_at_either_site_while_the_link_is_down() {
 }
 
 #[test]
-fn the_evidence_survives_a_shutdown_and_each_vm_can_be_kept_at_another_site() {
+fn split_brain_is_remembered_across_shutdown_and_resolved_per_vm() {
     tell(1, |seed| async move {
         live(two_sites(seed, ONE_HOST), async |history| {
             history.fail_over_without_link().await;
@@ -122,7 +122,7 @@ fn the_evidence_survives_a_shutdown_and_each_vm_can_be_kept_at_another_site() {
 }
 
 #[test]
-fn a_vm_that_outlived_the_agent_is_a_second_version_until_the_failover_is_cancelled() {
+fn vm_running_without_its_agent_is_split_brain_until_failover_is_cancelled() {
     tell(1, |seed| async move {
         live(two_sites(seed, ONE_HOST), async |history| {
             history.world.kill_agent(0).await;
@@ -146,7 +146,7 @@ fn a_vm_that_outlived_the_agent_is_a_second_version_until_the_failover_is_cancel
 }
 
 #[test]
-fn a_vm_that_ran_while_its_agent_was_down_is_a_second_version_after_a_reboot() {
+fn vm_that_ran_without_its_agent_is_split_brain_after_host_reboot() {
     tell(1, |seed| async move {
         live(two_sites(seed, ONE_HOST), async |history| {
             history.world.kill_agent(0).await;
@@ -167,7 +167,7 @@ fn a_vm_that_ran_while_its_agent_was_down_is_a_second_version_after_a_reboot() {
 }
 
 #[test]
-fn an_old_copy_needs_a_choice_only_after_it_has_run_for_a_day() {
+fn old_copy_counts_as_split_brain_only_after_running_for_a_day() {
     const DAY: Duration = Duration::from_secs(150);
     tell(1, |seed| async move {
         let mut history = two_sites(seed, ONE_HOST);
@@ -192,7 +192,7 @@ fn an_old_copy_needs_a_choice_only_after_it_has_run_for_a_day() {
 }
 
 #[test]
-fn the_report_of_a_suspect_home_needs_a_confirmation_but_stops_nothing() {
+fn split_brain_reported_by_untrusted_home_needs_confirmation_and_stops_no_vm() {
     tell(1, |seed| async move {
         live(two_sites(seed, ONE_HOST), async |history| {
             history.expect(1, &format!("site failover {} --force --yes", cap(0)), 0).await;

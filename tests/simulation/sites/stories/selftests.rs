@@ -80,7 +80,7 @@ impl History {
 }
 
 #[test]
-fn real_vms_start_without_delay_if_home_is_lost_during_the_failback_of_a_selftest() {
+fn selftest_failback_does_not_delay_real_failover() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let vm = history.enable_selftest(1).await;
@@ -106,7 +106,7 @@ fn real_vms_start_without_delay_if_home_is_lost_during_the_failback_of_a_selftes
 }
 
 #[test]
-fn a_drill_survives_a_selftest_and_stays_the_last_run() {
+fn selftest_neither_ends_a_drill_nor_replaces_it_as_last_run() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let vm = history.enable_selftest(1).await;
@@ -131,7 +131,7 @@ fn a_drill_survives_a_selftest_and_stays_the_last_run() {
 }
 
 #[test]
-fn a_failed_over_selftest_vm_expires_while_home_is_gone() {
+fn failed_over_selftest_vm_expires_while_home_is_down() {
     const LIFETIME: Duration = Duration::from_secs(240);
     tell(1, |seed| async move {
         let mut history = History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]);
@@ -160,7 +160,7 @@ fn a_failed_over_selftest_vm_expires_while_home_is_gone() {
 }
 
 #[test]
-fn disabling_a_selftest_vm_at_home_leaves_nothing_in_any_phase() {
+fn disabling_selftest_vm_cleans_up_both_sites_in_every_phase() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.expect(AWAY, "settings set keep_days=14 rewind=8h", 0).await;
@@ -205,7 +205,7 @@ fn disabling_a_selftest_vm_at_home_leaves_nothing_in_any_phase() {
 }
 
 #[test]
-fn neither_hook_scripts_nor_the_protection_rule_act_on_a_selftest_vm() {
+fn hook_scripts_and_protection_rule_ignore_selftest_vm() {
     tell(1, |seed| async move {
         let mut history = History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]);
         let scripts = history.world.ground.root.join("steps.d");

@@ -6,7 +6,7 @@ use crate::sites::world::{MINUTE, cap};
 use crate::sites::{History, live};
 
 #[test]
-fn a_restored_vm_runs_again_at_once() {
+fn running_vm_restarts_on_same_host_after_restore() {
     tell(1, |seed| async move {
         live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, before) = (history.host_of_db(), date(history.now()));
@@ -21,7 +21,7 @@ fn a_restored_vm_runs_again_at_once() {
 }
 
 #[test]
-fn a_vm_that_is_paused_at_either_site_is_not_stopped() {
+fn failover_and_restore_do_not_stop_vm_whose_replication_is_paused() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (db, before) = (history.id(DB), date(history.now()));
@@ -43,7 +43,7 @@ fn a_vm_that_is_paused_at_either_site_is_not_stopped() {
 }
 
 #[test]
-fn a_vm_runs_again_if_its_replication_is_paused_after_its_stop() {
+fn vm_restarts_if_replication_is_paused_during_shutdown_for_failover_or_restore() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (db, before) = (history.id(DB), date(history.now()));
@@ -73,7 +73,7 @@ fn a_vm_runs_again_if_its_replication_is_paused_after_its_stop() {
 }
 
 #[test]
-fn a_planned_failover_whose_changes_cannot_be_sent_does_not_leave_its_vm_off() {
+fn planned_failover_does_not_leave_vm_off_if_changes_cannot_be_sent() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
@@ -98,7 +98,7 @@ fn a_planned_failover_whose_changes_cannot_be_sent_does_not_leave_its_vm_off() {
 }
 
 #[test]
-fn a_vm_that_is_saved_instead_of_shut_down_goes_on_where_it_was() {
+fn vm_saved_instead_of_shut_down_for_failover_or_restore_resumes_unchanged() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (db, before) = (history.id(DB), date(history.now()));

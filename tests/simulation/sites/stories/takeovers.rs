@@ -23,7 +23,7 @@ impl History {
 }
 
 #[test]
-fn a_failback_does_not_overwrite_the_version_that_home_has_started() {
+fn failback_does_not_overwrite_vm_that_home_started_in_a_takeover() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -50,7 +50,7 @@ fn a_failback_does_not_overwrite_the_version_that_home_has_started() {
 }
 
 #[test]
-fn a_takeover_stops_nothing_and_the_other_sites_version_can_be_kept() {
+fn takeover_during_failback_stops_no_vm_and_remote_version_can_be_kept() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -72,7 +72,7 @@ fn a_takeover_stops_nothing_and_the_other_sites_version_can_be_kept() {
 }
 
 #[test]
-fn the_takeover_of_a_suspect_home_raises_an_alert_and_bars_nothing() {
+fn takeover_by_untrusted_home_raises_alert_and_blocks_no_vm() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let time = history.a_time().await;

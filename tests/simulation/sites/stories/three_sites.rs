@@ -54,7 +54,7 @@ impl History {
 }
 
 #[test]
-fn home_deals_with_the_site_that_runs_its_vms_and_the_site_in_between_bars_its_old_copies() {
+fn failback_from_third_site_succeeds_and_second_site_blocks_its_old_copies() {
     tell(4, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.power_on_site(0, true).await;
@@ -71,7 +71,7 @@ fn home_deals_with_the_site_that_runs_its_vms_and_the_site_in_between_bars_its_o
 }
 
 #[test]
-fn an_old_copy_becomes_a_replica_although_home_has_claimed_it_in_between() {
+fn old_copy_becomes_replica_after_its_vm_failed_back_and_over_again() {
     tell(1, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.fail_over(1, 1).await;
@@ -92,7 +92,7 @@ fn an_old_copy_becomes_a_replica_although_home_has_claimed_it_in_between() {
 }
 
 #[test]
-fn the_advice_brings_the_vms_home_although_home_keeps_an_idle_replica_for_a_lost_site() {
+fn failback_blocked_by_idle_replica_at_home_succeeds_after_suggested_command() {
     tell(1, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.power_on_site(0, false).await;
@@ -119,7 +119,7 @@ fn the_advice_brings_the_vms_home_although_home_keeps_an_idle_replica_for_a_lost
 }
 
 #[test]
-fn a_claim_does_not_forget_the_silent_host_that_runs_the_old_copy() {
+fn home_does_not_yield_to_third_site_while_unreachable_host_runs_old_copy() {
     tell(1, |seed| {
         away_from_home(seed, [SHARED, ONE_HOST, ONE_HOST], async |history| {
             let db = history.id(DB);
@@ -147,7 +147,7 @@ fn a_claim_does_not_forget_the_silent_host_that_runs_the_old_copy() {
 }
 
 #[test]
-fn a_site_that_returns_with_an_old_copy_does_not_keep_its_claim() {
+fn site_returning_with_old_copy_does_not_reclaim_vm_from_third_site() {
     tell(1, |seed| {
         away_from_home(seed, [UNSHARED, TWO_HOSTS, ONE_HOST], async |history| {
             history.power_on_site(0, false).await;
@@ -167,7 +167,7 @@ fn a_site_that_returns_with_an_old_copy_does_not_keep_its_claim() {
 }
 
 #[test]
-fn home_stays_barred_after_the_site_that_has_claimed_its_vms_cancels() {
+fn home_stays_blocked_after_third_site_cancels_its_failover() {
     tell(1, |seed| {
         away_from_home(seed, [TWO_HOSTS, ONE_HOST, TWO_HOSTS], async |history| {
             history.power_on_site(0, false).await;

@@ -9,7 +9,7 @@ use crate::sites::watching::entries;
 use crate::sites::{History, live};
 
 #[test]
-fn leftover_failover_images_are_not_closed_before_the_vms_are_listed() {
+fn leftover_failover_images_are_kept_until_vm_list_is_available() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -46,7 +46,7 @@ fn leftover_failover_images_are_not_closed_before_the_vms_are_listed() {
 }
 
 #[test]
-fn a_vm_that_may_run_at_another_site_stays_blocked_while_the_vms_are_not_listed() {
+fn start_block_is_kept_while_vm_list_is_unavailable() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, "site protect --off", 0).await;
@@ -71,7 +71,7 @@ fn a_vm_that_may_run_at_another_site_stays_blocked_while_the_vms_are_not_listed(
 }
 
 #[test]
-fn site_protect_names_a_host_whose_vms_it_does_not_know() {
+fn site_protect_names_host_whose_vms_cannot_be_listed() {
     tell(1, |seed| async move {
         live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.world.kill_agent(2).await;

@@ -44,7 +44,7 @@ impl History {
 }
 
 #[test]
-fn cluster_recover_keeps_a_replica_whose_storage_is_not_mounted() {
+fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose(0).await;
@@ -72,7 +72,7 @@ fn cluster_recover_keeps_a_replica_whose_storage_is_not_mounted() {
 }
 
 #[test]
-fn a_site_failover_does_not_succeed_without_a_vm_whose_replica_is_unreadable() {
+fn site_failover_reports_failure_if_one_replica_is_unreadable() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose(0).await;
@@ -100,7 +100,7 @@ fn a_site_failover_does_not_succeed_without_a_vm_whose_replica_is_unreadable() {
 }
 
 #[test]
-fn a_repeated_failover_does_not_advise_a_cancellation_because_a_host_is_silent() {
+fn repeated_failover_does_not_suggest_cancel_when_host_is_unreachable() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -121,7 +121,7 @@ fn a_repeated_failover_does_not_advise_a_cancellation_because_a_host_is_silent()
 }
 
 #[test]
-fn a_failover_to_an_earlier_time_names_a_moved_vm_whose_old_points_are_out_of_reach() {
+fn failover_to_earlier_time_warns_of_moved_vm_with_unreadable_points() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.keep_trails().await;
@@ -140,7 +140,7 @@ fn a_failover_to_an_earlier_time_names_a_moved_vm_whose_old_points_are_out_of_re
 }
 
 #[test]
-fn an_unreadable_second_copy_is_not_reported_as_missing_after_a_host_is_lost() {
+fn unreadable_second_copy_is_not_reported_as_missing_after_host_loss() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -158,7 +158,7 @@ fn an_unreadable_second_copy_is_not_reported_as_missing_after_a_host_is_lost() {
 }
 
 #[test]
-fn the_failover_of_one_vm_does_not_take_an_unreadable_replica_for_an_empty_one() {
+fn vm_failover_reports_unreadable_replica_as_unreadable_not_empty() {
     tell(1, |seed| async move {
         live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose(0).await;
