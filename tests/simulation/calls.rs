@@ -9,7 +9,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::frame;
 
-use crate::ends::End;
+use crate::endpoints::End;
 use crate::seeds::each_seed;
 
 /// How long the longest answer takes: an export of a large point.

@@ -13,7 +13,7 @@ use rand_chacha::ChaCha12Rng;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::audit::Audit;
-use crate::running::Running;
+use crate::running_agents::Running;
 use crate::seeds::each_seed;
 use crate::world::{OWNER_DEADLINE, World};
 

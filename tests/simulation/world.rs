@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 use crate::audit::Audit;
 use crate::disk::SimDisk;
 use crate::record::Record;
-use crate::running::Running;
-use crate::vms::SimVms;
+use crate::running_agents::Running;
+use crate::stub_vm_service::SimVms;
 
 /// How many nodes most worlds have.
 pub const NODES: usize = 3;

@@ -1,15 +1,15 @@
 //! The hypervisors of a simulation. They behave as libvirt does with Landfall's hook, which `tests/contract` checks.
 //!
-//! This file has the hosts and their guests, `people` what an admin does to them, and `service` what an agent may ask.
-//! Hosts may differ in their `equipment`. Each stop and write goes to the ledger, and each start through `judging`.
+//! This file has the hosts and their guests, `admin_actions` what an admin does to them, and `service` what an agent may ask.
+//! Hosts may differ in their `equipment`. Each stop and write goes to the ledger, and each start through `start_checks`.
 
+mod admin_actions;
 mod definition;
 pub mod equipment;
 pub mod images;
 mod instants;
-pub mod judging;
-mod people;
 pub mod service;
+pub mod start_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -164,7 +164,7 @@ pub struct Hypervisors {
     pub started: Vec<Started>,
     pub needs: BTreeMap<VmId, equipment::Needs>,
     /// By the ledger's number.
-    pub expected: BTreeMap<usize, judging::Expected>,
+    pub expected: BTreeMap<usize, start_checks::Expected>,
     /// Whether a person has accepted that memory is short.
     pub may_overcommit: bool,
     /// The hosts to which a planned command has taken a VM without its network.

@@ -6,7 +6,7 @@ use landfall_proto::model::PromotionState;
 use tokio::time::sleep;
 
 use super::commands::date;
-use super::watching::points_in;
+use super::invariants::points_in;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
 use super::{History, live};
 use crate::seeds::each_seed;

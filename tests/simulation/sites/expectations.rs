@@ -3,10 +3,10 @@
 use landfall_kit::ledger::Permit;
 
 use super::History;
+use super::invariants::{points_in, read_point};
 use super::terminal::Answer;
-use super::watching::{points_in, read_point};
 use crate::hypervisor::equipment::NO_NETWORK;
-use crate::hypervisor::judging::Reachable;
+use crate::hypervisor::start_checks::Reachable;
 
 impl History {
     /// The whole points of a VM on the hosts that `asked` can reach at its site.

@@ -1,33 +1,33 @@
 //! Random histories of two or three sites of up to three hosts, through failovers, failbacks, drills and restores.
 //!
-//! A step is one of the `commands`, one of the `accidents`, or something that `people` do beside Landfall. It does not wait
-//! for the step before it. `watching` holds all that happens against the ledger, and `ending` has what must hold once the
+//! A step is one of the `commands`, one of the `faults`, or something that `admin_actions` do beside Landfall. It does not wait
+//! for the step before it. `invariants` holds all that happens against the ledger, and `final_checks` has what must hold once the
 //! faults are over and a person has followed Landfall's `advice`.
 //!
 //! A failure prints its steps. `LANDFALL_LOG=debug` adds the agents' log.
 
-mod accidents;
+mod admin_actions;
 mod advice;
 mod commands;
 mod destinations;
 mod disasters;
-mod ending;
 mod every_command;
 mod expectations;
 mod failbacks;
-mod ground;
+mod faults;
+mod filesystems;
+mod final_checks;
+mod heterogeneous_hosts;
+mod invariants;
 mod losses;
 mod partitions;
-mod people;
-mod proportions;
 mod reinstallations;
+mod resource_limits;
 mod restored_hosts;
 mod restores;
 mod restores_in_place;
 mod stories;
 mod terminal;
-mod unlike_hosts;
-mod watching;
 mod world;
 
 use std::collections::BTreeSet;
@@ -38,10 +38,10 @@ use std::time::Duration;
 
 use commands::{VERBS, VERBS_OF_DISKS, VERBS_OF_OUTAGES};
 use futures_util::FutureExt;
+use invariants::Watch;
 use landfall_kit::sim::SeededRandom;
 use landfall_proto::id::VmId;
 use tokio::time::sleep;
-use watching::Watch;
 use world::{SITES, SiteShape, World, cap};
 
 use crate::hypervisor::Hypervisors;

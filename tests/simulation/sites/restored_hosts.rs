@@ -11,8 +11,8 @@ use landfall_store::state::Phase;
 use serde_json::Value;
 
 use super::commands::date;
+use super::invariants::{points_in, read_point};
 use super::stories::A_WHILE;
-use super::watching::{points_in, read_point};
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
 use super::{History, live};
 use crate::disk::DiskCopy;

@@ -8,7 +8,7 @@ use landfall_replica::folder::manifest::PointEntry;
 use tokio::time::sleep;
 
 use super::commands::date;
-use super::watching::{points_in, read_point};
+use super::invariants::{points_in, read_point};
 use super::world::{INTERVAL, MINUTE, SiteShape};
 use super::{History, live};
 use crate::seeds::each_seed;

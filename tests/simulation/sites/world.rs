@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::ground::Ground;
+use super::filesystems::Ground;
 use crate::disk::SimDisk;
 use crate::hypervisor::service::Service;
 use crate::hypervisor::{Host, Shared};

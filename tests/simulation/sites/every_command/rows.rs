@@ -12,7 +12,7 @@ use super::DB;
 use crate::hypervisor::images;
 use crate::sites::History;
 use crate::sites::commands::{date, time, word_after};
-use crate::sites::watching::{entries, folders, points_in, read_point};
+use crate::sites::invariants::{entries, folders, points_in, read_point};
 use crate::sites::world::INTERVAL;
 
 pub struct Row {

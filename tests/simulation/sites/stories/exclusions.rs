@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{A_WHILE, DB, ONE_HOST, tell};
-use crate::sites::watching::points_in;
+use crate::sites::invariants::points_in;
 use crate::sites::world::INTERVAL;
 use crate::sites::{History, live};
 

@@ -1,28 +1,28 @@
 //! Fixed histories, for what a random one does not ask or seldom meets: which host, which images, which words.
 
 mod alerts;
+mod batched_transfers;
+mod consecutive_commands;
 mod exclusions;
-mod going_back;
+mod failback_rounds;
 mod half_written;
 mod home_images;
-mod hosts;
+mod migrations;
+mod moves_and_lost_hosts;
 mod old_copies;
 mod outages;
 mod output;
-mod parts;
-mod refusals;
+mod refusing_peers;
 mod replacements;
 mod restore_results;
-mod rounds;
-mod runs;
-mod scripts;
-mod second_versions;
+mod restores;
 mod selftests;
-mod stopping;
+mod split_brain;
 mod takeovers;
 mod three_sites;
 mod unlisted_vms;
 mod unreadable_replicas;
+mod vm_shutdowns;
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use landfall_proto::model::DepartureState;
 use serde_json::Value;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
-use crate::sites::watching::{points_in, read_point};
+use crate::sites::invariants::{points_in, read_point};
 use crate::sites::world::{INTERVAL, MINUTE, SiteShape, cap};
 use crate::sites::{History, live};
 

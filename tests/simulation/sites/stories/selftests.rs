@@ -10,7 +10,7 @@ use landfall_proto::internal::selftest_id;
 use landfall_proto::model::Goal;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
-use crate::sites::watching::folders;
+use crate::sites::invariants::folders;
 use crate::sites::world::{MINUTE, cap};
 use crate::sites::{History, live};
 

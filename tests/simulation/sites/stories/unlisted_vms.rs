@@ -5,7 +5,7 @@ use std::fs;
 use landfall_replica::folder::run::has_failovers;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
-use crate::sites::watching::entries;
+use crate::sites::invariants::entries;
 use crate::sites::{History, live};
 
 #[test]

@@ -9,7 +9,7 @@ use landfall_proto::client::ReplicaRequest;
 use landfall_proto::id::RequestId;
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Place};
 
-use crate::histories::{PRIMARY, pair};
+use crate::linearizability::{PRIMARY, pair};
 use crate::seeds::each_seed;
 use crate::world::World;
 
@@ -46,5 +46,5 @@ async fn placed_by_the_next(seed: u64) -> String {
 
 #[test]
 fn new_leader_places_no_replica_on_the_dead_leader() {
-    each_seed("succession::new_leader_places_no_replica_on_the_dead_leader", 3, placed_by_the_next);
+    each_seed("placement::new_leader_places_no_replica_on_the_dead_leader", 3, placed_by_the_next);
 }

@@ -30,7 +30,7 @@ async fn lossy(seed: u64) -> String {
 
 #[test]
 fn ten_percent_packet_loss_does_not_change_the_leader() {
-    each_seed("weather::ten_percent_packet_loss_does_not_change_the_leader", 3, lossy);
+    each_seed("packet_loss::ten_percent_packet_loss_does_not_change_the_leader", 3, lossy);
 }
 
 /// A rough network, an owner that dies, one that is cut off, and calm in the end.
@@ -58,7 +58,7 @@ async fn rough(seed: u64) -> String {
 
 #[test]
 fn unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery() {
-    each_seed("weather::unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery", 5, rough);
+    each_seed("packet_loss::unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery", 5, rough);
 }
 
 /// How long a cluster of five must be left in peace, in minutes: ten, and a day in the long form.
@@ -95,5 +95,5 @@ async fn five(seed: u64) -> String {
 #[test]
 fn no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss() {
     let lives = rounds(LIVES.0, LIVES.1);
-    each_seed("weather::no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss", lives, five);
+    each_seed("packet_loss::no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss", lives, five);
 }

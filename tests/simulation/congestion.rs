@@ -7,7 +7,7 @@ use landfall_kit::sim::{SimNet, Weather};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 
-use crate::ends::End;
+use crate::endpoints::End;
 use crate::seeds::each_seed;
 
 /// 40 ms there and back.
@@ -53,7 +53,7 @@ async fn over_a_lossy_line(seed: u64) -> String {
 
 #[test]
 fn throughput_stays_high_with_one_percent_packet_loss() {
-    each_seed("lines::throughput_stays_high_with_one_percent_packet_loss", 2, over_a_lossy_line);
+    each_seed("congestion::throughput_stays_high_with_one_percent_packet_loss", 2, over_a_lossy_line);
 }
 
 async fn small_change_sets(seed: u64) -> String {
@@ -72,5 +72,5 @@ async fn small_change_sets(seed: u64) -> String {
 
 #[test]
 fn congestion_window_stays_small_on_mostly_idle_connection() {
-    each_seed("lines::congestion_window_stays_small_on_mostly_idle_connection", 1, small_change_sets);
+    each_seed("congestion::congestion_window_stays_small_on_mostly_idle_connection", 1, small_change_sets);
 }

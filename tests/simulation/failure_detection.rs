@@ -44,5 +44,5 @@ async fn die(seed: u64) -> String {
 
 #[test]
 fn leader_marks_dead_node_down_when_its_timeout_expires() {
-    each_seed("deaths::leader_marks_dead_node_down_when_its_timeout_expires", 6, die);
+    each_seed("failure_detection::leader_marks_dead_node_down_when_its_timeout_expires", 6, die);
 }

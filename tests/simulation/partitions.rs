@@ -76,17 +76,17 @@ async fn deaf(seed: u64) -> String {
 
 #[test]
 fn isolated_leader_steps_down_before_new_leader_acts() {
-    each_seed("cuts::isolated_leader_steps_down_before_new_leader_acts", 8, both_ways);
+    each_seed("partitions::isolated_leader_steps_down_before_new_leader_acts", 8, both_ways);
 }
 
 #[test]
 fn leader_that_cannot_send_steps_down_before_new_leader_acts() {
-    each_seed("cuts::leader_that_cannot_send_steps_down_before_new_leader_acts", 5, mute);
+    each_seed("partitions::leader_that_cannot_send_steps_down_before_new_leader_acts", 5, mute);
 }
 
 #[test]
 fn leader_that_cannot_receive_steps_down_before_new_leader_acts() {
-    each_seed("cuts::leader_that_cannot_receive_steps_down_before_new_leader_acts", 5, deaf);
+    each_seed("partitions::leader_that_cannot_receive_steps_down_before_new_leader_acts", 5, deaf);
 }
 
 /// A node that does not own the CAP is cut off and returns: the owner owns it all the time, under one term.
@@ -109,7 +109,7 @@ async fn bystander(seed: u64) -> String {
 
 #[test]
 fn isolated_follower_rejoins_without_changing_the_leader() {
-    each_seed("cuts::isolated_follower_rejoins_without_changing_the_leader", 5, bystander);
+    each_seed("partitions::isolated_follower_rejoins_without_changing_the_leader", 5, bystander);
 }
 
 /// The owner's machine stands still, and goes on with a lease that is over.
@@ -128,7 +128,7 @@ async fn stood_still(seed: u64) -> String {
 
 #[test]
 fn leader_paused_beyond_its_lease_does_not_act_on_resume() {
-    each_seed("cuts::leader_paused_beyond_its_lease_does_not_act_on_resume", 3, stood_still);
+    each_seed("partitions::leader_paused_beyond_its_lease_does_not_act_on_resume", 3, stood_still);
 }
 
 /// Two clusters under one audit: two owners that know nothing of each other.
@@ -149,7 +149,7 @@ fn audit_detects_two_simultaneous_leaders() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let faults = run("cuts::audit_detects_two_simultaneous_leaders", 0, &folder.path().join("trace"));
+    let faults = run("partitions::audit_detects_two_simultaneous_leaders", 0, &folder.path().join("trace"));
     assert!(faults.contains("act at once"), "{faults}");
 }
 
@@ -184,5 +184,5 @@ async fn forgotten(seed: u64) -> String {
 
 #[test]
 fn gossip_resumes_after_partition_long_enough_to_forget_the_peer() {
-    each_seed("cuts::gossip_resumes_after_partition_long_enough_to_forget_the_peer", 1, forgotten);
+    each_seed("partitions::gossip_resumes_after_partition_long_enough_to_forget_the_peer", 1, forgotten);
 }

@@ -1,7 +1,7 @@
 //! A failback in rounds: what it leaves at both sites, and what is refused once it has begun to write.
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
-use crate::sites::watching::entries;
+use crate::sites::invariants::entries;
 use crate::sites::world::cap;
 use crate::sites::{History, live};
 

@@ -62,7 +62,7 @@ async fn moves(seed: u64) -> String {
 
 #[test]
 fn leadership_transfer_completes_faster_than_an_election() {
-    each_seed("handovers::leadership_transfer_completes_faster_than_an_election", 8, moves);
+    each_seed("leader_transfers::leadership_transfer_completes_faster_than_an_election", 8, moves);
 }
 
 /// A node misses one move, and is needed for the next: it receives the command, or it is the target.
@@ -86,7 +86,7 @@ async fn move_with_lagging_node(seed: u64) -> String {
 #[test]
 fn leadership_transfer_waits_for_node_that_missed_the_previous_transfer() {
     each_seed(
-        "handovers::leadership_transfer_waits_for_node_that_missed_the_previous_transfer",
+        "leader_transfers::leadership_transfer_waits_for_node_that_missed_the_previous_transfer",
         4,
         move_with_lagging_node,
     );
@@ -130,7 +130,7 @@ async fn cut_on_the_way(seed: u64) -> String {
 
 #[test]
 fn partition_during_leadership_transfer_leaves_one_leader() {
-    each_seed("handovers::partition_during_leadership_transfer_leaves_one_leader", 12, cut_on_the_way);
+    each_seed("leader_transfers::partition_during_leadership_transfer_leaves_one_leader", 12, cut_on_the_way);
 }
 
 /// The node that is to own it dies while it is given the CAP.
@@ -154,7 +154,7 @@ async fn heir_dies(seed: u64) -> String {
 
 #[test]
 fn leader_is_elected_in_time_if_transfer_target_dies() {
-    each_seed("handovers::leader_is_elected_in_time_if_transfer_target_dies", 8, heir_dies);
+    each_seed("leader_transfers::leader_is_elected_in_time_if_transfer_target_dies", 8, heir_dies);
 }
 
 /// An agent that is told to stop gives the CAP away first.
@@ -175,5 +175,5 @@ async fn retires(seed: u64) -> String {
 
 #[test]
 fn stopping_leader_transfers_leadership_first() {
-    each_seed("handovers::stopping_leader_transfers_leadership_first", 5, retires);
+    each_seed("leader_transfers::stopping_leader_transfers_leadership_first", 5, retires);
 }

@@ -38,5 +38,5 @@ async fn all_in_turn(seed: u64) -> String {
 
 #[test]
 fn gracefully_stopped_node_is_excluded_from_placement_immediately() {
-    each_seed("stops::gracefully_stopped_node_is_excluded_from_placement_immediately", 4, all_in_turn);
+    each_seed("graceful_stop::gracefully_stopped_node_is_excluded_from_placement_immediately", 4, all_in_turn);
 }

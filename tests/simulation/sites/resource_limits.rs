@@ -77,5 +77,5 @@ async fn tight_history(seed: u64) -> String {
 
 #[test]
 fn no_write_is_lost_with_low_disk_space_and_slow_links() {
-    each_seed("sites::proportions::no_write_is_lost_with_low_disk_space_and_slow_links", 2, tight_history);
+    each_seed("sites::resource_limits::no_write_is_lost_with_low_disk_space_and_slow_links", 2, tight_history);
 }

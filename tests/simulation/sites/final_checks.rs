@@ -6,7 +6,7 @@ use landfall_store::state::Phase;
 use serde_json::Value;
 
 use super::History;
-use super::watching::{points_in, read_point};
+use super::invariants::{points_in, read_point};
 use super::world::{INTERVAL, MINUTE, SITES, cap};
 
 /// How long runs may take to end once nothing is broken: the product's longest patience, and some more.

@@ -161,13 +161,13 @@ async fn history(seed: u64) -> String {
 
 #[test]
 fn vm_survives_heterogeneous_hosts_and_storage_loss() {
-    each_seed("sites::unlike_hosts::vm_survives_heterogeneous_hosts_and_storage_loss", 2, history);
+    each_seed("sites::heterogeneous_hosts::vm_survives_heterogeneous_hosts_and_storage_loss", 2, history);
 }
 
 #[test]
 fn vm_survives_heterogeneous_hosts_and_storage_loss_in_further_histories() {
     each_seed(
-        "sites::unlike_hosts::vm_survives_heterogeneous_hosts_and_storage_loss_in_further_histories",
+        "sites::heterogeneous_hosts::vm_survives_heterogeneous_hosts_and_storage_loss_in_further_histories",
         20,
         |seed| history(seed + 2),
     );

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_replica::image::room::STATE_BYTES;
 
-use super::super::watching::points_in;
+use super::super::invariants::points_in;
 use super::super::world::cap;
 use super::super::{History, live};
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};

@@ -41,7 +41,7 @@ async fn holidays(seed: u64) -> String {
 
 #[test]
 fn site_with_expired_certificates_elects_leader_once_majority_is_back() {
-    let test = "expired::site_with_expired_certificates_elects_leader_once_majority_is_back";
+    let test = "expired_certificates::site_with_expired_certificates_elects_leader_once_majority_is_back";
     each_seed(test, 2, holidays);
 }
 
@@ -63,7 +63,7 @@ async fn removed(seed: u64) -> String {
 
 #[test]
 fn removed_member_cannot_renew_its_certificate() {
-    each_seed("expired::removed_member_cannot_renew_its_certificate", 2, removed);
+    each_seed("expired_certificates::removed_member_cannot_renew_its_certificate", 2, removed);
 }
 
 /// A witness was off while the CA was replaced: its certificate looks good to itself, and nobody else accepts it.
@@ -87,6 +87,6 @@ async fn retired(seed: u64) -> String {
 
 #[test]
 fn member_offline_during_ca_rotation_gets_certificate_from_new_ca() {
-    let test = "expired::member_offline_during_ca_rotation_gets_certificate_from_new_ca";
+    let test = "expired_certificates::member_offline_during_ca_rotation_gets_certificate_from_new_ca";
     each_seed(test, 2, retired);
 }

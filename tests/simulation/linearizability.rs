@@ -26,10 +26,10 @@ use rand_chacha::ChaCha12Rng;
 use tokio::time::{sleep, timeout};
 
 use crate::audit::Audit;
-use crate::homes::{Asked, Home, contradiction};
-use crate::running::Running;
+use crate::replica_locations::{Asked, Home, contradiction};
+use crate::running_agents::Running;
 use crate::seeds::each_seed;
-use crate::vms::STORAGE;
+use crate::stub_vm_service::STORAGE;
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
 /// The setting: any word will do, so that each value is written once.
@@ -417,5 +417,5 @@ async fn histories(seed: u64) -> String {
 
 #[test]
 fn settings_and_replica_placement_are_linearizable_under_faults() {
-    each_seed("histories::settings_and_replica_placement_are_linearizable_under_faults", 15, histories);
+    each_seed("linearizability::settings_and_replica_placement_are_linearizable_under_faults", 15, histories);
 }
