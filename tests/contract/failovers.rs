@@ -12,7 +12,9 @@ use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmRole, V
 use landfall_vm::site::User;
 
 use super::instants::{HOLD, begin, held, read};
-use super::{FIRST, Hosts, SECOND, Vm, defined, disk, is_refused, is_reported, noticed, report, running, targets};
+use super::{
+    FIRST, Hosts, SECOND, Vm, assert_refused, assert_reported, defined, disk, report, running, targets, wait_for_state,
+};
 
 const PROMOTION: PromotionId = PromotionId(7);
 
@@ -53,27 +55,27 @@ async fn users(service: &dyn VmService, file: &Path) -> Vec<User> {
 pub async fn replica_can_be_registered_but_not_started_read_or_adopted(hosts: &dyn Hosts) {
     let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
     let vm = defined(hosts, FIRST, "replicated").await;
-    let registration = replica(hosts, noticed(first, &vm, VmState::Stopped).await.vm);
-    is_refused(first.register(&registration).await, "vm_exists");
+    let registration = replica(hosts, wait_for_state(first, &vm, VmState::Stopped).await.vm);
+    assert_refused(first.register(&registration).await, "vm_exists");
     first.unregister(vm.id).await.unwrap();
-    is_reported(first, vm.id, VmRole::Primary, VmState::Stopped).await;
+    assert_reported(first, vm.id, VmRole::Primary, VmState::Stopped).await;
 
     for _ in 0..2 {
         second.register(&registration).await.unwrap();
     }
-    assert_eq!(is_reported(second, vm.id, VmRole::Replica, VmState::Stopped).await.images, []);
-    is_refused(second.start(vm.id).await, "vm_is_replica");
+    assert_eq!(assert_reported(second, vm.id, VmRole::Replica, VmState::Stopped).await.images, []);
+    assert_refused(second.start(vm.id).await, "vm_is_replica");
     assert!(hosts.start(SECOND, &vm).is_err());
-    is_refused(second.instant(vm.id, HOLD, &Asked::default()).await, "vm_is_replica");
-    is_refused(second.adopt(vm.id).await, "not_failed_over");
+    assert_refused(second.instant(vm.id, HOLD, &Asked::default()).await, "vm_is_replica");
+    assert_refused(second.adopt(vm.id).await, "not_failed_over");
     second.retire(vm.id, PROMOTION).await.unwrap();
-    is_reported(second, vm.id, VmRole::Replica, VmState::Stopped).await;
+    assert_reported(second, vm.id, VmRole::Replica, VmState::Stopped).await;
 
     for _ in 0..2 {
         second.unregister(vm.id).await.unwrap();
     }
     assert_eq!(report(second, vm.id).await, None);
-    is_refused(second.start(vm.id).await, "not_found");
+    assert_refused(second.start(vm.id).await, "not_found");
 }
 
 pub async fn vm_fails_over_and_back_to_its_original_image(hosts: &dyn Hosts) {
@@ -90,9 +92,9 @@ pub async fn vm_fails_over_and_back_to_its_original_image(hosts: &dyn Hosts) {
     terms.own_disks = vec!["vda".parse().unwrap()];
     let service = hosts.service(FIRST);
     service.register_with(&home, &terms).await.unwrap();
-    assert_eq!(disk(&is_reported(service, vm.id, VmRole::FailedOver, VmState::Stopped).await), vm.image);
+    assert_eq!(disk(&assert_reported(service, vm.id, VmRole::FailedOver, VmState::Stopped).await), vm.image);
     service.adopt(vm.id).await.unwrap();
-    is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+    assert_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
     assert_eq!(users(service, &vm.image).await, [User::Vm(vm.id, "moving".to_owned())]);
 }
 
@@ -102,7 +104,7 @@ async fn set_aside(hosts: &dyn Hosts, vm: &Vm) -> String {
     let retired = || retired_definition(&hosts.vm_path(FIRST), vm.id, PROMOTION);
     assert_eq!(users(service, &vm.image).await, [User::Vm(vm.id, "moving".to_owned())]);
     assert_eq!(users(hosts.service(SECOND), &vm.image).await, [], "a host knows only its own VMs");
-    is_refused(service.retire(vm.id, PROMOTION).await, "vm_runs");
+    assert_refused(service.retire(vm.id, PROMOTION).await, "vm_runs");
     assert_eq!(retired(), None);
 
     hosts.destroy(FIRST, vm);
@@ -124,23 +126,23 @@ async fn runs_as_failover(hosts: &dyn Hosts, vm: VmId, failover: &Registration) 
     service.register(&replica).await.unwrap();
     let mut undescribed = failover.clone();
     undescribed.run.as_mut().unwrap().images.remove(0);
-    is_refused(service.register(&undescribed).await, "no_description");
+    assert_refused(service.register(&undescribed).await, "no_description");
 
     service.register(failover).await.unwrap();
-    let registered = is_reported(service, vm, VmRole::FailedOver, VmState::Stopped).await;
+    let registered = assert_reported(service, vm, VmRole::FailedOver, VmState::Stopped).await;
     assert_eq!(targets(&registered), [MACHINE_DISK, "vda"]);
     assert_eq!(disk(&registered), image_of(failover));
     assert_eq!(users(service, &image_of(failover)).await, [User::Vm(vm, "moving".to_owned())]);
     service.start(vm).await.unwrap();
-    let started = is_reported(service, vm, VmRole::FailedOver, VmState::Running).await;
+    let started = assert_reported(service, vm, VmRole::FailedOver, VmState::Running).await;
     service.register(failover).await.unwrap();
-    is_refused(service.register(&replica).await, "vm_runs");
+    assert_refused(service.register(&replica).await, "vm_runs");
 
     for _ in 0..2 {
         service.adopt(vm).await.unwrap();
     }
-    let adopted = is_reported(service, vm, VmRole::Primary, VmState::Running).await;
+    let adopted = assert_reported(service, vm, VmRole::Primary, VmState::Running).await;
     assert_eq!(adopted.run, started.run, "the VM has run all the time");
     assert_eq!(disk(&adopted), image_of(failover));
-    is_refused(service.register(failover).await, "vm_exists");
+    assert_refused(service.register(failover).await, "vm_exists");
 }

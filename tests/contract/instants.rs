@@ -10,7 +10,7 @@ use landfall_vm::instant::{Asked, Instant};
 use landfall_vm::launching::MACHINE_DISK;
 use landfall_vm::service::{FreezeMethod, VmService, VmState};
 
-use super::{FIRST, Hosts, Vm, defined, is_refused, noticed, running};
+use super::{FIRST, Hosts, Vm, assert_refused, defined, running, wait_for_state};
 
 /// Longer than any clause takes.
 pub const HOLD: Duration = Duration::from_secs(600);
@@ -42,13 +42,13 @@ pub fn read(hosts: &dyn Hosts, host: usize, instant: &Instant, target: &str) -> 
 pub async fn instant_of_running_vm_is_valid_until_vm_stops(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = running(hosts, FIRST, "read").await;
-    is_refused(service.freeze(vm.id, HOLD).await, "vm_runs");
+    assert_refused(service.freeze(vm.id, HOLD).await, "vm_runs");
 
     let before = fs::read(&vm.image).unwrap();
     let instant = begin(service, &vm).await;
     assert_eq!(instant.frozen.method, FreezeMethod::Cloned);
     assert_eq!(instant.frozen.consistency, Consistency::Crash);
-    assert_eq!(instant.frozen.run, noticed(service, &vm, VmState::Running).await.run);
+    assert_eq!(instant.frozen.run, wait_for_state(service, &vm, VmState::Running).await.run);
     assert!(instant.frozen.images.iter().map(|image| image.target.as_str()).eq([MACHINE_DISK, "vda"]));
     hosts.write(FIRST, &vm);
     let after = fs::read(&vm.image).unwrap();
@@ -72,16 +72,16 @@ pub async fn instant_of_stopped_vm_is_valid_until_vm_starts(hosts: &dyn Hosts) {
     let instant = begin(service, &vm).await;
     assert_eq!(instant.frozen.method, FreezeMethod::Off);
     assert_eq!(instant.frozen.consistency, Consistency::Off);
-    assert_eq!(instant.frozen.run, noticed(service, &vm, VmState::Stopped).await.run);
+    assert_eq!(instant.frozen.run, wait_for_state(service, &vm, VmState::Stopped).await.run);
     assert!(read(hosts, FIRST, &instant, "vda") == fs::read(&vm.image).unwrap(), "the instant is not the image");
     assert!(held(service, &instant).await);
 
     // It keeps nobody from starting the VM, and it is over although the VM is off again.
     let instant = begin(service, &vm).await;
     hosts.start(FIRST, &vm).unwrap();
-    noticed(service, &vm, VmState::Running).await;
+    wait_for_state(service, &vm, VmState::Running).await;
     hosts.destroy(FIRST, &vm);
-    noticed(service, &vm, VmState::Stopped).await;
+    wait_for_state(service, &vm, VmState::Stopped).await;
     assert!(!held(service, &instant).await);
 }
 

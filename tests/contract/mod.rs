@@ -83,11 +83,11 @@ async fn report(service: &dyn VmService, vm: VmId) -> Option<VmReport> {
 }
 
 /// Waits until the report of a VM, or its absence, is as expected.
-async fn until(service: &dyn VmService, vm: VmId, what: &str, is_so: impl Fn(Option<&VmReport>) -> bool) {
+async fn until(service: &dyn VmService, vm: VmId, what: &str, condition: impl Fn(Option<&VmReport>) -> bool) {
     let deadline = Instant::now() + NOTICED_WITHIN;
     loop {
         let found = report(service, vm).await;
-        if is_so(found.as_ref()) {
+        if condition(found.as_ref()) {
             return;
         }
         assert!(Instant::now() < deadline, "{vm} is not reported as {what}: {found:?}");
@@ -96,14 +96,14 @@ async fn until(service: &dyn VmService, vm: VmId, what: &str, is_so: impl Fn(Opt
 }
 
 /// Waits until a VM of the host's own is reported in `state`.
-async fn noticed(service: &dyn VmService, vm: &Vm, state: VmState) -> VmReport {
-    let is_so = |found: Option<&VmReport>| found.is_some_and(|found| found.state == state);
-    until(service, vm.id, &format!("{state:?}"), is_so).await;
-    is_reported(service, vm.id, VmRole::Primary, state).await
+async fn wait_for_state(service: &dyn VmService, vm: &Vm, state: VmState) -> VmReport {
+    let condition = |found: Option<&VmReport>| found.is_some_and(|found| found.state == state);
+    until(service, vm.id, &format!("{state:?}"), condition).await;
+    assert_reported(service, vm.id, VmRole::Primary, state).await
 }
 
 /// What a service has done itself is in its next report.
-async fn is_reported(service: &dyn VmService, vm: VmId, role: VmRole, state: VmState) -> VmReport {
+async fn assert_reported(service: &dyn VmService, vm: VmId, role: VmRole, state: VmState) -> VmReport {
     let found = report(service, vm).await.unwrap_or_else(|| panic!("{vm} is not reported"));
     assert_eq!(found.role, role, "{found:?}");
     assert_eq!(found.state, state, "{found:?}");
@@ -113,7 +113,7 @@ async fn is_reported(service: &dyn VmService, vm: VmId, role: VmRole, state: VmS
 /// A new VM that is off, and that the service of `host` knows.
 async fn defined(hosts: &dyn Hosts, host: usize, name: &str) -> Vm {
     let vm = hosts.define(host, name);
-    noticed(hosts.service(host), &vm, VmState::Stopped).await;
+    wait_for_state(hosts.service(host), &vm, VmState::Stopped).await;
     vm
 }
 
@@ -121,12 +121,12 @@ async fn defined(hosts: &dyn Hosts, host: usize, name: &str) -> Vm {
 async fn running(hosts: &dyn Hosts, host: usize, name: &str) -> Vm {
     let vm = hosts.define(host, name);
     hosts.start(host, &vm).unwrap();
-    noticed(hosts.service(host), &vm, VmState::Running).await;
+    wait_for_state(hosts.service(host), &vm, VmState::Running).await;
     vm
 }
 
 #[track_caller]
-fn is_refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, code: &str) {
+fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, code: &str) {
     let refusal = answer.unwrap_err();
     assert_eq!(refusal.code, code, "{refusal:?}");
 }

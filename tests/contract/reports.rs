@@ -7,7 +7,8 @@ use landfall_vm::service::{FreezeMethod, VmRole, VmState};
 
 use super::instants::{HOLD, begin, held};
 use super::{
-    FIRST, Hosts, OldDefinition, SECOND, defined, disk, is_refused, is_reported, noticed, running, targets, until,
+    FIRST, Hosts, OldDefinition, SECOND, assert_refused, assert_reported, defined, disk, running, targets, until,
+    wait_for_state,
 };
 
 pub async fn service_declares_that_it_defines_vms_and_supports_instants(hosts: &dyn Hosts) {
@@ -18,7 +19,7 @@ pub async fn service_declares_that_it_defines_vms_and_supports_instants(hosts: &
 pub async fn report_reflects_vm_state_and_missing_image(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = defined(hosts, FIRST, "reported").await;
-    let off = is_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
+    let off = assert_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
     assert_eq!(off.vm.name.as_str(), "reported");
     assert_eq!(targets(&off), [MACHINE_DISK, "vda"]);
     assert_eq!(disk(&off), vm.image);
@@ -29,20 +30,20 @@ pub async fn report_reflects_vm_state_and_missing_image(hosts: &dyn Hosts) {
     }
 
     hosts.start(FIRST, &vm).unwrap();
-    let started = noticed(service, &vm, VmState::Running).await;
+    let started = wait_for_state(service, &vm, VmState::Running).await;
     assert_ne!(started.run, off.run);
     service.start(vm.id).await.unwrap();
-    let again = is_reported(service, vm.id, VmRole::Primary, VmState::Running).await;
+    let again = assert_reported(service, vm.id, VmRole::Primary, VmState::Running).await;
     assert_eq!(again.run, started.run, "to start a VM that runs changes nothing");
 
     std::fs::remove_file(&vm.image).unwrap();
     hosts.destroy(FIRST, &vm);
-    let ended = noticed(service, &vm, VmState::Stopped).await;
+    let ended = wait_for_state(service, &vm, VmState::Stopped).await;
     assert!(ended.run != off.run && ended.run != started.run, "{ended:?}");
     assert_eq!(targets(&ended), [MACHINE_DISK]);
     assert_eq!(ended.vm.disks[1].bytes, 0);
     assert_eq!(ended.fault.unwrap().code, "image_unusable");
-    is_refused(service.instant(vm.id, HOLD, &Asked::default()).await, "image_unusable");
+    assert_refused(service.instant(vm.id, HOLD, &Asked::default()).await, "image_unusable");
     assert!(hosts.start(FIRST, &vm).is_err());
 }
 
@@ -50,8 +51,8 @@ pub async fn definition_left_by_migration_is_recognized_as_migrated(hosts: &dyn 
     let [first, second] = [FIRST, SECOND].map(|host| hosts.service(host));
     let vm = running(hosts, FIRST, "migrated").await;
     hosts.migrate(FIRST, SECOND, &vm, OldDefinition::Stays).unwrap();
-    let left = noticed(first, &vm, VmState::Stopped).await;
-    let arrived = noticed(second, &vm, VmState::Running).await;
+    let left = wait_for_state(first, &vm, VmState::Stopped).await;
+    let arrived = wait_for_state(second, &vm, VmState::Running).await;
     assert_eq!(disk(&left), disk(&arrived));
     assert!(left.fault.is_none(), "nothing in a report says that another host runs the VM: {left:?}");
 
@@ -61,10 +62,10 @@ pub async fn definition_left_by_migration_is_recognized_as_migrated(hosts: &dyn 
             assert!(instant.has_migrated && !hosts.locks_images(), "a disk that another host writes is read as off");
             first.thaw(instant.id()).await.unwrap();
         }
-        refused => is_refused(refused, "vm_busy"),
+        refused => assert_refused(refused, "vm_busy"),
     }
     hosts.destroy(SECOND, &vm);
-    noticed(second, &vm, VmState::Stopped).await;
+    wait_for_state(second, &vm, VmState::Stopped).await;
     let instant = begin(first, &vm).await;
     assert!(instant.has_migrated && instant.frozen.consistency == Consistency::Off);
     assert!(first.obstacles(vm.id).await.unwrap().iter().any(|note| note.code == landfall_vm::service::MIGRATED_AWAY));
@@ -75,7 +76,7 @@ pub async fn definition_left_by_migration_is_recognized_as_migrated(hosts: &dyn 
     assert!(hosts.start(FIRST, &vm).is_err(), "the other QEMU has locked the image");
 
     hosts.migrate(SECOND, FIRST, &vm, OldDefinition::Goes).unwrap();
-    noticed(first, &vm, VmState::Running).await;
+    wait_for_state(first, &vm, VmState::Running).await;
     until(second, vm.id, "gone", |found| found.is_none()).await;
     hosts.destroy(FIRST, &vm);
 }
@@ -87,7 +88,7 @@ pub async fn saved_vm_is_reported_as_obstacle_and_crash_consistent(hosts: &dyn H
         async || -> Vec<String> { service.obstacles(vm.id).await.unwrap().into_iter().map(|note| note.code).collect() };
     assert!(obstacles().await.is_empty());
     hosts.managed_save(FIRST, &vm);
-    noticed(service, &vm, VmState::Stopped).await;
+    wait_for_state(service, &vm, VmState::Stopped).await;
     assert_eq!(obstacles().await, ["vm_saved"]);
 
     let instant = begin(service, &vm).await;

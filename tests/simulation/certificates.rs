@@ -67,7 +67,7 @@ async fn weeks(seed: u64) -> String {
         let awake: Vec<usize> = (0..NODES).filter(|at| *at != sleeper).collect();
         renewed(&world, &awake).await;
     }
-    world.revive(sleeper).await;
+    world.restart(sleeper).await;
     world.until("return of the sleeper", RENEWAL_DEADLINE, |world| follows(world, sleeper)).await;
 
     // And one board begins in 1970: it knows what its log says of the time.
@@ -75,7 +75,7 @@ async fn weeks(seed: u64) -> String {
     world.kill(board).await;
     world.pass(RENEWAL_DEADLINE).await;
     world.set_date(board, -(WALL_START.0 as i64));
-    world.revive(board).await;
+    world.restart(board).await;
     world.until("return of the board", RENEWAL_DEADLINE, |world| follows(world, board)).await;
     world.check();
     world.trace()
@@ -100,7 +100,7 @@ async fn witness(seed: u64) -> String {
     world.kill(WITNESS).await;
     (0..NODES).for_each(|at| world.set_date(at, 14 * DAY));
     renewed(&world, &[0, 1]).await;
-    world.revive(WITNESS).await;
+    world.restart(WITNESS).await;
     world.until("return of the witness", RENEWAL_DEADLINE, |world| follows(world, WITNESS)).await;
     world.check();
     world.trace()

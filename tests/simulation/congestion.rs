@@ -38,7 +38,7 @@ async fn carry(link: &Link, bytes: usize) {
     assert_eq!(receive.read_to_end(8).await.unwrap(), (bytes as u64).to_le_bytes());
 }
 
-async fn over_a_lossy_line(seed: u64) -> String {
+async fn over_a_lossy_link(seed: u64) -> String {
     const BYTES: usize = 16 << 20;
     let net = SimNet::new(seed, Weather { loss: 0.01, ..FAR });
     let ends = End::pair(seed, &net);
@@ -53,7 +53,7 @@ async fn over_a_lossy_line(seed: u64) -> String {
 
 #[test]
 fn throughput_stays_high_with_one_percent_packet_loss() {
-    each_seed("congestion::throughput_stays_high_with_one_percent_packet_loss", 2, over_a_lossy_line);
+    each_seed("congestion::throughput_stays_high_with_one_percent_packet_loss", 2, over_a_lossy_link);
 }
 
 async fn small_change_sets(seed: u64) -> String {

@@ -23,7 +23,7 @@ async fn two_elections(seed: u64) -> String {
     world.record.note("--", format!("the next owner acts after {took:?}"));
     let second = world.owner().expect("somebody owns the CAP");
     world.pass(Duration::from_secs(2)).await;
-    world.revive(first).await;
+    world.restart(first).await;
     world
         .until("return of the killed host", OWNER_DEADLINE, |world| {
             let (back, owner) = (world.node(first), world.node(second));
@@ -61,7 +61,7 @@ fn same_seed_reproduces_the_trace_of_two_elections() {
 }
 
 /// A first wait, and eight more of a lease at most: nodes that draw are parted by the first or second.
-const IN_STEP_DEADLINE: Duration = Duration::from_secs(20);
+const SIMULTANEOUS_START_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long the owner may go on whose disk hangs: until its next small commit (3 s), two leases, and an election.
 const HUNG_DEADLINE: Duration = Duration::from_secs(3 + 2 * 2 + 10);
@@ -93,7 +93,7 @@ fn leader_with_hung_disk_is_replaced() {
 }
 
 /// More than half of all datagrams are lost: what the owner writes has mostly not got through when it is heard no more.
-const FOUL: Weather = Weather { loss: 0.6, ..Weather::CALM };
+const HEAVY_LOSS: Weather = Weather { loss: 0.6, ..Weather::CALM };
 
 /// The third node is dead, and the owner is heard by nobody from the moment on in which it makes one of its small commits:
 /// then it alone has the last entry, and nobody else can be elected.
@@ -101,7 +101,7 @@ async fn last_entry(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     let first = world.owner().expect("somebody owns the CAP");
     world.kill((first + 1) % NODES).await;
-    world.net.set_weather(FOUL);
+    world.net.set_weather(HEAVY_LOSS);
     let last = |world: &World| world.node(first).consensus.status().last_log;
     let before = last(&world);
     world.until("small commit", OWNER_DEADLINE, |world| last(world) > before).await;
@@ -126,7 +126,7 @@ const WITNESS: usize = NODES - 1;
 
 /// Only the owner and the witness have the last entry, and the owner dies: the other node cannot be elected before it has the
 /// entry, and a witness may not own the CAP. It leads for as long as it takes to pass the entry on.
-async fn witness_has_it(seed: u64) -> String {
+async fn entry_only_at_witness(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(seed * 137 % 3000)).await;
     let first = world.owner().expect("somebody owns the CAP");
@@ -148,7 +148,7 @@ async fn witness_has_it(seed: u64) -> String {
 #[test]
 fn witness_forwards_log_entry_that_only_it_and_the_dead_leader_have() {
     let test = "elections::witness_forwards_log_entry_that_only_it_and_the_dead_leader_have";
-    each_seed(test, 8, witness_has_it);
+    each_seed(test, 8, entry_only_at_witness);
 }
 
 /// How long a sync of a slow disk takes, by the seed: a disk that others fill, one that fails, one that has nearly failed.
@@ -213,7 +213,7 @@ async fn failed_disk(seed: u64) -> String {
     let sent = datagrams(&world).await;
     assert!(sent < 2 * usual, "seed {seed}: {sent} datagrams in ten seconds, {usual} when all was well");
     world.kill(first).await;
-    world.revive(first).await;
+    world.restart(first).await;
     world
         .until("host that has everything again", OWNER_DEADLINE, |world| {
             world.owner().is_some_and(|owner| world.node(first).state().applied == world.node(owner).state().applied)
@@ -230,7 +230,7 @@ fn leader_with_failed_disk_is_replaced_and_catches_up_after_restart() {
 }
 
 /// Two nodes that begin at the same moment: did they wait equally long, they would stand at the same moments, again and again.
-async fn in_step(seed: u64) -> String {
+async fn simultaneous_start(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(3)).await;
     for at in 0..NODES {
@@ -238,8 +238,10 @@ async fn in_step(seed: u64) -> String {
     }
     world.pass(Duration::from_secs(30)).await;
     world.net.heal_all();
-    Box::pin(world.start_in_step([1, 2])).await;
-    let took = world.until("owner of two that stand in step", IN_STEP_DEADLINE, |world| world.owner().is_some()).await;
+    Box::pin(world.start_simultaneously([1, 2])).await;
+    let took = world
+        .until("owner of two that stand in step", SIMULTANEOUS_START_DEADLINE, |world| world.owner().is_some())
+        .await;
     let terms = world.node(1).consensus.status().vote_term;
     world.record.note("--", format!("an owner after {took:?}, in vote term {terms}"));
     world.check();
@@ -248,7 +250,7 @@ async fn in_step(seed: u64) -> String {
 
 #[test]
 fn nodes_started_simultaneously_elect_a_leader() {
-    each_seed("elections::nodes_started_simultaneously_elect_a_leader", 5, in_step);
+    each_seed("elections::nodes_started_simultaneously_elect_a_leader", 5, simultaneous_start);
 }
 
 /// Each sync takes longer than a claim may in a cluster of several.

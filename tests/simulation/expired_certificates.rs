@@ -19,20 +19,20 @@ const RETURN_DEADLINE: Duration = Duration::from_secs(30);
 const WITNESS: usize = NODES - 1;
 
 /// The whole site was off for three weeks, and one of its two data nodes stays so.
-async fn holidays(seed: u64) -> String {
+async fn long_site_shutdown(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
     for at in 0..NODES {
         world.kill(at).await;
     }
     (0..NODES).for_each(|at| world.set_date(at, 21 * DAY));
-    world.revive(WITNESS).await;
+    world.restart(WITNESS).await;
     world.pass(Duration::from_secs(5)).await;
     assert!(has_expired(&world.node(WITNESS)), "nobody is there who could issue one");
-    world.revive(1).await;
+    world.restart(1).await;
     world.until("owner with the witness's vote", RETURN_DEADLINE, |world| world.owner() == Some(1)).await;
     assert!(!has_expired(&world.node(WITNESS)));
-    world.revive(0).await;
+    world.restart(0).await;
     let follows = |world: &World| world.node(0).state().applied == world.node(1).state().applied;
     world.until("return of the last host", RETURN_DEADLINE, follows).await;
     world.check();
@@ -42,7 +42,7 @@ async fn holidays(seed: u64) -> String {
 #[test]
 fn site_with_expired_certificates_elects_leader_once_majority_is_back() {
     let test = "expired_certificates::site_with_expired_certificates_elects_leader_once_majority_is_back";
-    each_seed(test, 2, holidays);
+    each_seed(test, 2, long_site_shutdown);
 }
 
 /// A witness that was removed while it was off has the key that it had, and the list does not.
@@ -54,7 +54,7 @@ async fn removed(seed: u64) -> String {
     let owner = world.owner().expect("somebody owns the CAP");
     Box::pin(world.agent(owner).clone().node_remove(name, None)).await.unwrap();
     (0..NODES).for_each(|at| world.set_date(at, 14 * DAY));
-    world.revive(WITNESS).await;
+    world.restart(WITNESS).await;
     world.pass(RETURN_DEADLINE * 3).await;
     assert!(has_expired(&world.node(WITNESS)), "seed {seed}: a removed member got a certificate");
     world.check();
@@ -78,7 +78,7 @@ async fn retired(seed: u64) -> String {
         |world: &World| world.node(0).state().ca.rotation.as_ref().is_some_and(|begun| begun.renewed.len() == 2);
     world.until("new certificates", RETURN_DEADLINE, renewed).await;
     Box::pin(agent.cluster_rotate_ca(rotate(true))).await.unwrap();
-    world.revive(WITNESS).await;
+    world.restart(WITNESS).await;
     let follows = |world: &World| world.node(WITNESS).state().applied == world.node(0).state().applied;
     world.until("return of the witness", RETURN_DEADLINE * 5, follows).await;
     world.check();

@@ -35,7 +35,7 @@ async fn die(seed: u64) -> String {
         world.record.note("--", format!("found after {after:?}"));
         assert!(after <= DOWN_AFTER + LOOK, "seed {seed}: found after {after:?}");
         assert!(after + Pace::default().round >= DOWN_AFTER, "seed {seed}: found after {after:?} already");
-        world.revive(dead).await;
+        world.restart(dead).await;
         world.until("its return", BACK_DEADLINE, |world| !is_down(world)).await;
     }
     world.check();

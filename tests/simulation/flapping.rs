@@ -43,7 +43,7 @@ async fn flap(world: &World, at: usize, times: usize) {
     }
 }
 
-async fn comes_and_goes(seed: u64) -> String {
+async fn flapping_follower(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
     let owner = world.owner().expect("somebody owns the CAP");
@@ -106,11 +106,11 @@ async fn comes_and_goes(seed: u64) -> String {
 
 #[test]
 fn flapping_node_is_quarantined_until_stable_or_restored_by_operator() {
-    each_seed("flapping::flapping_node_is_quarantined_until_stable_or_restored_by_operator", 3, comes_and_goes);
+    each_seed("flapping::flapping_node_is_quarantined_until_stable_or_restored_by_operator", 3, flapping_follower);
 }
 
 /// Every other node has come and gone: an operator is refused the one that he names, and an owner that must go has one.
-async fn all_others(seed: u64) -> String {
+async fn all_followers_flap(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
     let owner = world.owner().expect("somebody owns the CAP");
@@ -131,5 +131,5 @@ async fn all_others(seed: u64) -> String {
 
 #[test]
 fn leadership_can_be_transferred_when_all_followers_are_quarantined() {
-    each_seed("flapping::leadership_can_be_transferred_when_all_followers_are_quarantined", 2, all_others);
+    each_seed("flapping::leadership_can_be_transferred_when_all_followers_are_quarantined", 2, all_followers_flap);
 }

@@ -11,13 +11,13 @@ use crate::seeds::each_seed;
 use crate::world::{NODES, World};
 
 /// A close's way, and a look of the simulation: a thirtieth of what heartbeats need to tell the same.
-const TOLD_WITHIN: Duration = Duration::from_millis(100);
+const STOP_NOTICED_WITHIN: Duration = Duration::from_millis(100);
 
 /// A start, and some rounds of gossip.
 const KNOWN_WITHIN: Duration = Duration::from_secs(10);
 
 /// One node after the other, the owner among them.
-async fn all_in_turn(seed: u64) -> String {
+async fn stop_each_node(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     for at in (0..NODES).map(|turn| (turn + seed as usize) % NODES) {
         let (name, other) = (world.node(at).name.clone(), (at + 1) % NODES);
@@ -27,8 +27,8 @@ async fn all_in_turn(seed: u64) -> String {
         };
         world.until("host that can be given replicas", KNOWN_WITHIN, |world| standing(world) == NodeState::Up).await;
         world.end(at).await;
-        world.until("word that it stops", TOLD_WITHIN, |world| standing(world) == NodeState::Suspect).await;
-        world.revive(at).await;
+        world.until("word that it stops", STOP_NOTICED_WITHIN, |world| standing(world) == NodeState::Suspect).await;
+        world.restart(at).await;
         world.until("return", KNOWN_WITHIN, |world| standing(world) == NodeState::Up).await;
         world.until("owner", crate::world::OWNER_DEADLINE, |world| world.owner().is_some()).await;
     }
@@ -38,5 +38,5 @@ async fn all_in_turn(seed: u64) -> String {
 
 #[test]
 fn gracefully_stopped_node_is_excluded_from_placement_immediately() {
-    each_seed("graceful_stop::gracefully_stopped_node_is_excluded_from_placement_immediately", 4, all_in_turn);
+    each_seed("graceful_stop::gracefully_stopped_node_is_excluded_from_placement_immediately", 4, stop_each_node);
 }

@@ -100,7 +100,7 @@ fn asked(world: &World, owner: usize, next: usize) -> JoinHandle<Result<BrokerMo
 }
 
 /// A cut in the middle of it: of either side or of a bystander, at any moment, in any direction.
-async fn cut_on_the_way(seed: u64) -> String {
+async fn partition_during_transfer(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     for round in 0..4u64 {
         let draw = seed * 31 + round * 7;
@@ -130,11 +130,15 @@ async fn cut_on_the_way(seed: u64) -> String {
 
 #[test]
 fn partition_during_leadership_transfer_leaves_one_leader() {
-    each_seed("leader_transfers::partition_during_leadership_transfer_leaves_one_leader", 12, cut_on_the_way);
+    each_seed(
+        "leader_transfers::partition_during_leadership_transfer_leaves_one_leader",
+        12,
+        partition_during_transfer,
+    );
 }
 
 /// The node that is to own it dies while it is given the CAP.
-async fn heir_dies(seed: u64) -> String {
+async fn transfer_target_dies(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(SETTLED).await;
     let owner = world.owner().expect("somebody owns the CAP");
@@ -154,7 +158,7 @@ async fn heir_dies(seed: u64) -> String {
 
 #[test]
 fn leader_is_elected_in_time_if_transfer_target_dies() {
-    each_seed("leader_transfers::leader_is_elected_in_time_if_transfer_target_dies", 8, heir_dies);
+    each_seed("leader_transfers::leader_is_elected_in_time_if_transfer_target_dies", 8, transfer_target_dies);
 }
 
 /// An agent that is told to stop gives the CAP away first.

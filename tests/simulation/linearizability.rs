@@ -43,7 +43,7 @@ const PLACERS: u64 = 6;
 const VMS: u128 = 3;
 
 /// How long a client waits for one answer.
-const PATIENCE: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long clients go on after the last fault.
 const CALM: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ type Places = History<VmId, (), Option<Home>>;
 
 /// What all clients write down.
 #[derive(Clone, Default)]
-struct Books {
+struct Observations {
     settings: Settings,
     places: Places,
     /// Every assignment that was seen, by anybody.
@@ -69,7 +69,7 @@ struct Books {
     ended: Arc<AtomicBool>,
 }
 
-impl Books {
+impl Observations {
     fn saw(&self, vm: VmId, epoch: Epoch, member: MemberId) -> Home {
         let home = (epoch.0.number(), member.number());
         self.assigned.lock().unwrap().insert((vm, home));
@@ -77,7 +77,7 @@ impl Books {
     }
 
     /// What was told of `vm` by anybody: answers, and what some node had applied, at whatever time that was.
-    fn told_of(&self, vm: VmId) -> Vec<Asked> {
+    fn observations_of(&self, vm: VmId) -> Vec<Asked> {
         let assigned = self.assigned.lock().unwrap();
         let applied = |home: &Home| Asked { call: (), began: 0, answer: Some((Some(*home), u64::MAX)) };
         let assigned = assigned.iter().filter(|(of, _)| *of == vm).map(|(_, home)| applied(home));
@@ -112,7 +112,7 @@ struct Client {
     number: u64,
     random: ChaCha12Rng,
     running: Running,
-    books: Books,
+    books: Observations,
     session: u128,
     sequence: u64,
     /// What it read last.
@@ -122,7 +122,7 @@ struct Client {
 }
 
 impl Client {
-    fn new(seed: u64, number: u64, running: Running, books: Books) -> Self {
+    fn new(seed: u64, number: u64, running: Running, books: Observations) -> Self {
         let random = ChaCha12Rng::from_seed(SeededRandom::named(seed, &format!("client {number}")).bytes::<32>());
         let (read, homes) = (None, BTreeMap::new());
         Self {
@@ -156,7 +156,7 @@ impl Client {
             let node = agent.membership()?.control.node.clone();
             confirm::is_current(&node).await.then(|| node.state())
         });
-        if let Ok(Some(Some(state))) = timeout(PATIENCE, read).await {
+        if let Ok(Some(Some(state))) = timeout(REQUEST_TIMEOUT, read).await {
             let value = state.settings_values().get(SETTING).map_or(0, |text| text[1..].parse().unwrap());
             self.read = Some((value, state.revision()));
             ticket.answered(RegisterAnswer::Value(value));
@@ -173,7 +173,7 @@ impl Client {
         let set = self.running.ask(place, |agent| async move {
             Box::pin(agent.settings_set(request, Caller { uid: 0, pid: None })).await
         });
-        match timeout(PATIENCE, set).await {
+        match timeout(REQUEST_TIMEOUT, set).await {
             Ok(Some(Ok(settings))) => {
                 self.books.audit.told(settings.revision.0);
                 ticket.answered(RegisterAnswer::Done);
@@ -210,7 +210,7 @@ impl Client {
             let node = agent.membership()?.control.node.clone();
             Some(Box::pin(broker::answer(&node, &PRIMARY.parse().unwrap(), request)).await)
         });
-        match timeout(PATIENCE, asked).await {
+        match timeout(REQUEST_TIMEOUT, asked).await {
             Ok(Some(Some(BrokerAnswer::Placed { at, .. } | BrokerAnswer::Located(at)))) => {
                 let home = self.books.saw(id, at.epoch, at.member);
                 self.homes.insert(id, at.epoch);
@@ -285,7 +285,7 @@ async fn faults(world: &mut World, random: &mut ChaCha12Rng) {
         }
         world.pass(lasts).await;
         if kind > 3 {
-            world.revive(at).await;
+            world.restart(at).await;
         }
         world.net.heal_all();
         world.net.set_weather(Weather::CALM);
@@ -364,7 +364,7 @@ async fn histories(seed: u64) -> String {
     pair(&world).await;
     // Until each node has said that its VM service runs.
     world.pass(Duration::from_secs(5)).await;
-    let books = Books { audit: world.audit.clone(), ..Books::default() };
+    let books = Observations { audit: world.audit.clone(), ..Observations::default() };
     let mut clients = Vec::new();
     for number in 0..SETTERS + PLACERS {
         clients.push(tokio::spawn(Client::new(seed, number, world.running.clone(), books.clone()).run()));
@@ -390,7 +390,7 @@ async fn histories(seed: u64) -> String {
     let verdict = check::<Register>(&settings);
     assert_eq!(verdict, Verdict::Linearizable, "seed {seed}: settings are not linearizable: {settings:#?}\n{lines}");
     for vm in (0..VMS).map(|number| vm(number).id) {
-        let told = books.told_of(vm);
+        let told = books.observations_of(vm);
         let wrong = contradiction(&told);
         assert!(wrong.is_none(), "seed {seed}: where a replica is, is not linearizable: {wrong:#?}\n{lines}");
     }

@@ -41,7 +41,7 @@ async fn rough(seed: u64) -> String {
     if let Some(owner) = world.owner() {
         world.kill(owner).await;
         world.pass(Duration::from_secs(15)).await;
-        world.revive(owner).await;
+        world.restart(owner).await;
     }
     world.pass(Duration::from_secs(20)).await;
     if let Some(owner) = world.owner() {

@@ -113,7 +113,7 @@ fn isolated_follower_rejoins_without_changing_the_leader() {
 }
 
 /// The owner's machine stands still, and goes on with a lease that is over.
-async fn stood_still(seed: u64) -> String {
+async fn paused_leader(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     for round in 0..3 {
         world.pass(Duration::from_millis(3000 + (seed * 137 + round * 71) % 500)).await;
@@ -128,7 +128,7 @@ async fn stood_still(seed: u64) -> String {
 
 #[test]
 fn leader_paused_beyond_its_lease_does_not_act_on_resume() {
-    each_seed("partitions::leader_paused_beyond_its_lease_does_not_act_on_resume", 3, stood_still);
+    each_seed("partitions::leader_paused_beyond_its_lease_does_not_act_on_resume", 3, paused_leader);
 }
 
 /// Two clusters under one audit: two owners that know nothing of each other.

@@ -16,7 +16,7 @@ use crate::world::World;
 /// Replicas that are placed at once: each would be on the dead node in one case of three.
 const PLACED: u64 = 8;
 
-async fn placed_by_the_next(seed: u64) -> String {
+async fn placement_after_leader_death(seed: u64) -> String {
     let mut world = World::hosting(seed, Weather::CALM).await;
     pair(&world).await;
     // Until each node has said that its VM service runs.
@@ -46,5 +46,5 @@ async fn placed_by_the_next(seed: u64) -> String {
 
 #[test]
 fn new_leader_places_no_replica_on_the_dead_leader() {
-    each_seed("placement::new_leader_places_no_replica_on_the_dead_leader", 3, placed_by_the_next);
+    each_seed("placement::new_leader_places_no_replica_on_the_dead_leader", 3, placement_after_leader_death);
 }

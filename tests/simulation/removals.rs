@@ -89,7 +89,7 @@ async fn removed_before_a_restart(seed: u64) -> String {
     // Of two voters one comes back: nobody tells it what of its log counts.
     world.kill(0).await;
     world.kill(1).await;
-    world.revive(0).await;
+    world.restart(0).await;
     world.heal(&[]);
     let begun = tokio::time::Instant::now();
     while begun.elapsed() < TRIES {

@@ -39,7 +39,7 @@ async fn put_back(seed: u64) -> String {
     let (victim, third) = ((owner + 1) % NODES, (owner + 2) % NODES);
     world.kill(victim).await;
     let copy = world.copy_disk(victim);
-    world.revive(victim).await;
+    world.restart(victim).await;
     for _ in 0..5 {
         write(&world, owner).await;
     }
@@ -52,11 +52,11 @@ async fn put_back(seed: u64) -> String {
     if dies {
         world.kill(owner).await;
     }
-    world.revive_alone(victim).await;
+    world.restart_isolated(victim).await;
     world.heal(&[]);
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(victim).gate.loss().is_some()).await;
     if dies {
-        world.revive(owner).await;
+        world.restart(owner).await;
     }
     world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     // Two of three would be a majority, were it one of them. No owner is better than one that lacks something.
@@ -70,11 +70,11 @@ async fn put_back(seed: u64) -> String {
         world.pass(LONG / 40).await;
         assert_eq!(world.owner(), None, "seed {seed}: it votes though it has lost votes");
     }
-    world.revive(other).await;
+    world.restart(other).await;
     world.until("an owner", OWNER_DEADLINE * 2, |world| world.owner().is_some()).await;
     // However often it is started.
     world.kill(victim).await;
-    world.revive(victim).await;
+    world.restart(victim).await;
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(victim).gate.loss().is_some()).await;
     let owner = world.owner().expect("somebody owns the CAP");
     assert_ne!(owner, victim);
@@ -89,13 +89,13 @@ fn node_with_rolled_back_disk_never_votes_again() {
 }
 
 /// A node starts and reaches nobody: what the others remember of it is not known.
-async fn unasked(seed: u64) -> String {
+async fn restart_without_peers(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
     let owner = world.owner().expect("somebody owns the CAP");
     let victim = (owner + 1 + seed as usize % 2) % NODES;
     world.kill(victim).await;
-    world.revive_alone(victim).await;
+    world.restart_isolated(victim).await;
     for _ in 0..20 {
         world.pass(Duration::from_secs(1)).await;
         assert!(!world.node(victim).gate.is_open(), "seed {seed}: it takes part before anybody has answered");
@@ -109,11 +109,11 @@ async fn unasked(seed: u64) -> String {
 
 #[test]
 fn restarted_node_does_not_vote_until_peers_confirm_its_state() {
-    each_seed("rollback::restarted_node_does_not_vote_until_peers_confirm_its_state", 3, unasked);
+    each_seed("rollback::restarted_node_does_not_vote_until_peers_confirm_its_state", 3, restart_without_peers);
 }
 
 /// Nodes lose their power, one, two or all of them at any moment, and start again with what their disks have.
-async fn untouched(seed: u64) -> String {
+async fn power_losses(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     let mut random = ChaCha8Rng::seed_from_u64(seed ^ 0xB0BA);
     for _ in 0..6 {
@@ -125,7 +125,7 @@ async fn untouched(seed: u64) -> String {
             world.pass(Duration::from_millis(random.random_range(0..1500))).await;
         }
         for at in &some {
-            world.revive(*at).await;
+            world.restart(*at).await;
         }
         world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
         for at in 0..NODES {
@@ -143,11 +143,11 @@ async fn untouched(seed: u64) -> String {
 
 #[test]
 fn power_loss_is_not_mistaken_for_disk_rollback() {
-    each_seed("rollback::power_loss_is_not_mistaken_for_disk_rollback", 8, untouched);
+    each_seed("rollback::power_loss_is_not_mistaken_for_disk_rollback", 8, power_losses);
 }
 
 /// The disk of the founder is put back from a time when it was alone, and the others live.
-async fn of_before(seed: u64) -> String {
+async fn founder_rollback(seed: u64) -> String {
     let mut world = World::new(seed, Weather::CALM);
     for at in 0..NODES {
         Box::pin(world.start(at)).await;
@@ -156,7 +156,7 @@ async fn of_before(seed: u64) -> String {
     world.until("an owner", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
     world.kill(0).await;
     let copy = world.copy_disk(0);
-    world.revive(0).await;
+    world.restart(0).await;
     // Alone, it cannot know that it is: a lease passes first.
     let took = world.until("the owner again", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
     assert!(took >= Duration::from_secs(2), "seed {seed}: it acts after {took:?}");
@@ -166,7 +166,7 @@ async fn of_before(seed: u64) -> String {
     world.put_back(0, copy);
     world.until("another owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     let owner = world.owner();
-    world.revive(0).await;
+    world.restart(0).await;
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(0).gate.loss().is_some()).await;
     world.pass(LONG).await;
     assert_eq!(world.owner(), owner, "it disturbs nobody");
@@ -176,5 +176,5 @@ async fn of_before(seed: u64) -> String {
 
 #[test]
 fn founder_rolled_back_to_single_node_state_does_not_become_second_leader() {
-    each_seed("rollback::founder_rolled_back_to_single_node_state_does_not_become_second_leader", 4, of_before);
+    each_seed("rollback::founder_rolled_back_to_single_node_state_does_not_become_second_leader", 4, founder_rollback);
 }

@@ -21,16 +21,16 @@ use crate::world::{OWNER_DEADLINE, World};
 const NODES: usize = 5;
 
 /// How many may be dead or have a disk that does not work: the others can go on.
-const DOWN_MOST: usize = 2;
+const MAX_DOWN: usize = 2;
 
 /// How long it lasts.
 const STORM: Duration = Duration::from_secs(600);
 
 /// How long a client waits for one answer.
-const PATIENCE: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The settings that clients must have been told of, so that the run says something.
-const TOLD_LEAST: u64 = 50;
+const MIN_ACKNOWLEDGED: u64 = 50;
 
 /// What the storm has done and not mended yet.
 struct Storm {
@@ -65,10 +65,10 @@ impl Storm {
 
     /// Does one thing.
     async fn strike(&mut self, world: &mut World) {
-        let Some(at) = self.victim(world) else { return Box::pin(self.revive_one(world)).await };
+        let Some(at) = self.victim(world) else { return Box::pin(self.restart_one(world)).await };
         let kind = self.random.random_range(0..18);
-        if matches!(kind, 6 | 7 | 10 | 11) && !self.dead.contains(&at) && self.down() >= DOWN_MOST {
-            return Box::pin(self.revive_one(world)).await;
+        if matches!(kind, 6 | 7 | 10 | 11) && !self.dead.contains(&at) && self.down() >= MAX_DOWN {
+            return Box::pin(self.restart_one(world)).await;
         }
         match kind {
             0 => world.isolate(at),
@@ -105,24 +105,24 @@ impl Storm {
                 world.net.set_weather(Weather::CALM);
                 world.record.note("--", "the network is well");
             }
-            _ => Box::pin(self.revive_one(world)).await,
+            _ => Box::pin(self.restart_one(world)).await,
         }
     }
 
     /// Starts a node again: one that is dead, else one that is sick.
-    async fn revive_one(&mut self, world: &mut World) {
+    async fn restart_one(&mut self, world: &mut World) {
         if let Some(at) = self.dead.pop_first() {
-            Box::pin(world.revive(at)).await;
+            Box::pin(world.restart(at)).await;
         } else if let Some(at) = self.sick.pop_first() {
             Box::pin(world.kill(at)).await;
-            Box::pin(world.revive(at)).await;
+            Box::pin(world.restart(at)).await;
         }
     }
 
     /// Mends everything.
     async fn end(&mut self, world: &mut World) {
         while !(self.dead.is_empty() && self.sick.is_empty()) {
-            Box::pin(self.revive_one(world)).await;
+            Box::pin(self.restart_one(world)).await;
         }
         (0..NODES).for_each(|at| world.set_date(at, 0));
         world.heal(&[]);
@@ -142,7 +142,7 @@ async fn client(seed: u64, running: Running, audit: Audit) -> u64 {
         let set = running.ask(random.random_range(0..NODES), |agent| async move {
             Box::pin(agent.settings_set(request, Caller { uid: 0, pid: None })).await
         });
-        if let Ok(Some(Ok(settings))) = timeout(PATIENCE, set).await {
+        if let Ok(Some(Ok(settings))) = timeout(REQUEST_TIMEOUT, set).await {
             audit.told(settings.revision.0);
             told += 1;
         }
@@ -174,7 +174,7 @@ async fn storm(seed: u64) -> String {
     world.record.note("--", format!("settled after {took:?}; {told} changes acknowledged"));
     world.check();
     assert!(
-        told >= TOLD_LEAST,
+        told >= MIN_ACKNOWLEDGED,
         "seed {seed}: only {told} changes were acknowledged\n{}",
         world.record.lines().join("\n")
     );

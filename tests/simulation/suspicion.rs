@@ -10,7 +10,7 @@ use landfall_vm::config::Pace;
 use tokio::time::Instant;
 
 use crate::seeds::is_child;
-use crate::timing::{LIFE, live_on, lives, silent, split, spread};
+use crate::timing::{LIFE, count_false_suspicions, lives, silent, split, spread};
 use crate::world::{NODES, World};
 
 /// Rounds in milliseconds with times the usual pause, and losses of the network in percent, each tried with each.
@@ -41,7 +41,7 @@ async fn life(seed: u64) -> String {
     Box::pin(world.found()).await;
     world.pass(Duration::from_secs(10)).await;
     world.net.set_weather(Weather { loss: f64::from(loss) / 100.0, ..Weather::CALM });
-    let (suspected, lost) = live_on(&world, || {}).await;
+    let (suspected, lost) = count_false_suspicions(&world, || {}).await;
     let owner = world.owner().expect("somebody owns the CAP");
     let dead = (owner + 1) % NODES;
     let (whose, others) = (world.node(dead).me, [owner, (owner + 2) % NODES]);

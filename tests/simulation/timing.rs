@@ -92,7 +92,7 @@ async fn life(seed: u64) -> String {
     world.pass(Duration::from_secs(10)).await;
     world.net.set_weather(Weather { loss: f64::from(loss) / 100.0, ..Weather::CALM });
     let (before, mut without) = (world.audit.turns().len(), 0);
-    let (suspected, lost) = live_on(&world, || {
+    let (suspected, lost) = count_false_suspicions(&world, || {
         if world.audit.acting().is_none() {
             without += LOOK.as_millis() as u64;
         }
@@ -112,7 +112,7 @@ async fn life(seed: u64) -> String {
 }
 
 /// Lets nodes of which none fails live for [`LIFE`]; how often one was suspected by another, and how many were held for lost.
-pub async fn live_on(world: &World, mut look: impl FnMut()) -> (usize, usize) {
+pub async fn count_false_suspicions(world: &World, mut look: impl FnMut()) -> (usize, usize) {
     let (begun, mut times, mut suspected, mut lost) = (Instant::now(), 0, BTreeSet::new(), BTreeSet::new());
     while begun.elapsed() < LIFE {
         world.pass(LOOK).await;

@@ -55,7 +55,7 @@ struct Place {
     lives: u32,
     witness: bool,
     /// Whether somebody has put an old copy in the place of its disk: it may commit something else by itself then.
-    is_put_back: bool,
+    is_rolled_back: bool,
     vms: Option<Arc<SimVms>>,
     /// What attaches the VM service to the agent.
     link: Option<JoinHandle<()>>,
@@ -92,7 +92,7 @@ impl World {
             disk: SimDisk::new(),
             lives: 0,
             witness: false,
-            is_put_back: false,
+            is_rolled_back: false,
             vms: None,
             link: None,
             agent: None,
@@ -187,23 +187,23 @@ impl World {
 
     /// Starts the agent of a node on the disk that it has.
     pub async fn start(&mut self, at: usize) {
-        let (config, seams) = self.ground(at);
+        let (config, seams) = self.config_and_seams(at);
         let service = self.places[at].vms.clone().map(|vms| vms as Arc<dyn VmService>);
         let agent = Box::pin(Agent::start(config, seams, service)).await.unwrap();
-        self.settle_in(at, agent);
+        self.register_agent(at, agent);
     }
 
     /// Starts the agents of two nodes at the same moment.
-    pub async fn start_in_step(&mut self, [one, other]: [usize; 2]) {
-        let ((a, b), (c, d)) = (self.ground(one), self.ground(other));
+    pub async fn start_simultaneously(&mut self, [one, other]: [usize; 2]) {
+        let ((a, b), (c, d)) = (self.config_and_seams(one), self.config_and_seams(other));
         let (first, second) =
             futures_util::future::join(Box::pin(Agent::start(a, b, None)), Box::pin(Agent::start(c, d, None))).await;
-        self.settle_in(one, first.unwrap());
-        self.settle_in(other, second.unwrap());
+        self.register_agent(one, first.unwrap());
+        self.register_agent(other, second.unwrap());
     }
 
     /// What the next life of a node gets.
-    fn ground(&mut self, at: usize) -> (NodeConfig, Seams) {
+    fn config_and_seams(&mut self, at: usize) -> (NodeConfig, Seams) {
         let (net, seed) = (self.net.clone(), self.seed);
         let place = &mut self.places[at];
         place.lives += 1;
@@ -229,7 +229,7 @@ impl World {
         )
     }
 
-    fn settle_in(&mut self, at: usize, agent: Agent) {
+    fn register_agent(&mut self, at: usize, agent: Agent) {
         let place = &mut self.places[at];
         self.record.note(&place.name, "started");
         let is_member = agent.membership().is_some();
@@ -271,7 +271,7 @@ impl World {
     fn follow(&self, at: usize) {
         let (name, node) = (self.places[at].name.clone(), self.node(at));
         self.audit.watch(&name, node.clone());
-        if !self.places[at].is_put_back {
+        if !self.places[at].is_rolled_back {
             tokio::spawn(self.audit.clone().read(self.start, name.clone(), node.clone()));
         }
         tokio::spawn(self.audit.clone().follow(self.start, node.owner.clone()));

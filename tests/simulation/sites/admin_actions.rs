@@ -42,7 +42,7 @@ impl History {
     }
 
     /// Draws something that a person does; false if it cannot be done now.
-    pub(super) async fn beside_landfall(&mut self) -> bool {
+    pub(super) async fn random_admin_action(&mut self) -> bool {
         match self.random.below(20) {
             0..=5 => self.migrate(),
             6..=10 => self.start_any(),
@@ -164,9 +164,9 @@ impl History {
         ];
         self.record(&format!("the guests of {} shut down slowly", self.world.nodes[host].name));
         self.hypervisors().hosts[host].holds_shutdowns = true;
-        if self.type_at(host, self.random.one_of(&lines)?, false).await.code == Some(0) {
+        if self.run_command(host, self.random.one_of(&lines)?, false).await.code == Some(0) {
             self.pass(Duration::from_secs(15)).await;
-            self.type_at(host, "site cancel --yes", false).await;
+            self.run_command(host, "site cancel --yes", false).await;
             self.pass(Duration::from_secs(self.random.one_of([5, 170]).unwrap())).await;
         }
         self.hypervisors().hosts[host].holds_shutdowns = false;

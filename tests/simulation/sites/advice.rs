@@ -47,7 +47,7 @@ impl History {
         for _ in 0..TRIES {
             let Some(advice) = open.pop_front() else { return };
             self.record(&format!("advised: {}", advice.sentence));
-            let outcome = self.obey(&advice).await;
+            let outcome = self.run_advised_command(&advice).await;
             let site = advice.site;
             followed.push(advice);
             let Err(remedy) = outcome else { return };
@@ -76,9 +76,9 @@ impl History {
                 !gives_up || self.hosts_with_outage(advice.vm, host).is_empty(),
                 "the advice gives up what a reachable host has of the outage"
             );
-            let remedy = match self.type_advice(&advice).await {
+            let remedy = match self.run_advised_landfall(&advice).await {
                 Some(answer) => answer.remedy(),
-                None => self.obey(&advice).await.err().unwrap_or_default(),
+                None => self.run_advised_command(&advice).await.err().unwrap_or_default(),
             };
             let Some(next) = self.advice_in(&remedy, advice.site, advice.vm).into_iter().next() else { return };
             advice = next;
@@ -117,16 +117,16 @@ impl History {
     }
 
     /// The error is the remedy of a refusal.
-    async fn obey(&mut self, advice: &Advice) -> Result<(), String> {
+    async fn run_advised_command(&mut self, advice: &Advice) -> Result<(), String> {
         if !advice.command.starts_with("landfall ") {
-            return self.obey_virsh(advice);
+            return self.run_advised_virsh(advice);
         }
-        let answer = self.type_advice(advice).await.ok_or("")?;
+        let answer = self.run_advised_landfall(advice).await.ok_or("")?;
         if answer.is_refused() { Err(answer.remedy()) } else { Ok(()) }
     }
 
     /// `None` if it is no command of Landfall's, or its site is lost.
-    pub(super) async fn type_advice(&mut self, advice: &Advice) -> Option<Answer> {
+    pub(super) async fn run_advised_landfall(&mut self, advice: &Advice) -> Option<Answer> {
         let command = advice.command.strip_prefix("landfall ")?;
         let host = *self.world.agents_of(advice.site).first()?;
         let peer =
@@ -134,7 +134,7 @@ impl History {
         let fill = |word| match word {
             "VM" => self.name(advice.vm),
             "HOST" => self.another_host(advice.vm, advice.site),
-            "DIR" => self.world.ground.root.join("advised").display().to_string(),
+            "DIR" => self.world.filesystems.root.join("advised").display().to_string(),
             // The command line reads the real clock.
             "+7d" => date(self.now() + Duration::from_secs(6 * 86_400)).to_string(),
             "SITE" | "CAP" => peer.clone(),
@@ -142,7 +142,7 @@ impl History {
         };
         let mut line = command.split(' ').map(fill).collect::<Vec<_>>().join(" ");
         loop {
-            let answer = self.type_at(host, &line, false).await;
+            let answer = self.run_command(host, &line, false).await;
             let remedy = answer.remedy();
             // The person answers the question, and names a site if asked to.
             let is_asked_for = |option: &&str| answer.is_refused() && remedy.contains(option) && !line.contains(option);
@@ -167,7 +167,7 @@ impl History {
     }
 
     /// A command of virsh is typed on the host that the sentence names, or else on one that has the VM.
-    pub(super) fn obey_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
+    pub(super) fn run_advised_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
         // The refusal of a site's command may be about another VM.
         let vm = self.vms().find(|named| command.ends_with(&self.id(*named).to_string())).unwrap_or(*vm);
         let (id, hosts) = (self.id(vm), self.world.hosts_of(*site));

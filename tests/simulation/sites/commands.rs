@@ -168,7 +168,7 @@ impl History {
             self.lose_host(lost).await;
         }
         let is_disturbed = self.random.one_in(3);
-        self.type_at(host, &words.join(" "), is_disturbed).await;
+        self.run_command(host, &words.join(" "), is_disturbed).await;
         true
     }
 
@@ -224,7 +224,7 @@ impl History {
     }
 
     /// Types a command, perhaps while something else happens. It may be refused or fail: only the ledger judges.
-    pub(super) async fn type_at(&mut self, host: usize, line: &str, is_disturbed: bool) -> Answer {
+    pub(super) async fn run_command(&mut self, host: usize, line: &str, is_disturbed: bool) -> Answer {
         let named = self
             .vms()
             .find(|vm| line.split(' ').any(|word| word == self.name(*vm) || word == self.id(*vm).to_string()));
@@ -323,7 +323,7 @@ impl History {
 
     /// What a branch has, as Landfall exports it. Nothing if it does not.
     async fn export(&self, host: usize, vm: usize, branch: &str) -> Disks {
-        let folder = self.world.ground.root.join(format!("export-{}", self.now().as_millis()));
+        let folder = self.world.filesystems.root.join(format!("export-{}", self.now().as_millis()));
         self.world.call(host, &format!("point export {} {} --branch {branch}", self.name(vm), folder.display())).await;
         let files = std::fs::read_dir(&folder).into_iter().flatten().map(|file| file.unwrap().path());
         let disk = |path: std::path::PathBuf| images::disk(&path, path.file_stem()?.to_str()?).ok();

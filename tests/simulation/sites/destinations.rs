@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::commands::date;
 use super::invariants::points_in;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::seeds::each_seed;
 
 const HOME: usize = 0;
@@ -17,7 +17,7 @@ const THIRD: usize = 2;
 const DB: usize = 0;
 
 /// On it a first copy takes several intervals.
-const SLOW_LINE: u32 = 4_000;
+const SLOW_LINK: u32 = 4_000;
 
 const TROUBLES: u64 = 8;
 
@@ -52,7 +52,7 @@ impl History {
                 self.lose_host(host).await;
                 self.pass(MINUTE).await;
                 let line = format!("site failover --lost-host {} --yes", self.world.nodes[host].name);
-                self.type_at_site(AWAY, &line).await;
+                self.run_command_at_site(AWAY, &line).await;
                 assert_eq!(self.runs_at(DB, AWAY), 1, "the database does not start from its second copy");
                 self.until_reversed().await;
             }
@@ -67,11 +67,11 @@ impl History {
             3 => {
                 self.repair_host(self.world.hosts_of(HOME)[0]).await;
                 self.pass(INTERVAL).await;
-                self.type_at_site(AWAY, "site failback --yes --no-wait").await;
+                self.run_command_at_site(AWAY, "site failback --yes --no-wait").await;
             }
             4 => {
                 let line = format!("vm restore db --before {} --yes --no-wait", date(self.now() - INTERVAL));
-                self.type_at_site(AWAY, &line).await;
+                self.run_command_at_site(AWAY, &line).await;
             }
             5 => {
                 self.change_disks();
@@ -79,20 +79,20 @@ impl History {
                 self.until_reversed().await;
             }
             6 => self.disturb().await,
-            _ => self.step(History::something_in_an_outage).await,
+            _ => self.step(History::random_outage_event).await,
         }
     }
 }
 
 async fn history(seed: u64) -> String {
     let shapes = [1, 3, 1].map(|hosts| SiteShape { hosts, shares_storage: false });
-    live(History::new(seed, &shapes, vec![[0, 1], [1, 2], [0, 2]]).with_busy_guests(16), async |history| {
+    run_history(History::new(seed, &shapes, vec![[0, 1], [1, 2], [0, 2]]).with_busy_guests(16), async |history| {
         history.lose(HOME).await;
         history.pass(INTERVAL).await;
-        history.type_at_site(AWAY, &format!("site failover {} --yes", cap(HOME))).await;
+        history.run_command_at_site(AWAY, &format!("site failover {} --yes", cap(HOME))).await;
         history.pass(2 * INTERVAL).await;
-        history.world.narrow_lines(SLOW_LINE);
-        history.type_at_site(AWAY, &format!("site protect --to {} --yes", cap(THIRD))).await;
+        history.world.limit_bandwidth(SLOW_LINK);
+        history.run_command_at_site(AWAY, &format!("site protect --to {} --yes", cap(THIRD))).await;
         let before = history.newest_points(AWAY).into_iter().max();
         history.pass(2 * INTERVAL).await;
         let newer = history.newest_points(AWAY).into_iter().filter(|newest| Some(*newest) > before);

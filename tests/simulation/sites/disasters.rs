@@ -8,7 +8,7 @@ use landfall_kit::ledger::Content;
 
 use super::stories::A_WHILE;
 use super::world::{SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::seeds::each_seed;
 
 const HOME: usize = 0;
@@ -18,11 +18,11 @@ const FAULTS: u64 = 6;
 
 impl History {
     /// Types `line`, and does what each error advises until a command succeeds. Returns all that was printed.
-    async fn persist(&mut self, mut site: usize, line: &str) -> String {
+    async fn run_following_remedies(&mut self, mut site: usize, line: &str) -> String {
         let (mut line, mut printed) = (line.to_owned(), String::new());
         for _ in 0..4 {
             let replicated = self.replicated_writes();
-            let answer = self.type_at(self.world.agents_of(site)[0], &format!("{line} --yes"), false).await;
+            let answer = self.run_command(self.world.agents_of(site)[0], &format!("{line} --yes"), false).await;
             printed += &format!("{}{}", answer.stdout, answer.stderr);
             if line.contains("--no-undo") {
                 let given_up = &self.missing_writes() - &replicated;
@@ -41,7 +41,7 @@ impl History {
                     break;
                 }
                 advice.site = HOME;
-                self.obey_virsh(&advice).unwrap();
+                self.run_advised_virsh(&advice).unwrap();
             }
             self.pause(&[3, 8]).await;
         }
@@ -107,14 +107,14 @@ impl History {
             history.hypervisors().running(history.id(DB)).iter().any(|host| history.world.nodes[*host].site == site)
         };
         assert!(self.wait_until(20 * A_WHILE, runs).await, "the VM does not run at site {site}");
-        self.find_writes();
+        self.check_no_write_lost();
     }
 
     async fn restore_of_a_damaged_image(&mut self, variant: u64) {
         let image = self.damage_db(variant).await;
         let (existed, discards) = (image.exists(), variant % 6 == 4);
         let line = self.restore_to_newest().await + if discards { " --discard-damaged" } else { "" };
-        self.persist(HOME, &line).await;
+        self.run_following_remedies(HOME, &line).await;
         self.expect(HOME, "vm start db", 0).await;
         assert_eq!(image.exists(), existed && !discards);
         self.end().await;
@@ -124,38 +124,38 @@ impl History {
         self.damage_db(variant + 1).await;
         let line = format!("site failover {}", cap(HOME));
         if variant % 2 == 1 {
-            let said = self.persist(HOME, &line).await;
+            let said = self.run_following_remedies(HOME, &line).await;
             assert!(said.contains("virsh destroy"), "the move leaves the VM out without a way forward: {said}");
         }
-        let said = self.persist(AWAY, &format!("{line} --except web")).await;
+        let said = self.run_following_remedies(AWAY, &format!("{line} --except web")).await;
         assert!(said.contains("is unreadable") && !said.contains("lose nothing"), "{said}");
         self.until_db_runs_at(AWAY).await;
         self.pass(A_WHILE).await;
-        self.persist(AWAY, "site failback").await;
+        self.run_following_remedies(AWAY, "site failback").await;
         self.end().await;
     }
 
-    async fn restore_after_a_flood(&mut self, variant: u64) {
+    async fn restore_with_write_backlog(&mut self, variant: u64) {
         self.expect(AWAY, "settings set rewind=off", 0).await;
         self.expect(HOME, "vm set db --recovery-points 0", 0).await;
         self.expect(HOME, "vm pause web", 0).await;
-        self.world.narrow_lines(5000);
+        self.world.limit_bandwidth(5000);
         self.pass(A_WHILE / 2).await;
         let (line, arrivals) = (self.restore_to_newest().await, self.arrivals);
-        self.persist(HOME, &format!("{line} --no-wait")).await;
+        self.run_following_remedies(HOME, &format!("{line} --no-wait")).await;
         self.restart_agents(AWAY).await;
         if variant % 2 == 1 {
             self.pass(A_WHILE).await;
             let shown = self.expect(HOME, "site status last", 0).await;
             assert!(shown.contains("--no-undo"), "{shown}");
-            self.persist(HOME, "site cancel").await;
-            self.persist(HOME, &format!("{line} --no-undo")).await;
+            self.run_following_remedies(HOME, "site cancel").await;
+            self.run_following_remedies(HOME, &format!("{line} --no-undo")).await;
         } else {
             // Its guest writes faster than the link can carry.
             let host = self.host_of_db();
             self.hypervisors().hosts[host].are_guests_idle = true;
         }
-        self.wait_until(60 * A_WHILE, |history| history.arrivals > arrivals || history.is_at_rest()).await;
+        self.wait_until(60 * A_WHILE, |history| history.arrivals > arrivals || history.is_idle()).await;
         self.watch();
         assert!(self.arrivals > arrivals, "the clean point is lost");
         let holder = self.world.state(AWAY).unwrap().replicas.get(&self.id(DB)).unwrap().holder;
@@ -170,22 +170,22 @@ impl History {
         let home_host = self.host_of_db();
         self.after_an_outage().await;
         self.fill_other_site().await;
-        self.world.narrow_lines(30_000);
+        self.world.limit_bandwidth(30_000);
         self.give_up_old_copies();
         if variant % 3 == 1 {
             self.hypervisors().hosts[home_host].equipment.fails.insert(self.vms[DB]);
         }
-        self.persist(AWAY, "site failback --discard-old-copy --no-wait").await;
+        self.run_following_remedies(AWAY, "site failback --discard-old-copy --no-wait").await;
         if variant % 2 == 1 {
             tokio::time::sleep(Duration::from_millis(self.random.below(15_000) as u64)).await;
             self.restart_agents(self.random.below(2)).await;
         }
         if variant % 3 == 1 {
-            assert!(self.wait_until(60 * A_WHILE, Self::is_at_rest).await);
+            assert!(self.wait_until(60 * A_WHILE, Self::is_idle).await);
             self.until_db_runs_at(AWAY).await;
             self.hypervisors().hosts[home_host].equipment.fails.clear();
             self.pass(2 * A_WHILE).await;
-            self.persist(AWAY, "site failback --discard-old-copy --no-wait").await;
+            self.run_following_remedies(AWAY, "site failback --discard-old-copy --no-wait").await;
         }
         self.wait_until(20 * A_WHILE, |history| !history.phases(DB, AWAY).contains(&"failed_over")).await;
         self.until_db_runs_at(HOME).await;
@@ -209,7 +209,7 @@ impl History {
         } else {
             format!("site failover {}", cap(HOME))
         };
-        self.persist(AWAY, &line).await;
+        self.run_following_remedies(AWAY, &line).await;
         self.until_db_runs_at(AWAY).await;
         assert!(!writes(self).is_disjoint(&unreplicated), "the failover ignores the newer images");
     }
@@ -219,12 +219,12 @@ impl History {
         self.pass(A_WHILE).await;
         self.after_an_outage().await;
         self.fill_other_site().await;
-        let answer = self.type_at(self.world.agents_of(AWAY)[0], "site failback --yes", false).await;
+        let answer = self.run_command(self.world.agents_of(AWAY)[0], "site failback --yes", false).await;
         let advice = self.advice_in(&answer.remedy(), AWAY, DB).remove(0);
         assert_eq!(advice.command, "landfall site failback --discard-old-copy");
-        self.find_writes();
+        self.check_no_write_lost();
         self.give_up_old_copies();
-        self.persist(self.random.below(2), "site failback --discard-old-copy --no-wait").await;
+        self.run_following_remedies(self.random.below(2), "site failback --discard-old-copy --no-wait").await;
         self.until_db_runs_at(HOME).await;
     }
 
@@ -233,9 +233,9 @@ impl History {
         (0..self.world.nodes.len()).for_each(|host| self.hypervisors().define_on_dead_mount(host));
         let point = self.world.read(0, "point create db").await["point"].clone();
         self.pause(&[8, 40]).await;
-        self.persist(HOME, &format!("vm restore db --point {point}")).await;
+        self.run_following_remedies(HOME, &format!("vm restore db --point {point}")).await;
         self.after_an_outage().await;
-        self.persist(AWAY, "site failback").await;
+        self.run_following_remedies(AWAY, "site failback").await;
         self.until_db_runs_at(HOME).await;
     }
 }
@@ -249,15 +249,15 @@ async fn history(seed: u64) -> String {
     let variant = seed / FAULTS;
     let hosts = [[1, 1], [1, 3], [1, 1], [3, 1], [1, 2]][variant as usize % 5];
     let shapes = hosts.map(|hosts| SiteShape { hosts, shares_storage: false });
-    live(History::new(seed, &shapes, vec![[0, 1]]).with_busy_guests(1), async |history| {
-        if !history.world.ground.is_mounted() {
+    run_history(History::new(seed, &shapes, vec![[0, 1]]).with_busy_guests(1), async |history| {
+        if !history.world.filesystems.is_mounted() {
             return;
         }
         history.pause(&[0, 3, 15]).await;
         match seed % FAULTS {
             0 => history.restore_of_a_damaged_image(variant).await,
             1 => history.failover_from_failed_storage(variant).await,
-            2 => history.restore_after_a_flood(variant).await,
+            2 => history.restore_with_write_backlog(variant).await,
             3 => history.failback_from_a_full_site(variant).await,
             4 => history.failback_of_a_large_old_copy().await,
             _ => history.recovery_beside_a_dead_mount().await,
@@ -283,7 +283,7 @@ fn vm_is_recovered_while_the_fault_remains_unrepaired_in_further_histories() {
 #[test]
 fn restore_with_no_undo_keeps_last_point_if_a_disk_was_added() {
     each_seed("sites::disasters::restore_with_no_undo_keeps_last_point_if_a_disk_was_added", 1, |seed| async move {
-        live(small_history(seed), async |history| {
+        run_history(small_history(seed), async |history| {
             let target = history.world.read(0, "point create db").await["point"].clone();
             let id = history.id(DB);
             history.hypervisors().attach(0, id, "vdc");
@@ -291,7 +291,7 @@ fn restore_with_no_undo_keeps_last_point_if_a_disk_was_added() {
             history.hypervisors().hosts[0].are_guests_idle = true;
             history.pass(A_WHILE).await;
             let last = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
-            history.persist(HOME, &format!("vm restore db --point {target} --no-undo")).await;
+            history.run_following_remedies(HOME, &format!("vm restore db --point {target} --no-undo")).await;
             let away = history.world.state(AWAY).unwrap();
             let labels = Vec::from_iter(away.site.labels_of(id, Default::default()));
             assert!(labels.iter().any(|label| label.undoes && label.point.sequence >= last), "{labels:?}");
@@ -306,7 +306,7 @@ fn restore_refused_at_commit_shortens_retention_of_its_target_point() {
         "sites::disasters::restore_refused_at_commit_shortens_retention_of_its_target_point",
         1,
         |seed| async move {
-            live(small_history(seed), async |history| {
+            run_history(small_history(seed), async |history| {
                 let mut points = [0; 2];
                 for point in &mut points {
                     *point = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
@@ -337,7 +337,7 @@ fn restore_refused_at_commit_shortens_retention_of_its_target_point() {
 #[test]
 fn options_that_discard_data_require_confirmation_by_name() {
     each_seed("sites::disasters::options_that_discard_data_require_confirmation_by_name", 1, |seed| async move {
-        live(small_history(seed), async |history| {
+        run_history(small_history(seed), async |history| {
             let restore = history.restore_to_newest().await + " --no-undo";
             history.assert_needs_name(HOME, &restore).await;
             history.after_an_outage().await;
@@ -351,8 +351,8 @@ fn options_that_discard_data_require_confirmation_by_name() {
 fn cancelled_failover_keeps_unreplicated_images_at_site_low_on_space() {
     let name = "sites::disasters::cancelled_failover_keeps_unreplicated_images_at_site_low_on_space";
     each_seed(name, 2, |seed| async move {
-        live(small_history(seed).with_busy_guests(1), async |history| {
-            if !history.world.ground.is_mounted() {
+        run_history(small_history(seed).with_busy_guests(1), async |history| {
+            if !history.world.filesystems.is_mounted() {
                 return;
             }
             history.failback_from_a_full_site(2).await;
@@ -372,10 +372,10 @@ fn cancelled_failover_keeps_unreplicated_images_at_site_low_on_space() {
             for attempt in 1..=3 {
                 if attempt > 1 {
                     history.expect(AWAY, cancel, 0).await;
-                    history.find_writes();
+                    history.check_no_write_lost();
                     history.pass(A_WHILE).await;
                 }
-                history.persist(AWAY, &failover).await;
+                history.run_following_remedies(AWAY, &failover).await;
                 history.until_db_runs_at(AWAY).await;
                 assert!(!writes(history).is_disjoint(&unreplicated), "failover {attempt} ignores the newer images");
                 history.pass(A_WHILE).await;

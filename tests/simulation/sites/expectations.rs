@@ -90,7 +90,7 @@ impl History {
         }
         self.watch.printed.extend([answer.stdout.as_str(), &answer.stderr]);
         self.note_removals();
-        if let Some(vm) = named.filter(|_| line.starts_with("vm stop") && answer.code == Some(0) && self.is_at_rest()) {
+        if let Some(vm) = named.filter(|_| line.starts_with("vm stop") && answer.code == Some(0) && self.is_idle()) {
             let mut all = self.hypervisors();
             let is_off =
                 all.running(self.id(vm)).is_empty() && all.ledger.counts_at(vm).0 == self.world.nodes[host].site;
@@ -101,7 +101,7 @@ impl History {
     /// A planned command has said so before it took a VM to a host without its network.
     pub(super) fn check_warnings(&mut self) {
         let is_told = self.watch.printed.contains(NO_NETWORK);
-        if self.is_at_rest() && self.vms().all(|vm| !self.hypervisors().ledger.is_moving(vm)) {
+        if self.is_idle() && self.vms().all(|vm| !self.hypervisors().ledger.is_moving(vm)) {
             self.watch.printed.clear();
         }
         let mut all = self.hypervisors();

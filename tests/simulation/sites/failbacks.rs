@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::commands::date;
 use super::terminal::Answer;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::hypervisor::Domain;
 use crate::seeds::each_seed;
 
@@ -19,7 +19,7 @@ const AWAY: usize = 1;
 const DB: usize = 0;
 
 /// Too little for the log of a busy guest's whole round.
-pub(super) const TIGHT_ROOM: u64 = 440 << 10;
+pub(super) const LOW_FREE_BYTES: u64 = 440 << 10;
 
 /// How far the database's failback or restore is when the trouble comes.
 #[derive(Clone, Copy, Debug)]
@@ -84,14 +84,14 @@ impl History {
     pub(super) fn limit_home(&self, room: Option<u64>) {
         for host in self.world.hosts_of(HOME) {
             let all = self.hypervisors();
-            self.world.ground.limit(&all.hosts[host].root.join("data"), room.map(|room| STATE_BYTES + room / 2));
-            self.world.ground.limit(&all.hosts[host].storage(), room.map(|room| 2 * room));
-            self.world.ground.limit(&all.hosts[host].images, room);
+            self.world.filesystems.limit(&all.hosts[host].root.join("data"), room.map(|room| STATE_BYTES + room / 2));
+            self.world.filesystems.limit(&all.hosts[host].storage(), room.map(|room| 2 * room));
+            self.world.filesystems.limit(&all.hosts[host].images, room);
         }
     }
 
-    pub(super) async fn type_at_site(&mut self, site: usize, line: &str) -> Answer {
-        self.type_at(self.world.agents_of(site)[0], line, false).await
+    pub(super) async fn run_command_at_site(&mut self, site: usize, line: &str) -> Answer {
+        self.run_command(self.world.agents_of(site)[0], line, false).await
     }
 
     async fn lose_away_and_start_at_home(&mut self) {
@@ -102,7 +102,7 @@ impl History {
         // A person would rather wait than go back to before the outage.
         let except = self.vms().filter(|vm| self.content_at_home(*vm) == Some(HomeContent::Old));
         let except: Vec<String> = except.map(|vm| format!(" --except {}", self.name(vm))).collect();
-        self.type_at_site(HOME, &format!("site failover {} --yes{}", cap(AWAY), except.concat())).await;
+        self.run_command_at_site(HOME, &format!("site failover {} --yes{}", cap(AWAY), except.concat())).await;
         assert!(whole.iter().all(|vm| self.runs_at(*vm, HOME) == 1), "a VM does not start from its last round");
     }
 
@@ -119,7 +119,7 @@ impl History {
             2 => {
                 self.lose_host(host_away).await;
                 self.pass(MINUTE).await;
-                self.type_at_site(
+                self.run_command_at_site(
                     AWAY,
                     &format!("site failover --lost-host {} --yes", self.world.nodes[host_away].name),
                 )
@@ -127,16 +127,19 @@ impl History {
             }
             3 => {
                 self.lose(HOME).await;
-                self.type_at_site(AWAY, "site cancel --yes").await;
+                self.run_command_at_site(AWAY, "site cancel --yes").await;
             }
             4 => {
-                self.type_at_site(self.random.below(2), "site cancel --yes").await;
-                self.type_at_site(AWAY, "failover cancel db --yes").await;
-                self.type_at_site(HOME, "failover resolve web --keep here --yes").await;
+                self.run_command_at_site(self.random.below(2), "site cancel --yes").await;
+                self.run_command_at_site(AWAY, "failover cancel db --yes").await;
+                self.run_command_at_site(HOME, "failover resolve web --keep here --yes").await;
             }
             5 => {
-                self.type_at_site(AWAY, &format!("vm restore db --before {} --yes", date(self.now() - 2 * INTERVAL)))
-                    .await;
+                self.run_command_at_site(
+                    AWAY,
+                    &format!("vm restore db --before {} --yes", date(self.now() - 2 * INTERVAL)),
+                )
+                .await;
             }
             _ => self.disturb().await,
         }
@@ -148,19 +151,19 @@ async fn history(seed: u64) -> String {
     let home = SiteShape { hosts: if seed % 4 == 2 { 3 } else { 1 }, shares_storage: true };
     let history =
         History::new(seed, &[home, SiteShape { hosts: 3, shares_storage: false }], vec![[0, 1]]).with_busy_guests(3);
-    history.world.ground.add_storage(&history.hypervisors().hosts[0].images);
-    live(history, async |history| {
+    history.world.filesystems.add_storage(&history.hypervisors().hosts[0].images);
+    run_history(history, async |history| {
         if seed % 5 == 4 {
-            history.type_at_site(HOME, "failover planned web --yes --wait").await;
+            history.run_command_at_site(HOME, "failover planned web --yes --wait").await;
         }
         history.lose(HOME).await;
         history.pass(INTERVAL).await;
-        history.type_at_site(AWAY, &format!("site failover {} --yes", cap(HOME))).await;
+        history.run_command_at_site(AWAY, &format!("site failover {} --yes", cap(HOME))).await;
         let host_away = history.hypervisors().running(history.id(DB))[0];
         history.repair(1, true).await;
         history.pass(3 * INTERVAL).await;
-        history.limit_home(is_tight.then_some(TIGHT_ROOM));
-        history.type_at_site(history.random.below(2), "site failback --yes --no-wait --in-place").await;
+        history.limit_home(is_tight.then_some(LOW_FREE_BYTES));
+        history.run_command_at_site(history.random.below(2), "site failback --yes --no-wait --in-place").await;
         history.until(MOMENTS[seed as usize % MOMENTS.len()]).await;
         history.record(&format!("its disks at home are {:?}", history.content_at_home(DB)));
         history.check_protection();

@@ -8,11 +8,11 @@ use super::world::SITES;
 impl History {
     /// Something happens while a command runs.
     pub(super) async fn disturb(&mut self) {
-        while !(if self.random.one_in(2) { self.accident().await } else { self.beside_landfall().await }) {}
+        while !(if self.random.one_in(2) { self.random_fault().await } else { self.random_admin_action().await }) {}
     }
 
     /// Draws an accident; false if it cannot happen now.
-    pub(super) async fn accident(&mut self) -> bool {
+    pub(super) async fn random_fault(&mut self) -> bool {
         let Some(host) =
             self.random.one_of((0..self.world.nodes.len()).filter(|host| self.world.nodes[*host].life.is_some()))
         else {
@@ -44,9 +44,9 @@ impl History {
             8 | 9 => {
                 let line = self.random.one_of(self.world.pairs.clone()).unwrap();
                 self.record(&format!("the line between {} and {} is cut", SITES[line[0]], SITES[line[1]]));
-                self.world.cut_lines.insert(line);
+                self.world.cut_links.insert(line);
             }
-            10 if self.world.ground.is_mounted() => self.fill(host, true),
+            10 if self.world.filesystems.is_mounted() => self.fill(host, true),
             11 => self.lose(site).await,
             _ => return false,
         }
@@ -57,7 +57,7 @@ impl History {
     fn fill(&self, host: usize, is_full: bool) {
         let storage = self.hypervisors().hosts[host].storage();
         if std::mem::replace(&mut self.hypervisors().hosts[host].is_storage_full, is_full) != is_full {
-            self.world.ground.fill(&storage, is_full);
+            self.world.filesystems.fill(&storage, is_full);
             let how = if is_full { "is full" } else { "has room again" };
             self.record(&format!("the storage of {} {how}", self.world.nodes[host].name));
         }
@@ -101,9 +101,9 @@ impl History {
     /// Repairs the lines, and each host or lost site with the chance of one in `odds`. Returns whether anything was broken.
     pub(super) async fn repair(&mut self, odds: usize, lost_sites_too: bool) -> bool {
         let mut was_broken = false;
-        if !self.world.cut_lines.is_empty() && self.random.one_in(odds) {
+        if !self.world.cut_links.is_empty() && self.random.one_in(odds) {
             self.record("the lines are back");
-            self.world.cut_lines.clear();
+            self.world.cut_links.clear();
             self.world.rewire();
             was_broken = true;
         }

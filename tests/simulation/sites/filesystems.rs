@@ -10,19 +10,19 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 /// The folder that this process covers with its own. Below /dev the agent would take images for devices.
 const COVERED: &str = "/mnt";
 /// The size of a storage that is not full. It takes memory only for what is written.
-const ROOM: &str = "size=200g";
+const TMPFS_SIZE: &str = "size=200g";
 
-pub struct Ground {
+pub struct Filesystems {
     pub root: PathBuf,
     /// The folder of a user who may not mount.
     folder: Option<tempfile::TempDir>,
 }
 
 fn mount_tmpfs(at: &Path) -> rustix::io::Result<()> {
-    mount("tmpfs", at, "tmpfs", MountFlags::empty(), CString::new(ROOM).unwrap().as_c_str())
+    mount("tmpfs", at, "tmpfs", MountFlags::empty(), CString::new(TMPFS_SIZE).unwrap().as_c_str())
 }
 
-impl Ground {
+impl Filesystems {
     /// To be called before the thread begins others: they inherit its mounts.
     pub fn new() -> Self {
         // SAFETY: only a table of file descriptors that is no longer shared could break the rules of memory.
@@ -42,7 +42,7 @@ impl Ground {
         self.folder.is_none()
     }
 
-    /// Makes `folder` a file system of its own, which [`Ground::limit`] can make small.
+    /// Makes `folder` a file system of its own, which [`Filesystems::limit`] can make small.
     pub fn add_storage(&self, folder: &Path) {
         std::fs::create_dir_all(folder).unwrap();
         if self.is_mounted() {
@@ -57,7 +57,7 @@ impl Ground {
             let room = rustix::fs::statvfs(folder).unwrap();
             let size =
                 free.map(|free| format!("size={}", (room.f_blocks - room.f_bfree) * room.f_frsize + free.max(1)));
-            mount_remount(folder, MountFlags::empty(), size.as_deref().unwrap_or(ROOM)).unwrap();
+            mount_remount(folder, MountFlags::empty(), size.as_deref().unwrap_or(TMPFS_SIZE)).unwrap();
         }
     }
 

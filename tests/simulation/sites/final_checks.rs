@@ -21,7 +21,7 @@ impl History {
         self.world.nodes.iter().for_each(|node| node.clock.set_wall_offset(0));
         self.pass(3 * INTERVAL).await;
         self.wait_until(SETTLING, |history| {
-            history.is_at_rest() && history.hypervisors().ledger.owed_a_start().is_empty()
+            history.is_idle() && history.hypervisors().ledger.owed_a_start().is_empty()
         })
         .await;
         let owed = self.hypervisors().ledger.owed_a_start().join(", ");
@@ -38,14 +38,14 @@ impl History {
             let since = self.now();
             if self.wait_until(3 * INTERVAL, |history| history.vms().all(|vm| history.is_protected(vm, since))).await {
                 self.check_places().await;
-                return self.find_writes();
+                return self.check_no_write_lost();
             }
             self.follow_advice(since, &mut followed).await;
-            let is_at_rest = self.wait_until(SETTLING, Self::is_at_rest).await;
-            if !is_at_rest && !was_at_rest {
+            let is_idle = self.wait_until(SETTLING, Self::is_idle).await;
+            if !is_idle && !was_at_rest {
                 break;
             }
-            was_at_rest = is_at_rest;
+            was_at_rest = is_idle;
         }
         panic!("the advice does not end at a protected VM");
     }
@@ -60,7 +60,7 @@ impl History {
     }
 
     /// Whether no site that has an owner is in the middle of a run or of a VM's step.
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.world.sites().filter_map(|site| self.world.state(site)).all(|state| {
             let is_moving = |vm| match state.vm(self.id(vm)).phase() {
                 Phase::Leaving(departure) => departure.released().is_none(),

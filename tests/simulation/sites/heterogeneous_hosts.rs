@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::commands::{VERBS_OF_OUTAGES, Verb, date, verb};
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::hypervisor::equipment::{Equipment, Needs};
 use crate::seeds::each_seed;
 
 const AWAY: usize = 1;
 const STEPS: usize = 5;
 /// How long a planned command may keep a VM off while nothing is broken.
-const GIVING_BACK: Duration = MINUTE.saturating_mul(12);
+const ROLLBACK_DEADLINE: Duration = MINUTE.saturating_mul(12);
 
 #[rustfmt::skip]
 const EVERYDAY_VERBS: &[Verb] = &[
@@ -49,7 +49,7 @@ impl History {
         let [host] = self.hypervisors().running(self.id(vm))[..] else { return None };
         let site = self.world.nodes[host].site;
         let name = self.name(vm);
-        self.world.nodes[host].life.as_ref().filter(|_| self.is_at_rest())?;
+        self.world.nodes[host].life.as_ref().filter(|_| self.is_idle())?;
         let is_failed_over = self.phases(vm, site).contains(&"failed_over");
         let line = match self.random.below(5) {
             0 | 1 if is_failed_over => {
@@ -68,15 +68,18 @@ impl History {
             let others = (0..self.world.nodes.len()).filter(|other| *other != host);
             others.for_each(|other| _ = self.hypervisors().hosts[other].equipment.fails.insert(self.id(vm)));
         }
-        self.type_at(host, &line, self.random.one_in(4)).await;
+        self.run_command(host, &line, self.random.one_in(4)).await;
         let is_up = |history: &Self| !history.hypervisors().ledger.is_moving(vm);
         if !self.wait_until(2 * MINUTE, is_up).await {
             self.repair(1, !line.contains("--restart") || self.world.agents_of(site).is_empty()).await;
-            assert!(self.wait_until(GIVING_BACK, is_up).await, "a planned command leaves {name} off at both places");
+            assert!(
+                self.wait_until(ROLLBACK_DEADLINE, is_up).await,
+                "a planned command leaves {name} off at both places"
+            );
         }
         self.hypervisors().hosts.iter_mut().for_each(|host| host.equipment.fails.clear());
         if line.starts_with("node drain") && self.world.nodes[host].life.is_some() {
-            self.type_at(host, &format!("node restore {}", self.world.nodes[host].name), false).await;
+            self.run_command(host, &format!("node restore {}", self.world.nodes[host].name), false).await;
         }
         Some(())
     }
@@ -92,8 +95,8 @@ impl History {
                 self.change_disks();
             }
             self.pass(INTERVAL).await;
-            self.type_at(host, &format!("point create {}", self.name(vm)), false).await;
-            self.type_at(host, &format!("vm restore {} --before {time} --yes", self.name(vm)), false).await;
+            self.run_command(host, &format!("point create {}", self.name(vm)), false).await;
+            self.run_command(host, &format!("vm restore {} --before {time} --yes", self.name(vm)), false).await;
         }
         Some(())
     }
@@ -110,10 +113,10 @@ impl History {
                 self.follow_status(AWAY, vm).await;
             }
         }
-        self.type_at(host, "settings set rehome_without_copy_after=1m", false).await;
+        self.run_command(host, "settings set rehome_without_copy_after=1m", false).await;
     }
 
-    async fn some_trouble(&mut self) -> bool {
+    async fn random_fault_or_command(&mut self) -> bool {
         match self.random.below(26) {
             0..=3 => self.move_as_planned().await.is_some(),
             4..=7 => self.lose_storage(AWAY).await.is_some(),
@@ -124,8 +127,8 @@ impl History {
             19..=21 => self.command(VERBS_OF_OUTAGES).await,
             22 => self.restore_twice().await.is_some(),
             23 => self.reboot().await.is_some(),
-            24 => self.beside_landfall().await,
-            _ => self.accident().await,
+            24 => self.random_admin_action().await,
+            _ => self.random_fault().await,
         }
     }
 }
@@ -134,7 +137,7 @@ async fn history(seed: u64) -> String {
     let shapes = [1, 2 + seed as usize % 2].map(|hosts| SiteShape { hosts, shares_storage: false });
     let mut history = History::new(seed, &shapes, vec![[0, 1]]);
     history.draw_equipment();
-    live(history, async |history| {
+    run_history(history, async |history| {
         if history.random.one_in(5) {
             history.move_as_planned().await;
             history.check_warnings();
@@ -142,11 +145,13 @@ async fn history(seed: u64) -> String {
         }
         if history.vms().any(|vm| history.runs_at(vm, AWAY) == 0) {
             history.lose(0).await;
-            history.type_at(history.world.agents_of(AWAY)[0], &format!("site failover {} --yes", cap(0)), false).await;
+            history
+                .run_command(history.world.agents_of(AWAY)[0], &format!("site failover {} --yes", cap(0)), false)
+                .await;
             history.pass(2 * INTERVAL).await;
         }
         for _ in 0..STEPS {
-            while !Box::pin(history.some_trouble()).await {}
+            while !Box::pin(history.random_fault_or_command()).await {}
             history.pause(&[0, 3, 8, 15]).await;
             history.repair(2, history.random.one_in(5)).await;
         }

@@ -64,8 +64,8 @@ pub fn read_point(folder: &Path, point: &PointEntry) -> Result<Disks, String> {
 impl History {
     /// Looks at what has happened since the last time.
     pub(super) fn watch(&mut self) {
-        self.note_who_could_know();
-        self.note_who_is_kept_off();
+        self.record_informed_hosts();
+        self.record_vms_kept_off();
         self.note_restores();
         self.read_new_points();
         self.check_no_needless_wait();
@@ -73,7 +73,7 @@ impl History {
         self.arrivals += started.iter().filter(|one| one.arrival != Arrival::Resumed).count();
         let mut open = std::mem::take(&mut self.watch.set_back);
         open.extend(started);
-        open.retain(|started| !self.judge_loss(started));
+        open.retain(|started| !self.check_announced_loss(started));
         self.watch.set_back = open;
         let faults = self.hypervisors().faults.join("\n");
         assert!(faults.is_empty(), "{faults}");
@@ -88,7 +88,7 @@ impl History {
         }
     }
 
-    fn note_who_is_kept_off(&self) {
+    fn record_vms_kept_off(&self) {
         for (site, vm) in self.world.sites().flat_map(|site| self.vms().map(move |vm| (site, self.id(vm)))) {
             let is_kept_off = self.world.state(site).is_some_and(|state| {
                 state.stays_off(vm) && state.vm(vm).promotion.is_some_and(|promotion| !promotion.state.is_over())
@@ -99,7 +99,7 @@ impl History {
         }
     }
 
-    fn note_who_could_know(&mut self) {
+    fn record_informed_hosts(&mut self) {
         let now = self.now();
         self.watch.out_of_touch_at.resize(self.world.nodes.len(), now);
         for host in 0..self.world.nodes.len() {
@@ -136,7 +136,7 @@ impl History {
     }
 
     /// Holds a start from a point against what its site has announced. False if that site cannot say yet.
-    fn judge_loss(&self, Started { vm, host, arrival }: &Started) -> bool {
+    fn check_announced_loss(&self, Started { vm, host, arrival }: &Started) -> bool {
         let Arrival::SetBack { by, lost_since, replaced } = arrival else { return true };
         let Some(state) = self.world.state(self.world.nodes[*host].site) else { return false };
         let announced = match by {
@@ -165,7 +165,7 @@ impl History {
             state.site.runs.values().filter(|run| run.goal.is_restore() && run.row(self.id(*vm)).is_some()).last();
         if let Some(replaced) = replaced.as_ref().filter(|_| last.is_none_or(|run| run.goal == Goal::Restore)) {
             // It must be in the point that undoes the restore, which anybody may remove later.
-            self.find_writes();
+            self.check_no_write_lost();
             self.hypervisors().ledger.discard(*vm, replaced);
         }
         true
@@ -214,7 +214,7 @@ impl History {
     }
 
     /// Each write is in an image of a person's, of a failover or of a branch, or in a listed point.
-    pub(super) fn find_writes(&self) {
+    pub(super) fn check_no_write_lost(&self) {
         let missing = self.missing_writes();
         if !missing.is_empty() {
             self.hypervisors().fault(format!("the writes {missing:?} are lost"));

@@ -15,7 +15,7 @@ const LOOKS: usize = 4;
 
 impl History {
     /// The failed-over VMs that `host` runs.
-    fn guests_of(&self, host: usize) -> Vec<usize> {
+    fn failed_over_vms_on(&self, host: usize) -> Vec<usize> {
         let all = self.hypervisors();
         let is_guest = |vm: &usize| {
             all.hosts[host]
@@ -30,9 +30,9 @@ impl History {
     fn victim(&self, site: usize) -> Option<usize> {
         let hosts = self.world.hosts_of(site);
         let is_whole = hosts.iter().all(|host| self.hypervisors().hosts[*host].answers_since.is_some());
-        let host = self.random.one_of(hosts).filter(|_| is_whole && self.is_at_rest())?;
+        let host = self.random.one_of(hosts).filter(|_| is_whole && self.is_idle())?;
         let has_own = self.hypervisors().hosts[host].domains.values().any(|domain| domain.role == VmRole::Primary);
-        (!has_own && (!self.guests_of(host).is_empty() || self.random.one_in(4))).then_some(host)
+        (!has_own && (!self.failed_over_vms_on(host).is_empty() || self.random.one_in(4))).then_some(host)
     }
 
     pub(super) fn runs_at(&self, vm: usize, site: usize) -> usize {
@@ -72,10 +72,10 @@ impl History {
     /// A host dies, and returns with an empty storage.
     pub(super) async fn lose_storage(&mut self, site: usize) -> Option<()> {
         let host = self.victim(site)?;
-        let guests = self.guests_of(host);
+        let guests = self.failed_over_vms_on(host);
         self.record(&format!("{} loses its storage", self.world.nodes[host].name));
         self.world.power_off(&[host]).await;
-        self.find_writes();
+        self.check_no_write_lost();
         self.give_up_branches(host);
         let storage = self.hypervisors().hosts[host].storage();
         for entry in std::fs::read_dir(storage).unwrap().map(|entry| entry.unwrap().path()) {
@@ -95,20 +95,20 @@ impl History {
         let host = self.victim(site)?;
         // A peer that is off meanwhile finds the site only by a host that it knows.
         self.world.hosts_of(site).into_iter().find(|other| *other != host && !self.world.nodes[*other].has_new_key)?;
-        let guests = self.guests_of(host);
+        let guests = self.failed_over_vms_on(host);
         self.record(&format!("{} dies, and is given up", self.world.nodes[host].name));
         self.world.power_off(&[host]).await;
         self.pass(NOTICING).await;
         let asked = self.world.agents_of(site)[0];
         if self.world.state(site).is_none() {
-            self.type_at(asked, "cluster recover --yes", false).await;
+            self.run_command(asked, "cluster recover --yes", false).await;
             self.pass(INTERVAL).await;
         } else if !self.random.one_in(3) {
             let line = format!("node remove {}", self.world.nodes[host].name);
-            let remedy = self.type_at(asked, &line, false).await.remedy();
+            let remedy = self.run_command(asked, &line, false).await.remedy();
             if let Some(advice) = guests.first().and_then(|vm| self.advice_in(&remedy, site, *vm).into_iter().next()) {
                 self.follow_from(advice).await;
-                self.type_at(asked, &line, false).await;
+                self.run_command(asked, &line, false).await;
             }
         }
         self.bring_up(site, guests).await;
@@ -119,8 +119,8 @@ impl History {
     pub(super) async fn remove_replica_files(&mut self, site: usize) -> Option<()> {
         let host = self.random.one_of(self.world.agents_of(site))?;
         let vm = self.random.one_of(self.vms())?;
-        self.find_writes();
-        if !self.type_at(host, &format!("storage remove {} --yes", self.id(vm)), false).await.is_refused() {
+        self.check_no_write_lost();
+        if !self.run_command(host, &format!("storage remove {} --yes", self.id(vm)), false).await.is_refused() {
             let gone = Disks::from([(String::new(), self.missing_writes())]);
             self.hypervisors().ledger.discard(vm, &gone);
         }
@@ -161,9 +161,9 @@ impl History {
             }
         }
         self.pass(Duration::from_secs(3)).await;
-        self.type_at(host, "cluster leave --force", false).await;
-        let token = self.must(self.world.agents_of(site)[0], "token create").await;
-        self.must(host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
+        self.run_command(host, "cluster leave --force", false).await;
+        let token = self.run_until_success(self.world.agents_of(site)[0], "token create").await;
+        self.run_until_success(host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
         self.record(&format!("{} has joined again", self.world.nodes[host].name));
         self.world.nodes[host].is_removed = false;
         self.world.nodes[host].has_new_key = true;

@@ -52,7 +52,7 @@ const VMS: [&str; 2] = ["db", "web"];
 /// The steps of a history.
 const STEPS: usize = 16;
 /// How much later than its instant a point is dated.
-const DATING: Duration = Duration::from_secs(1);
+const POINT_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The runtime catches the panic of a task, and the agent would go on without that task.
 static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
@@ -93,7 +93,7 @@ impl History {
     fn new(seed: u64, shapes: &[SiteShape], pairs: Vec<[usize; 2]>) -> Self {
         let random = SeededRandom::named(seed, "history");
         let world = World::new(seed, shapes, pairs);
-        world.hypervisors.lock().ledger.tolerance = DATING;
+        world.hypervisors.lock().ledger.tolerance = POINT_TIME_TOLERANCE;
         world.hypervisors.lock().record(&format!("{shapes:?}, paired as {:?}", world.pairs));
         let (watch, vms, failovers_typed_at, disabled) = Default::default();
         Self {
@@ -145,7 +145,7 @@ impl History {
     }
 
     /// Types a command of the set-up until it succeeds, and returns what it prints.
-    async fn must(&mut self, host: usize, line: &str) -> serde_json::Value {
+    async fn run_until_success(&mut self, host: usize, line: &str) -> serde_json::Value {
         for _ in 0..30 {
             let answer = self.world.call(host, &format!("{line} -o json")).await;
             if answer.code == Some(0) {
@@ -164,20 +164,21 @@ impl History {
         }
         for site in self.world.sites() {
             let hosts = self.world.hosts_of(site);
-            self.must(hosts[0], &format!("cluster init --name {} --cap {}", SITES[site], cap(site))).await;
+            self.run_until_success(hosts[0], &format!("cluster init --name {} --cap {}", SITES[site], cap(site))).await;
             for host in &hosts[1..] {
-                let token = self.must(hosts[0], "token create").await;
-                self.must(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
+                let token = self.run_until_success(hosts[0], "token create").await;
+                self.run_until_success(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
             }
             // Without a trail, change sets land in other ways.
             if !self.random.one_in(4) {
-                self.must(hosts[0], "settings set rewind=8h").await;
+                self.run_until_success(hosts[0], "settings set rewind=8h").await;
             }
         }
         for pair in self.world.pairs.clone() {
             let [one, other] = pair.map(|site| self.world.hosts_of(site)[0]);
-            let invitation = self.must(other, "peer invite --authorize").await;
-            self.must(one, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap())).await;
+            let invitation = self.run_until_success(other, "peer invite --authorize").await;
+            self.run_until_success(one, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap()))
+                .await;
         }
         for (name, targets) in VMS.into_iter().zip([&["vda", "vdb"][..], &["vda"]]) {
             let (host, autostart) = (self.random.one_of(self.world.hosts_of(0)).unwrap(), !self.random.one_in(4));
@@ -187,35 +188,35 @@ impl History {
             self.hypervisors().start(host, vm).unwrap();
         }
         self.pass(Duration::from_secs(3)).await;
-        self.must(0, &format!("site protect --to {} --recovery-points 6 --yes --wait", cap(1))).await;
+        self.run_until_success(0, &format!("site protect --to {} --recovery-points 6 --yes --wait", cap(1))).await;
         self.pass(2 * world::INTERVAL).await;
     }
 
     /// Draws something to happen; false if it cannot happen now.
-    async fn anything(&mut self) -> bool {
+    async fn random_event(&mut self) -> bool {
         match self.random.below(10) {
             0..=4 => self.command(VERBS).await,
-            5..=8 => self.beside_landfall().await,
-            _ => self.accident().await,
+            5..=8 => self.random_admin_action().await,
+            _ => self.random_fault().await,
         }
     }
 
     /// The same with more of what writes into a VM's own disks, and of what makes that dangerous.
-    async fn something_about_disks(&mut self) -> bool {
+    async fn random_disk_event(&mut self) -> bool {
         match self.random.below(12) {
             0..=5 => self.command(VERBS_OF_DISKS).await,
             6..=8 => self.replace_disk().await.is_some(),
             9 => self.shut_down_late().await.is_some(),
-            _ => self.anything().await,
+            _ => self.random_event().await,
         }
     }
 
     /// The same with more of what happens to VMs while they are failed over.
-    async fn something_in_an_outage(&mut self) -> bool {
+    async fn random_outage_event(&mut self) -> bool {
         match self.random.below(12) {
             0..=7 => self.command(VERBS_OF_OUTAGES).await,
-            8 => self.accident().await,
-            _ => self.anything().await,
+            8 => self.random_fault().await,
+            _ => self.random_event().await,
         }
     }
 
@@ -232,7 +233,7 @@ impl History {
         self.pass(Duration::from_millis(pause * 1000 + self.random.below(1000) as u64)).await;
         self.end_permits();
         self.check_warnings();
-        self.find_writes();
+        self.check_no_write_lost();
         self.watch();
     }
 
@@ -250,7 +251,7 @@ impl History {
 }
 
 /// Sets the sites up, and lets `story` happen to them. Returns the steps and the digest of all datagrams.
-async fn live(mut history: History, story: impl AsyncFnOnce(&mut History)) -> String {
+async fn run_history(mut history: History, story: impl AsyncFnOnce(&mut History)) -> String {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         HAS_PANICKED.store(true, Ordering::Relaxed);
@@ -275,7 +276,7 @@ async fn history_of(seed: u64, draw: impl AsyncFn(&mut History) -> bool) -> Stri
 }
 
 async fn steps_of(history: History, draw: impl AsyncFn(&mut History) -> bool) -> String {
-    live(history, async |history| {
+    run_history(history, async |history| {
         for _ in 0..history.steps {
             history.step(&draw).await;
         }
@@ -285,17 +286,17 @@ async fn steps_of(history: History, draw: impl AsyncFn(&mut History) -> bool) ->
 }
 
 async fn history(seed: u64) -> String {
-    history_of(seed, History::anything).await
+    history_of(seed, History::random_event).await
 }
 
 async fn history_of_disks(seed: u64) -> String {
-    history_of(seed, History::something_about_disks).await
+    history_of(seed, History::random_disk_event).await
 }
 
 async fn history_of_an_outage(seed: u64) -> String {
     let away = SiteShape { hosts: if seed % 4 == 3 { 2 } else { 3 }, shares_storage: seed % 4 == 2 };
     let shapes = [SiteShape { hosts: 1, shares_storage: false }, away];
-    steps_of(History::new(seed, &shapes, vec![[0, 1]]), History::something_in_an_outage).await
+    steps_of(History::new(seed, &shapes, vec![[0, 1]]), History::random_outage_event).await
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::seeds::each_seed;
 impl History {
     pub(super) fn cut_link(&mut self, one: usize, other: usize) {
         self.record(&format!("only the link between {} and {} fails", SITES[one], SITES[other]));
-        self.world.cut_lines.insert([one.min(other), one.max(other)]);
+        self.world.cut_links.insert([one.min(other), one.max(other)]);
         self.world.rewire();
     }
 
@@ -15,8 +15,8 @@ impl History {
     pub(super) async fn unpair(&mut self, site: usize, other: usize) {
         self.cut_link(site, other);
         let host = self.world.agents_of(site)[0];
-        self.type_at(host, &format!("peer remove {}", cap(other)), false).await;
-        self.world.cut_lines.clear();
+        self.run_command(host, &format!("peer remove {}", cap(other)), false).await;
+        self.world.cut_links.clear();
         self.world.rewire();
     }
 
@@ -28,7 +28,7 @@ impl History {
         let peer = self.peer(vm, site)?;
         let is_whole = |site| self.world.hosts_of(site).into_iter().all(|host| self.world.is_in_touch(host));
         let is_replicated = self.phases(vm, site).contains(&"sending") && self.phases(vm, peer).contains(&"receiving");
-        (is_replicated && is_whole(site) && is_whole(peer) && self.is_at_rest()).then_some((vm, site, peer))
+        (is_replicated && is_whole(site) && is_whole(peer) && self.is_idle()).then_some((vm, site, peer))
     }
 
     /// The operator at the replica site follows `status` during a link failure, and somebody does so again afterwards.
@@ -49,7 +49,7 @@ impl History {
         self.pause(&[0, 3, 15, 40]).await;
         if production.is_some() {
             let site = self.random.one_of([home, away]).unwrap();
-            let answer = self.type_at(self.world.agents_of(site)[0], "site failback --yes", false).await;
+            let answer = self.run_command(self.world.agents_of(site)[0], "site failback --yes", false).await;
             assert!(answer.code != Some(0), "a failback replaces production, although nobody chose a version");
             self.pass(2 * INTERVAL).await;
             self.follow_status(site, vm).await;
@@ -65,19 +65,20 @@ impl History {
         let [home_host, away_host] = [home, away].map(|site| self.world.agents_of(site)[0]);
         let status = self.world.read(away_host, "status").await.to_string();
         assert!(!status.contains("site failover"), "a site that refuses this one is taken for lost: {status}");
-        self.type_at(away_host, &format!("site failover {} --yes", cap(home)), false).await;
+        self.run_command(away_host, &format!("site failover {} --yes", cap(home)), false).await;
         self.pass(INTERVAL).await;
         assert_eq!(self.hypervisors().running(self.id(vm)).len(), 1, "the VM runs twice without --force");
-        let invitation = self.must(away_host, "peer invite --authorize").await;
-        self.must(home_host, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap())).await;
+        let invitation = self.run_until_success(away_host, "peer invite --authorize").await;
+        self.run_until_success(home_host, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap()))
+            .await;
         true
     }
 
-    async fn something_between_sites(&mut self) -> bool {
+    async fn random_partition_event(&mut self) -> bool {
         match self.random.below(12) {
             0..=3 => self.follow_advice_without_link().await,
             4 => self.follow_advice_while_unpaired().await,
-            _ => self.anything().await,
+            _ => self.random_event().await,
         }
     }
 }
@@ -85,7 +86,7 @@ impl History {
 async fn history(seed: u64) -> String {
     let mut history = History::drawn(seed);
     history.steps = 6;
-    steps_of(history, History::something_between_sites).await
+    steps_of(history, History::random_partition_event).await
 }
 
 #[test]

@@ -4,9 +4,9 @@ use std::process::Command;
 
 use landfall_vm::service::VmRole;
 
-use super::stories::{A_WHILE, ONE_HOST, tell};
+use super::stories::{A_WHILE, ONE_HOST, run_scenario};
 use super::world::{INTERVAL, SITES, SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::disk::SimDisk;
 use crate::seeds::each_seed;
 
@@ -44,13 +44,13 @@ impl History {
         for host in &hosts {
             self.repair_host(*host).await;
         }
-        self.must(hosts[0], &format!("cluster init --name {} --cap {}", SITES[AWAY], cap(AWAY))).await;
+        self.run_until_success(hosts[0], &format!("cluster init --name {} --cap {}", SITES[AWAY], cap(AWAY))).await;
         for host in &hosts[1..] {
-            let token = self.must(hosts[0], "token create").await;
-            self.must(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
+            let token = self.run_until_success(hosts[0], "token create").await;
+            self.run_until_success(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
         }
         self.pass(INTERVAL).await;
-        self.find_writes();
+        self.check_no_write_lost();
     }
 
     async fn import(&mut self) {
@@ -66,7 +66,7 @@ impl History {
             landfall_store::internal::awaits_start(&state, self.id(*vm)).is_some()
         };
         for vm in self.vms().filter(is_waiting).collect::<Vec<_>>() {
-            self.type_at(self.world.agents_of(AWAY)[0], &format!("vm start {}", self.name(vm)), false).await;
+            self.run_command(self.world.agents_of(AWAY)[0], &format!("vm start {}", self.name(vm)), false).await;
         }
     }
 
@@ -77,13 +77,14 @@ impl History {
         self.pass(INTERVAL).await;
         let [home, away] = [HOME, AWAY].map(|site| self.world.agents_of(site)[0]);
         self.record("the sites are paired again");
-        self.must(home, &format!("peer remove {}", cap(AWAY))).await;
-        self.world.cut_lines.clear();
+        self.run_until_success(home, &format!("peer remove {}", cap(AWAY))).await;
+        self.world.cut_links.clear();
         self.world.rewire();
-        let invitation = self.must(away, "peer invite --authorize").await;
-        self.must(home, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap())).await;
+        let invitation = self.run_until_success(away, "peer invite --authorize").await;
+        self.run_until_success(home, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap()))
+            .await;
         self.pass(A_WHILE).await;
-        self.find_writes();
+        self.check_no_write_lost();
     }
 
     /// Reinstalls Away, and recovers in one of the orders that the manual allows.
@@ -103,7 +104,7 @@ impl History {
         self.continue_failovers().await;
         if self.random.one_in(2) {
             self.lose(HOME).await;
-            self.type_at(self.world.agents_of(AWAY)[0], &format!("site failover {} --yes", cap(HOME)), false).await;
+            self.run_command(self.world.agents_of(AWAY)[0], &format!("site failover {} --yes", cap(HOME)), false).await;
             self.pass(A_WHILE).await;
         }
         self.pair_again().await;
@@ -112,24 +113,24 @@ impl History {
 
 async fn history(seed: u64) -> String {
     let shapes = [1, 1 + seed as usize / 2 % 2].map(|hosts| SiteShape { hosts, shares_storage: false });
-    live(History::new(seed, &shapes, vec![[HOME, AWAY]]), async |history| {
+    run_history(History::new(seed, &shapes, vec![[HOME, AWAY]]), async |history| {
         if seed.is_multiple_of(2) {
             history.lose(HOME).await;
             history.expect(AWAY, &format!("site failover {} --yes --force", cap(HOME)), 0).await;
         }
         for _ in 0..history.random.below(4) {
-            history.step(History::anything).await;
+            history.step(History::random_event).await;
         }
         if history.has_own_vm_at_away() {
             history.end().await;
-            history.type_at(history.world.agents_of(AWAY)[0], "site failback --yes", false).await;
+            history.run_command(history.world.agents_of(AWAY)[0], "site failback --yes", false).await;
             history.end().await;
         }
         if !history.has_own_vm_at_away() {
             history.reinstall_and_recover().await;
         }
         for _ in 0..3 {
-            history.step(History::anything).await;
+            history.step(History::random_event).await;
         }
         history.end().await;
     })
@@ -152,8 +153,8 @@ fn no_write_is_lost_when_the_replica_site_is_reinstalled_in_further_histories() 
 
 #[test]
 fn imported_failover_is_reported_until_site_failover_starts_its_vms() {
-    tell(2, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+    run_scenario(2, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             let failover = format!("site failover {} --yes", cap(HOME));
             history.lose(HOME).await;
             history.expect(AWAY, &format!("{failover} --force"), 0).await;
@@ -182,8 +183,8 @@ fn imported_failover_is_reported_until_site_failover_starts_its_vms() {
 
 #[test]
 fn replication_resumes_to_reinstalled_site_after_forced_failover_from_it() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             history.expect(HOME, &format!("site failover {} --yes", cap(HOME)), 0).await;
             history.pass(A_WHILE).await;
             history.lose(AWAY).await;

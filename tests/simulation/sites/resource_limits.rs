@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use landfall_replica::image::room::STATE_BYTES;
 
 use super::world::INTERVAL;
-use super::{History, STEPS, VMS, live};
+use super::{History, STEPS, VMS, run_history};
 use crate::hypervisor::images::NOISE_EVERY;
 use crate::seeds::each_seed;
 
 /// The room that a host may have left for spools and indexes. A busy guest changes 56 KiB of a disk at a time.
-const ROOMS: [u64; 4] = [70 << 10, 100 << 10, 200 << 10, 1 << 30];
+const FREE_BYTES: [u64; 4] = [70 << 10, 100 << 10, 200 << 10, 1 << 30];
 /// The bytes that a line may carry in a second.
 const RATES: [u32; 4] = [3_000, 6_000, 20_000, 10_000_000];
 
@@ -28,48 +28,48 @@ impl History {
 
     /// Change sets then overwrite that point, which no part may.
     async fn keep_only_the_newest_point(&mut self) {
-        self.must(self.world.hosts_of(1)[0], "settings set rewind=off").await;
+        self.run_until_success(self.world.hosts_of(1)[0], "settings set rewind=off").await;
         for vm in VMS {
-            self.must(0, &format!("vm set {vm} --recovery-points 0")).await;
+            self.run_until_success(0, &format!("vm set {vm} --recovery-points 0")).await;
         }
         self.pass(3 * INTERVAL).await;
     }
 
-    fn draw_proportions(&self) {
+    fn draw_resource_limits(&self) {
         let rate = self.random.one_of(RATES).unwrap();
-        self.world.narrow_lines(rate);
-        let rooms: Vec<u64> = self.world.nodes.iter().map(|_| self.random.one_of(ROOMS).unwrap()).collect();
+        self.world.limit_bandwidth(rate);
+        let rooms: Vec<u64> = self.world.nodes.iter().map(|_| self.random.one_of(FREE_BYTES).unwrap()).collect();
         for (folder, room) in self.data_dirs().iter().zip(&rooms) {
-            self.world.ground.limit(folder, Some(STATE_BYTES + room));
+            self.world.filesystems.limit(folder, Some(STATE_BYTES + room));
         }
         self.record(&format!("the lines carry {rate} bytes a second, and the hosts have room for {rooms:?}"));
     }
 
-    async fn anything_of_any_size(&mut self) -> bool {
+    async fn random_event_with_limits(&mut self) -> bool {
         match self.random.below(10) {
             0 => {
-                self.draw_proportions();
+                self.draw_resource_limits();
                 true
             }
-            1 | 2 => self.accident().await,
-            3 => self.something_about_disks().await,
-            _ => self.anything().await,
+            1 | 2 => self.random_fault().await,
+            3 => self.random_disk_event().await,
+            _ => self.random_event().await,
         }
     }
 }
 
 async fn tight_history(seed: u64) -> String {
     let is_hard = seed % 2 == 1;
-    live(History::drawn(seed).with_busy_guests(if is_hard { 3 } else { 16 }), async |history| {
+    run_history(History::drawn(seed).with_busy_guests(if is_hard { 3 } else { 16 }), async |history| {
         if is_hard {
             history.keep_only_the_newest_point().await;
         }
-        history.draw_proportions();
+        history.draw_resource_limits();
         for _ in 0..STEPS {
-            history.step(History::anything_of_any_size).await;
+            history.step(History::random_event_with_limits).await;
         }
         history.world.net.widen_all();
-        history.data_dirs().iter().for_each(|folder| history.world.ground.limit(folder, None));
+        history.data_dirs().iter().for_each(|folder| history.world.filesystems.limit(folder, None));
         history.end().await;
     })
     .await

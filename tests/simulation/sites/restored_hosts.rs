@@ -14,7 +14,7 @@ use super::commands::date;
 use super::invariants::{points_in, read_point};
 use super::stories::A_WHILE;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::disk::DiskCopy;
 use crate::hypervisor::Domain;
 use crate::seeds::each_seed;
@@ -59,7 +59,7 @@ impl History {
     }
 
     /// Whether Home replicates all VMs to Away, and no command is under way.
-    fn is_ordinary_day(&self) -> bool {
+    fn is_normal_operation(&self) -> bool {
         let is_in = |site, phase: Phase| {
             self.world.state(site).is_some_and(|state| {
                 let is_unpaused = |id| {
@@ -73,12 +73,12 @@ impl History {
             let all = self.hypervisors();
             all.ledger.counts_at(vm).0 == HOME && all.hosts[HOST].domains.contains_key(&self.id(vm))
         };
-        self.is_at_rest() && is_in(HOME, Phase::Sending) && is_in(AWAY, Phase::Receiving) && self.vms().all(is_home)
+        self.is_idle() && is_in(HOME, Phase::Sending) && is_in(AWAY, Phase::Receiving) && self.vms().all(is_home)
     }
 
     fn back_up(&mut self) -> Backup {
         self.record("h1 is backed up");
-        let files = self.world.ground.root.join(format!("backup-{}", self.now().as_millis()));
+        let files = self.world.filesystems.root.join(format!("backup-{}", self.now().as_millis()));
         let all = self.hypervisors();
         copy_folder(&all.hosts[HOST].root, &files);
         Backup { files, store: self.world.nodes[HOST].disk.copy(), domains: all.hosts[HOST].domains.clone() }
@@ -157,9 +157,9 @@ impl History {
             let advice = choices.swap_remove(self.random.below(choices.len()));
             let restored = if advice.command.contains("restore --behind") { waiting } else { Vec::new() };
             restored.iter().for_each(|vm| self.hypervisors().ledger.permit(*vm, Permit::Restore { before: None }));
-            let answer = self.type_advice(&advice).await.unwrap();
+            let answer = self.run_advised_landfall(&advice).await.unwrap();
             assert!(matches!(answer.code, Some(0) | None), "the advice fails: {answer:?}");
-            self.wait_until(10 * MINUTE, Self::is_at_rest).await;
+            self.wait_until(10 * MINUTE, Self::is_idle).await;
             if advice.command.contains("restore") {
                 self.vms().for_each(|vm| self.hypervisors().restored(HOST, self.id(vm)));
             }
@@ -177,7 +177,7 @@ impl History {
         for (site, vm) in [HOME, AWAY].into_iter().flat_map(|site| self.vms().map(move |vm| (site, vm))) {
             assert_eq!(self.remedy_for_wait(site, vm).await, None);
         }
-        self.find_writes();
+        self.check_no_write_lost();
     }
 
     /// Checks that Away holds a point of `vm` that `has_state` for a week.
@@ -200,14 +200,14 @@ impl History {
     }
 
     /// Backs Home's host up, lets anything happen, and restores the host if it is an ordinary day again by then.
-    async fn go_back_in_time(&mut self, steps: usize) -> bool {
+    async fn back_up_and_restore_host(&mut self, steps: usize) -> bool {
         let backup = self.back_up();
         for _ in 0..steps {
-            self.step(Self::anything).await;
+            self.step(Self::random_event).await;
         }
         self.repair(1, true).await;
-        self.wait_until(20 * MINUTE, Self::is_at_rest).await;
-        if !self.is_ordinary_day() || !self.has_disks_of(&backup) {
+        self.wait_until(20 * MINUTE, Self::is_idle).await;
+        if !self.is_normal_operation() || !self.has_disks_of(&backup) {
             return false;
         }
         // A guest writes when it starts, so each replica gets newer data.
@@ -236,20 +236,20 @@ fn sites(seed: u64, hosts_away: usize) -> History {
 }
 
 async fn history(seed: u64) -> String {
-    live(sites(seed, 1 + seed as usize % 2), async |history| {
+    run_history(sites(seed, 1 + seed as usize % 2), async |history| {
         // The shorter the gap, the likelier an ordinary day. Each history has at least one restored host.
         let mut was_restored = false;
         for steps in [3, 2, 1, 0] {
-            if history.is_ordinary_day() && (steps > 1 || !was_restored) {
-                was_restored |= history.go_back_in_time(steps).await;
+            if history.is_normal_operation() && (steps > 1 || !was_restored) {
+                was_restored |= history.back_up_and_restore_host(steps).await;
             }
-            if !was_restored && !history.is_ordinary_day() {
-                history.return_to_ordinary_day().await;
+            if !was_restored && !history.is_normal_operation() {
+                history.return_to_normal_operation().await;
             }
         }
         assert!(was_restored, "no host was restored");
         for _ in 0..3 {
-            history.step(History::anything).await;
+            history.step(History::random_event).await;
         }
         history.end().await;
     })
@@ -258,10 +258,10 @@ async fn history(seed: u64) -> String {
 
 impl History {
     /// Follows the advice until the VMs are protected, and brings them home if they are not.
-    async fn return_to_ordinary_day(&mut self) {
+    async fn return_to_normal_operation(&mut self) {
         self.end().await;
         if self.vms().any(|vm| self.hypervisors().ledger.counts_at(vm).0 != HOME) {
-            self.type_at(self.world.agents_of(AWAY)[0], "site failback --yes", false).await;
+            self.run_command(self.world.agents_of(AWAY)[0], "site failback --yes", false).await;
             self.end().await;
         }
     }
@@ -287,7 +287,7 @@ fn host_restored_from_backup_suspends_replication_until_vms_get_newer_data() {
         "sites::restored_hosts::host_restored_from_backup_suspends_replication_until_vms_get_newer_data",
         1,
         |seed| async move {
-            live(sites(seed, 1), async |history| {
+            run_history(sites(seed, 1), async |history| {
                 let backup = history.back_up();
                 history.pass(A_WHILE).await;
                 let newer = history.restore_and_wait(backup).await;
@@ -337,7 +337,7 @@ fn resync_after_host_restore_accepts_older_disks_and_retains_newer_point() {
         "sites::restored_hosts::resync_after_host_restore_accepts_older_disks_and_retains_newer_point",
         1,
         |seed| async move {
-            live(sites(seed, 1), async |history| {
+            run_history(sites(seed, 1), async |history| {
                 history.expect(HOME, "settings set auto_resync=never", 0).await;
                 history.expect(HOME, "vm set db --recovery-points 0", 0).await;
                 let backup = history.back_up();
@@ -368,7 +368,7 @@ fn resync_after_host_restore_accepts_older_disks_and_retains_newer_point() {
 fn failover_does_not_start_from_undo_point_of_host_restored_from_backup() {
     let name = "sites::restored_hosts::failover_does_not_start_from_undo_point_of_host_restored_from_backup";
     each_seed(name, 1, |seed| async move {
-        live(sites(seed, 1), async |history| {
+        run_history(sites(seed, 1), async |history| {
             let backup = history.back_up();
             history.pass(A_WHILE).await;
             let newer = history.restore_and_wait(backup).await;
@@ -402,11 +402,11 @@ fn cancelled_failover_does_not_let_restored_host_overwrite_newer_replica() {
         "sites::restored_hosts::cancelled_failover_does_not_let_restored_host_overwrite_newer_replica",
         1,
         |seed| async move {
-            live(sites(seed, 1), async |history| {
+            run_history(sites(seed, 1), async |history| {
                 let backup = history.back_up();
                 history.pass(A_WHILE).await;
                 let newer = history.restore_and_wait(backup).await;
-                let answer = history.type_at(HOST, "failover planned db --yes", false).await;
+                let answer = history.run_command(HOST, "failover planned db --yes", false).await;
                 assert_eq!(answer.failure()["code"], "behind_replica", "{answer:?}");
 
                 history.world.power_off(&[HOST]).await;

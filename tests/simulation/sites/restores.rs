@@ -4,10 +4,10 @@ use landfall_kit::ledger::Content;
 use landfall_proto::model::{Goal, RunStep};
 
 use super::failbacks::Moment;
-use super::restores_in_place::TIGHT_ROOM;
+use super::restores_in_place::LOW_FREE_BYTES;
 use super::stories::A_WHILE;
 use super::world::{INTERVAL, MINUTE, SiteShape, cap};
-use super::{History, live};
+use super::{History, run_history};
 use crate::seeds::each_seed;
 
 const HOME: usize = 0;
@@ -123,21 +123,21 @@ impl History {
 
     /// A pause may fail a restore that has written nothing. It must neither hold one up, nor go unmentioned.
     async fn pause_during_restore(&mut self, site: usize) {
-        self.type_at_site(site, "vm pause db").await;
+        self.run_command_at_site(site, "vm pause db").await;
         let has_written = self.last_restore_step() >= Some(RunStep::Released);
         let is_sending = self.last_restore_step() >= Some(RunStep::Booting);
         let outcome = self.until_restore_ends().await;
         assert!(outcome == RunStep::Done || !has_written, "the pause fails a restore that has written the images");
-        let status = self.type_at_site(HOME, "site status last").await.stdout;
+        let status = self.run_command_at_site(HOME, "site status last").await.stdout;
         assert!(outcome != RunStep::Done || is_sending || status.contains("not replicated"), "{status}");
-        self.type_at_site(site, "vm resume db").await;
+        self.run_command_at_site(site, "vm resume db").await;
     }
 
     async fn trouble_restore(&mut self, trouble: Trouble, target: u64) {
         match trouble {
             Trouble::Failover(afterwards) => self.fail_over_during_restore(target, afterwards).await,
             Trouble::FailoverBehindCutLink => {
-                self.world.cut_lines.insert([HOME, AWAY]);
+                self.world.cut_links.insert([HOME, AWAY]);
                 self.world.rewire();
                 self.pass(2 * A_WHILE).await;
                 self.expect(AWAY, "failover unplanned db --yes --wait", 0).await;
@@ -150,7 +150,7 @@ impl History {
                 self.expect(AWAY, "point remove db --older-than 1s --yes", 0).await;
                 assert_eq!(self.until_restore_ends().await, RunStep::Done);
             }
-            Trouble::Cancel => drop(self.type_at_site(HOME, "site cancel --yes").await),
+            Trouble::Cancel => drop(self.run_command_at_site(HOME, "site cancel --yes").await),
             Trouble::Loss { site } => self.lose(site).await,
             Trouble::Anything => self.disturb().await,
         }
@@ -163,9 +163,9 @@ async fn history(seed: u64) -> String {
     let no_undo = seed % 5 < 2 && !matches!(moment, Moment::Step { step, .. } if step < RunStep::Stopped);
     let shapes = [1, if seed % 11 > 8 { 3 } else { 1 }].map(|hosts| SiteShape { hosts, shares_storage: false });
     let history = History::new(seed, &shapes, vec![[HOME, AWAY]]).with_busy_guests(3);
-    history.world.ground.add_storage(&history.hypervisors().hosts[0].images);
-    live(history, async |history| {
-        if !history.world.ground.is_mounted() {
+    history.world.filesystems.add_storage(&history.hypervisors().hosts[0].images);
+    run_history(history, async |history| {
+        if !history.world.filesystems.is_mounted() {
             return;
         }
         history.expect(HOME, "vm pause web", 0).await;
@@ -178,11 +178,11 @@ async fn history(seed: u64) -> String {
             line += " --no-undo";
         }
         if in_place {
-            history.limit_home(Some(TIGHT_ROOM));
+            history.limit_home(Some(LOW_FREE_BYTES));
             line += " --in-place";
         }
         // The steps take long enough for the trouble to fall into them.
-        history.world.narrow_lines(20_000);
+        history.world.limit_bandwidth(20_000);
         history.expect(HOME, &line, 0).await;
         if no_undo {
             history.until(Moment::Step { site: HOME, step: RunStep::Stopped }).await;
@@ -198,7 +198,7 @@ async fn history(seed: u64) -> String {
         history.world.net.widen_all();
         history.repair(1, true).await;
         history.until_restore_ends().await;
-        history.type_at_site(HOME, "vm resume web").await;
+        history.run_command_at_site(HOME, "vm resume web").await;
         history.end().await;
         let home = history.world.state(HOME).unwrap();
         assert!(!home.site.half_restored.contains(&history.id(DB)), "the images stay half written");

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::commands::date;
 use super::invariants::{points_in, read_point};
 use super::world::{INTERVAL, MINUTE, SiteShape};
-use super::{History, live};
+use super::{History, run_history};
 use crate::seeds::each_seed;
 
 const HOME: usize = 0;
@@ -18,7 +18,7 @@ const AWAY: usize = 1;
 const DB: usize = 0;
 
 /// The storage location gets twice this: enough for one part, but not for the whole log of 368 KiB.
-pub(super) const TIGHT_ROOM: u64 = 170 << 10;
+pub(super) const LOW_FREE_BYTES: u64 = 170 << 10;
 
 impl History {
     fn step_of_restore(&self) -> Option<RunStep> {
@@ -61,25 +61,25 @@ impl History {
 async fn history(seed: u64) -> String {
     let shapes = [1, 3].map(|hosts| SiteShape { hosts, shares_storage: false });
     let history = History::new(seed, &shapes, vec![[0, 1]]).with_busy_guests(3);
-    history.world.ground.add_storage(&history.hypervisors().hosts[0].images);
-    live(history, async |history| {
-        if !history.world.ground.is_mounted() {
+    history.world.filesystems.add_storage(&history.hypervisors().hosts[0].images);
+    run_history(history, async |history| {
+        if !history.world.filesystems.is_mounted() {
             return;
         }
-        history.type_at_site(AWAY, "settings set rewind=8h").await;
+        history.run_command_at_site(AWAY, "settings set rewind=8h").await;
         history.pass(2 * INTERVAL).await;
         let line = format!("vm restore db --before {} --yes", date(history.now()));
         history.pass(4 * INTERVAL).await;
-        history.limit_home(Some(TIGHT_ROOM));
+        history.limit_home(Some(LOW_FREE_BYTES));
 
         let run = |history: &History| history.hypervisors().hosts[0].domains[&history.id(DB)].run;
         let before = run(history);
-        let refused = history.type_at_site(HOME, &line).await;
+        let refused = history.run_command_at_site(HOME, &line).await;
         assert!(refused.code == Some(1) && refused.stderr.contains("--in-place"), "{refused:?}");
         assert_eq!(run(history), before, "the VM was stopped for a restore that had no room");
 
-        history.world.narrow_lines(20_000);
-        history.type_at_site(HOME, &format!("{line} --in-place --no-wait")).await;
+        history.world.limit_bandwidth(20_000);
+        history.run_command_at_site(HOME, &format!("{line} --in-place --no-wait")).await;
         let arrivals = history.arrivals;
         history.until_written_in_place().await;
         sleep(Duration::from_millis(history.random.below(12_000) as u64)).await;
@@ -118,10 +118,10 @@ fn in_place_restore_reaches_its_target_despite_faults_in_further_histories() {
 async fn replication_after_a_restore(seed: u64) -> String {
     let shapes = [1, 1].map(|hosts| SiteShape { hosts, shares_storage: false });
     let history = History::new(seed, &shapes, vec![[0, 1]]).with_busy_guests(3);
-    history.world.ground.add_storage(&history.hypervisors().hosts[0].images);
-    live(history, async |history| {
+    history.world.filesystems.add_storage(&history.hypervisors().hosts[0].images);
+    run_history(history, async |history| {
         let in_place = seed % 2 == 1;
-        if in_place && !history.world.ground.is_mounted() {
+        if in_place && !history.world.filesystems.is_mounted() {
             return;
         }
         history.quiesce_guests().await;
@@ -136,8 +136,8 @@ async fn replication_after_a_restore(seed: u64) -> String {
 
         let mut line = format!("vm restore db --point {target} --yes");
         if in_place {
-            history.limit_home(Some(TIGHT_ROOM));
-            let refused = history.type_at_site(HOME, &line).await;
+            history.limit_home(Some(LOW_FREE_BYTES));
+            let refused = history.run_command_at_site(HOME, &line).await;
             assert!(refused.code == Some(1) && refused.stderr.contains("--in-place"), "{refused:?}");
             line += " --in-place";
         }
@@ -145,7 +145,7 @@ async fn replication_after_a_restore(seed: u64) -> String {
         history.expect(HOME, &format!("{line} --no-wait"), 0).await;
         assert!(history.wait_until(10 * MINUTE, |history| history.arrivals > arrivals).await, "it is not restored");
         history.limit_home(None);
-        assert!(history.wait_until(2 * MINUTE, History::is_at_rest).await, "the restore does not end");
+        assert!(history.wait_until(2 * MINUTE, History::is_idle).await, "the restore does not end");
         let (newest, content) = history.newest_point_away();
         // A guest writes once when it starts, so the point is not exactly the target.
         let running = history.hypervisors().ledger.disks_on(DB, 0).clone();

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::filesystems::Ground;
+use super::filesystems::Filesystems;
 use crate::disk::SimDisk;
 use crate::hypervisor::service::Service;
 use crate::hypervisor::{Host, Shared};
@@ -70,11 +70,11 @@ pub struct Node {
 pub struct World {
     pub nodes: Vec<Node>,
     pub hypervisors: Shared,
-    pub ground: Ground,
+    pub filesystems: Filesystems,
     /// The sites that are paired, the lower number first.
     pub pairs: Vec<[usize; 2]>,
     /// Those of them that cannot reach each other.
-    pub cut_lines: BTreeSet<[usize; 2]>,
+    pub cut_links: BTreeSet<[usize; 2]>,
     pub net: SimNet,
     /// The length of a day for the agents, if it is shortened.
     pub day: Option<Duration>,
@@ -88,13 +88,13 @@ pub struct World {
 impl World {
     /// Hosts that are on, without agents.
     pub fn new(seed: u64, shapes: &[SiteShape], pairs: Vec<[usize; 2]>) -> Self {
-        let (ground, mut hosts, mut nodes) = (Ground::new(), Vec::new(), Vec::new());
+        let (filesystems, mut hosts, mut nodes) = (Filesystems::new(), Vec::new(), Vec::new());
         for (site, shape) in shapes.iter().enumerate() {
             for number in 1..=shape.hosts {
                 let name = format!("{}{number}", SITES[site][..1].to_lowercase());
-                let root = ground.root.join(&name);
+                let root = filesystems.root.join(&name);
                 let images =
-                    if shape.shares_storage { ground.root.join(SITES[site]) } else { root.clone() }.join("images");
+                    if shape.shares_storage { filesystems.root.join(SITES[site]) } else { root.clone() }.join("images");
                 let mut host = Host::default();
                 (host.name, host.site, host.shares_storage) = (name.clone(), site, shape.shares_storage);
                 (host.root, host.images) = (root, images);
@@ -116,16 +116,16 @@ impl World {
         }
         let hypervisors = Shared::new(seed, hosts);
         for host in &hypervisors.lock().hosts {
-            ground.add_storage(&host.storage());
-            ground.add_storage(&host.root.join("data"));
+            filesystems.add_storage(&host.storage());
+            filesystems.add_storage(&host.root.join("data"));
         }
         let net = SimNet::new(seed, Weather::CALM);
         Self {
             nodes,
             hypervisors,
-            ground,
+            filesystems,
             pairs,
-            cut_lines: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             net,
             day: None,
             minute: MINUTE,
@@ -228,7 +228,7 @@ impl World {
     }
 
     /// Limits the bulk data between any two hosts of different sites.
-    pub fn narrow_lines(&self, bytes_a_second: u32) {
+    pub fn limit_bandwidth(&self, bytes_a_second: u32) {
         for from in &self.nodes {
             for to in self.nodes.iter().filter(|to| to.site != from.site) {
                 let port = config(&to.name, to.address).data_listen.port();
@@ -248,7 +248,7 @@ impl World {
         let is_out = |node: &Node| node.is_cut_off || node.life.is_none();
         for (number, one) in self.nodes.iter().enumerate() {
             let is_cut =
-                |other: &&Node| is_out(one) || is_out(other) || self.cut_lines.contains(&[one.site, other.site]);
+                |other: &&Node| is_out(one) || is_out(other) || self.cut_links.contains(&[one.site, other.site]);
             self.nodes[number + 1..].iter().filter(is_cut).for_each(|other| self.net.cut(one.address, other.address));
         }
         let mut hypervisors = self.hypervisors.lock();
@@ -264,7 +264,7 @@ impl World {
         let site = self.nodes[host].site;
         let hypervisors = self.hypervisors.lock();
         let is_whole = |site: usize| self.hosts_of(site).into_iter().all(|host| hypervisors.has_answered(host));
-        let has_lines = self.cut_lines.iter().all(|line| !line.contains(&site));
+        let has_lines = self.cut_links.iter().all(|line| !line.contains(&site));
         hypervisors.has_answered(host)
             && self.state(site).is_some()
             && has_lines

@@ -77,7 +77,7 @@ impl World {
     }
 
     /// Starts a node that was killed, still cut off, once the sockets of its last life are free.
-    pub async fn revive_alone(&mut self, at: usize) {
+    pub async fn restart_isolated(&mut self, at: usize) {
         let (net, address) = (self.net.clone(), self.places[at].address);
         self.until("free sockets", UNBIND_DEADLINE, |_| is_free(&net, address)).await;
         Box::pin(self.start(at)).await;
@@ -91,12 +91,12 @@ impl World {
     /// Puts a copy in the place of what the disk of a node that was killed has.
     pub fn put_back(&mut self, at: usize, copy: DiskCopy) {
         self.record.note(&self.places[at].name, "its disk is put back from a copy");
-        self.places[at].is_put_back = true;
+        self.places[at].is_rolled_back = true;
         self.places[at].disk.put_back(copy);
     }
 
     /// Starts a node that was killed, once the sockets of its last life are free, with its network back.
-    pub async fn revive(&mut self, at: usize) {
+    pub async fn restart(&mut self, at: usize) {
         let (net, address) = (self.net.clone(), self.places[at].address);
         self.until("free sockets", UNBIND_DEADLINE, |_| is_free(&net, address)).await;
         self.heal(&[at]);

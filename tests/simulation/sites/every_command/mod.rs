@@ -13,7 +13,7 @@ use rows::{ROWS, Row, Typed};
 
 use super::advice::only_shows;
 use super::world::{INTERVAL, SiteShape};
-use super::{History, live};
+use super::{History, run_history};
 use crate::seeds::{is_child, run};
 
 const DB: usize = 0;
@@ -50,7 +50,7 @@ impl History {
             let line = self.prepare(row, site).await + &option;
             let at = self.now();
             let points = self.points();
-            let answer = self.type_at(host, &line, false).await;
+            let answer = self.run_command(host, &line, false).await;
             if answer.code == Some(0) {
                 let typed = Typed { line, site, at, printed: answer.stdout, points };
                 let has_effect = self.has_effect(row.command, &typed).await;
@@ -95,7 +95,7 @@ impl History {
     /// Tries each command of a remedy until one succeeds, perhaps by the advice of its own refusal.
     async fn follow_remedy(&mut self, remedy: &str, site: usize, refusals: usize) -> Option<()> {
         for advice in self.advice_in(remedy, site, DB) {
-            let Some(answer) = self.type_advice(&advice).await else { continue };
+            let Some(answer) = self.run_advised_landfall(&advice).await else { continue };
             if answer.code == Some(0)
                 || Box::pin(self.follow_remedy(&answer.remedy(), advice.site, refusals.checked_sub(1)?)).await.is_some()
             {
@@ -107,19 +107,19 @@ impl History {
 }
 
 /// The hundreds of `seed` are the situation, and the rest is the first row.
-async fn type_rows(seed: u64) -> String {
+async fn run_rows(seed: u64) -> String {
     let situation = &SITUATIONS[seed as usize / 100];
     // `vm move` needs a second host where the replica is.
     let shapes = [1 + usize::from(["returning", "detached"].contains(&situation.name)), 2]
         .map(|hosts| SiteShape { hosts, shares_storage: false });
-    live(History::new(0, &shapes, vec![[0, 1]]), async |history| {
+    run_history(History::new(0, &shapes, vec![[0, 1]]), async |history| {
         history.enter(situation).await;
         for row in &ROWS[seed as usize % 100..] {
             history.record(&format!("{TYPED}{}", row.command));
             if let Err(why) = Box::pin(history.try_row(row, situation)).await {
                 history.record(&format!("{WRONG}`{}` while the VM is {}: {why}", row.command, situation.name));
             }
-            history.find_writes();
+            history.check_no_write_lost();
             if history.situation(situation.site) != Some(situation.name) {
                 break;
             }
@@ -128,8 +128,8 @@ async fn type_rows(seed: u64) -> String {
     .await
 }
 
-fn type_in(situations: Range<usize>) {
-    if is_child(type_rows) {
+fn check_situations(situations: Range<usize>) {
+    if is_child(run_rows) {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -152,12 +152,12 @@ fn type_in(situations: Range<usize>) {
 
 #[test]
 fn vm_and_point_commands_work_in_normal_operation_and_after_failover() {
-    type_in(0..3);
+    check_situations(0..3);
 }
 
 #[test]
 fn vm_and_point_commands_work_or_give_a_remedy_in_the_other_phases() {
-    type_in(3..SITUATIONS.len());
+    check_situations(3..SITUATIONS.len());
 }
 
 /// The commands at and below `words`, as the program's help lists them.

@@ -16,7 +16,7 @@ pub struct Situation {
     pub name: &'static str,
     /// The site at which the commands are typed.
     pub site: usize,
-    /// What leads there: `SITE: COMMAND`, or an event of [`History::bring_about`].
+    /// What leads there: `SITE: COMMAND`, or an event of [`History::apply_step`].
     steps: &'static [&'static str],
 }
 
@@ -66,12 +66,12 @@ impl History {
 
     pub(super) async fn enter(&mut self, situation: &Situation) {
         // Without a trail, only the options of a VM keep its points.
-        self.must(1, "settings set rewind=off").await;
-        self.must(0, "vm disable web").await;
-        self.must(0, &format!("vm seed export db {}", self.folder("CARRIED").display())).await;
+        self.run_until_success(1, "settings set rewind=off").await;
+        self.run_until_success(0, "vm disable web").await;
+        self.run_until_success(0, &format!("vm seed export db {}", self.folder("CARRIED").display())).await;
         for step in situation.steps {
             self.pass(INTERVAL).await;
-            self.bring_about(step).await;
+            self.apply_step(step).await;
         }
         if situation.name == "returning" {
             // That phase lasts only for a moment.
@@ -85,7 +85,7 @@ impl History {
         assert_eq!(self.situation(situation.site), Some(situation.name), "at {}", cap(situation.site));
     }
 
-    async fn bring_about(&mut self, step: &str) {
+    async fn apply_step(&mut self, step: &str) {
         match step {
             LOSS => self.lose(0).await,
             "home is back" => _ = self.repair(1, true).await,
@@ -97,13 +97,13 @@ impl History {
             }
             "the replica is removed" => {
                 for host in self.world.hosts_of(1) {
-                    self.must(host, "storage remove db --yes").await;
+                    self.run_until_success(host, "storage remove db --yes").await;
                 }
             }
             _ => {
                 let (site, line) = step.split_once(": ").unwrap();
                 let line = &line.replace("SOON", &date(self.now() + 3 * INTERVAL).to_string());
-                let answer = self.type_at(self.world.agents_of(site.parse().unwrap())[0], line, false).await;
+                let answer = self.run_command(self.world.agents_of(site.parse().unwrap())[0], line, false).await;
                 assert_eq!(answer.code, Some(0), "{answer:?}");
             }
         }

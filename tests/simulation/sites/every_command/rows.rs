@@ -70,7 +70,7 @@ pub struct Typed {
 
 impl History {
     /// The site that keeps the replica of the database, or has kept it.
-    fn keeper(&self) -> usize {
+    fn replica_site(&self) -> usize {
         usize::from(self.world.state(0).is_none_or(|state| state.vm(self.id(DB)).replica.is_none()))
     }
 
@@ -88,7 +88,7 @@ impl History {
     /// The points of the database there.
     pub(super) fn points(&self) -> BTreeMap<u64, Disks> {
         let mut points = BTreeMap::new();
-        for host in self.world.agents_of(self.keeper()) {
+        for host in self.world.agents_of(self.replica_site()) {
             let folder = self.hypervisors().hosts[host].storage().join(self.id(DB).to_string());
             points.extend(points_in(&folder).iter().map(|point| (point.sequence, read_point(&folder, point).unwrap())));
         }
@@ -101,7 +101,7 @@ impl History {
     }
 
     pub(super) fn folder(&self, name: &str) -> PathBuf {
-        self.world.ground.root.join(name)
+        self.world.filesystems.root.join(name)
     }
 
     fn host_at(&self, site: usize) -> Option<usize> {
@@ -125,7 +125,7 @@ impl History {
             "OLDEST" => points.first().unwrap_or(&1).to_string(),
             // The newest one is about to be replaced.
             "NEWER" => points.iter().rev().take(2).next_back().unwrap_or(&1).to_string(),
-            "HOST" => self.another_host(DB, self.keeper()),
+            "HOST" => self.another_host(DB, self.replica_site()),
             "TIME" => date(self.now() - 2 * INTERVAL).to_string(),
             "PEER" => crate::sites::world::cap(1 - site),
             word => word.to_owned(),
@@ -199,7 +199,7 @@ impl History {
                 let number = word_after(line, "--point").unwrap().parse().unwrap();
                 self.wait_until(INTERVAL, |history| !history.points().contains_key(&number)).await
             }
-            _ => self.shows_the_truth(command, typed),
+            _ => self.output_is_correct(command, typed),
         }
     }
 
@@ -216,7 +216,7 @@ impl History {
     }
 
     /// The same of a command that changes neither the VM nor its points.
-    fn shows_the_truth(&self, command: &str, Typed { line, site, printed, points, at }: &Typed) -> bool {
+    fn output_is_correct(&self, command: &str, Typed { line, site, printed, points, at }: &Typed) -> bool {
         let point = |number: Option<&str>| points.get(&number?.parse().ok()?);
         let named = point(word_after(line, "--point"));
 
@@ -228,7 +228,7 @@ impl History {
             "vm list" => printed.lines().any(|row| row.starts_with("db ")),
             "vm show" => printed.contains("vda") && printed.contains("vdc") == self.runs_db(*site),
             "vm locate" => {
-                self.host_at(self.keeper()).is_none_or(|host| printed.contains(&self.world.nodes[host].name))
+                self.host_at(self.replica_site()).is_none_or(|host| printed.contains(&self.world.nodes[host].name))
             }
             "vm seed export" => self.hypervisors().ledger.is_as_new_as(DB, &written("SEED"), *at),
             "vm exports" => !printed.contains('%'),

@@ -7,8 +7,8 @@ use hyper::Method;
 use landfall_api::client::{Client, Patience};
 use landfall_api::shapes::notice::{Notice, NoticeDue, NoticePoll};
 
-use super::{A_WHILE, ONE_HOST, tell};
-use crate::sites::{History, live};
+use super::{A_WHILE, ONE_HOST, run_scenario};
+use crate::sites::{History, run_history};
 
 const HOME: usize = 0;
 const AWAY: usize = 1;
@@ -80,7 +80,7 @@ impl History {
             let peers = self.world.read(host, "peer list").await;
             assert!(peers[0]["silent_since"].is_string(), "the break went unnoticed: {peers}");
         }
-        self.world.cut_lines.clear();
+        self.world.cut_links.clear();
         self.world.rewire();
         self.expect_no_alert(2 * REAL_MINUTE).await;
     }
@@ -108,7 +108,7 @@ impl History {
 /// Every night has a link break. Once a week a VM is created, and both hosts reboot. The uneventful hours between the
 /// nights are left out, because they would take days to simulate.
 async fn healthy_nights(seed: u64, nights: usize) -> String {
-    live(two_sites(seed), async |history| {
+    run_history(two_sites(seed), async |history| {
         for night in 0..nights {
             history.record(&format!("night {night}"));
             match night % 7 {
@@ -130,18 +130,18 @@ async fn healthy_nights(seed: u64, nights: usize) -> String {
 
 #[test]
 fn only_long_link_outage_alerts_over_two_nights() {
-    tell(1, |seed| healthy_nights(seed, 2));
+    run_scenario(1, |seed| healthy_nights(seed, 2));
 }
 
 #[test]
 fn only_long_link_outage_alerts_over_thirty_nights() {
-    tell(1, |seed| healthy_nights(seed, 30));
+    run_scenario(1, |seed| healthy_nights(seed, 30));
 }
 
 #[test]
 fn disabling_unprotected_vm_clears_its_alert_without_a_protection_rule() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             history.expect(HOME, "site protect --off", 0).await;
             history.hypervisors().create(HOME, "scratch", &["vda"], false);
             history.expect_unprotected_finding(true).await;

@@ -6,8 +6,8 @@ use landfall_replica::image::room::STATE_BYTES;
 
 use super::super::invariants::points_in;
 use super::super::world::cap;
-use super::super::{History, live};
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::super::{History, run_history};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 
 impl History {
     fn replica_on(&self, host: usize) -> std::path::PathBuf {
@@ -20,15 +20,15 @@ impl History {
 }
 
 /// Goes on with `story` once both copies of the database have had nothing but parts for some `time`.
-async fn outrun(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)) -> String {
-    live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
-        if !history.world.ground.is_mounted() {
+async fn with_backlog(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)) -> String {
+    run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
+        if !history.world.filesystems.is_mounted() {
             return;
         }
         history.expect(0, "vm pause web", 0).await;
         history.pass(A_WHILE).await;
-        history.world.narrow_lines(3000);
-        history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
+        history.world.limit_bandwidth(3000);
+        history.world.filesystems.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
         history.pass(time).await;
         assert!(history.wait_until(A_WHILE, |history| history.hosts_with_parts().len() == 2).await);
         story(history).await;
@@ -38,14 +38,14 @@ async fn outrun(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)
 
 #[test]
 fn backlog_shows_change_and_link_rates_and_clears_with_more_spool_space() {
-    tell(1, |seed| {
-        outrun(seed, 8 * A_WHILE, async |history| {
+    run_scenario(1, |seed| {
+        with_backlog(seed, 8 * A_WHILE, async |history| {
             let status = history.world.call(0, "status").await.stdout;
             assert!(status.contains("the guest changes at least") && status.contains("the link carries"), "{status}");
             let copies = history.hosts_with_parts();
             let since = history.now();
             // Too little for an ordinary cycle, which takes a quarter.
-            history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (200 << 10)));
+            history.world.filesystems.limit(&history.data_dirs()[0], Some(STATE_BYTES + (200 << 10)));
             assert!(history.wait_until(8 * A_WHILE, |history| history.is_protected(DB, since)).await);
             let events = history.expect(1, "event tail --no-follow", 0).await;
             assert!(!events.contains("is out of sync"), "{events}");
@@ -57,8 +57,8 @@ fn backlog_shows_change_and_link_rates_and_clears_with_more_spool_space() {
 
 #[test]
 fn failover_during_batched_transfer_uses_last_complete_point_and_frees_batches() {
-    tell(1, |seed| {
-        outrun(seed, 8 * A_WHILE, async |history| {
+    run_scenario(1, |seed| {
+        with_backlog(seed, 8 * A_WHILE, async |history| {
             let last = points_in(&history.replica_on(history.hosts_with_parts()[0])).pop().unwrap();
             history.lose_home().await;
             let state = history.world.state(1).unwrap();
@@ -70,9 +70,9 @@ fn failover_during_batched_transfer_uses_last_complete_point_and_frees_batches()
 
 #[test]
 fn planned_failover_does_not_stop_vm_during_batched_transfer() {
-    tell(1, |seed| {
+    run_scenario(1, |seed| {
         // Before the second round has ended, so that the sender has no fault yet.
-        outrun(seed, A_WHILE, async |history| {
+        with_backlog(seed, A_WHILE, async |history| {
             history.world.call(0, "failover planned db --yes --timeout 20s").await;
             assert_eq!(history.host_of_db(), 0);
             let status = history.world.call(0, "failover status db").await.stdout;
@@ -89,14 +89,14 @@ fn planned_failover_does_not_stop_vm_during_batched_transfer() {
 
 /// Begins a first copy of the database that takes minutes, and cuts its host off from the holder alone: at once, or
 /// `after_a_part`. Returns whether the replica has moved by the time that it has a point.
-async fn has_moved_in_first_copy(history: &mut History, after_a_part: bool) -> bool {
+async fn has_moved_in_initial_replication(history: &mut History, after_a_part: bool) -> bool {
     let replica = |history: &History| history.world.state(1).unwrap().replicas.get(&history.id(DB)).unwrap().clone();
     history.expect(1, "settings set rewind=off", 0).await;
     history.expect(0, "vm pause web", 0).await;
     history.expect(0, "vm disable db", 0).await;
     history.pass(A_WHILE).await;
-    history.world.narrow_lines(3000);
-    history.world.ground.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
+    history.world.limit_bandwidth(3000);
+    history.world.filesystems.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
     history.expect(0, &format!("vm enable db --to {}", cap(1)), 0).await;
     let has_part = |history: &History| !history.hosts_with_parts().is_empty();
     assert!(!has_part(history));
@@ -111,16 +111,16 @@ async fn has_moved_in_first_copy(history: &mut History, after_a_part: bool) -> b
     history.pass(4 * A_WHILE).await;
     history.world.rewire();
     history.world.net.widen_all();
-    history.world.ground.limit(&history.data_dirs()[0], None);
+    history.world.filesystems.limit(&history.data_dirs()[0], None);
     let since = history.now();
     assert!(history.wait_until(8 * A_WHILE, |history| history.is_protected(DB, since)).await);
     replica(history).epoch != placed.epoch
 }
 
-async fn check_first_copy(seed: u64, has_part: bool) -> String {
-    live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
-        if history.world.ground.is_mounted() {
-            assert_eq!(has_moved_in_first_copy(history, has_part).await, !has_part);
+async fn check_initial_replication(seed: u64, has_part: bool) -> String {
+    run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
+        if history.world.filesystems.is_mounted() {
+            assert_eq!(has_moved_in_initial_replication(history, has_part).await, !has_part);
         }
     })
     .await
@@ -128,10 +128,10 @@ async fn check_first_copy(seed: u64, has_part: bool) -> String {
 
 #[test]
 fn initial_replication_stays_on_unreachable_host_that_has_a_batch() {
-    tell(1, |seed| check_first_copy(seed, true));
+    run_scenario(1, |seed| check_initial_replication(seed, true));
 }
 
 #[test]
 fn initial_replication_moves_off_unreachable_host_that_has_no_data() {
-    tell(1, |seed| check_first_copy(seed, false));
+    run_scenario(1, |seed| check_initial_replication(seed, false));
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use landfall_replica::folder::run::tests_in;
 use tokio::time::sleep;
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 impl History {
     fn count_test_folders(&self) -> usize {
@@ -24,8 +24,8 @@ impl History {
 
 #[test]
 fn stopping_test_failover_waits_until_its_images_are_deleted() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             for host in history.world.agents_of(1) {
                 history.run_once(host, "failover test db --wait").await;
                 assert_eq!(history.count_test_folders(), 1);
@@ -39,8 +39,8 @@ fn stopping_test_failover_waits_until_its_images_are_deleted() {
 
 #[test]
 fn test_failover_stopped_during_startup_leaves_no_branch() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let replica = history.hypervisors().hosts[1].storage().join(history.id(DB).to_string());
             for delay_ms in (0..600).step_by(50) {
                 history.run_once(1, "failover test db --skip-verify").await;
@@ -59,8 +59,8 @@ fn test_failover_stopped_during_startup_leaves_no_branch() {
 
 #[test]
 fn vm_enable_waits_for_host_that_has_just_restarted() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "site protect --off").await;
             let hypervisors = history.world.hypervisors.clone();
             let enable = |vm: &str| format!("vm enable {vm} --to {} -o json", cap(1));
@@ -89,8 +89,8 @@ fn vm_enable_waits_for_host_that_has_just_restarted() {
 
 #[test]
 fn vm_enable_does_not_mistake_replica_host_restart_for_a_firewall() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "site protect --off").await;
             for seconds_down in 1..7 {
                 let vm = format!("vm{seconds_down}");
@@ -112,8 +112,8 @@ fn vm_enable_does_not_mistake_replica_host_restart_for_a_firewall() {
 
 #[test]
 fn broker_move_succeeds_immediately_after_ca_rotation() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "cluster rotate-ca").await;
             for host in ["h2", "h3", "h1"] {
                 history.run_once(0, &format!("broker move {host}")).await;

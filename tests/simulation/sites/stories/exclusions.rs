@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::invariants::points_in;
 use crate::sites::world::INTERVAL;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 impl History {
     /// Checks the database's excluded disks, the disks of its newest point, and whether `doctor` warns of a reused name.
@@ -23,8 +23,8 @@ impl History {
 
 #[test]
 fn disk_exclusion_follows_renamed_disk_and_not_its_old_name() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             history.expect(0, "vm set db --exclude vdb", 0).await;
             history.check_exclusions(&["vdb"], &["vda"], false).await;

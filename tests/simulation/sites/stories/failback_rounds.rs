@@ -1,20 +1,20 @@
 //! A failback in rounds: what it leaves at both sites, and what is refused once it has begun to write.
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::entries;
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 #[test]
 fn failback_reuses_original_images_and_keeps_old_copy_as_remote_branch() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
             let own = history.images_of_db();
             history.after_an_outage().await;
             let first_own = history.world.state(1).unwrap().first_own_point(history.id(DB)).unwrap();
-            history.world.narrow_lines(100_000);
+            history.world.limit_bandwidth(100_000);
             let said = history.expect(1, "site failback --yes", 0).await;
-            history.find_writes();
+            history.check_no_write_lost();
             history.pass(A_WHILE).await;
             assert_eq!(history.images_of_db(), own);
             assert!(said.contains("is kept at away.example.com as branch"), "{said}");
@@ -43,8 +43,8 @@ fn failback_reuses_original_images_and_keeps_old_copy_as_remote_branch() {
 
 #[test]
 fn failback_accepts_stopped_vm_and_refuses_saved_vm() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.expect(0, "failover planned db --yes --wait", 0).await;
             history.pass(A_WHILE).await;
             history.hypervisors().save(1, history.id(DB));
@@ -62,8 +62,8 @@ fn failback_accepts_stopped_vm_and_refuses_saved_vm() {
 
 #[test]
 fn failback_copies_while_vm_runs_and_overwritten_old_copy_cannot_be_chosen() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
             let host = history.hypervisors().running(history.id(DB)).into_iter().max().unwrap();
             history.hypervisors().hosts[host].holds_shutdowns = true;
@@ -91,13 +91,13 @@ fn failback_copies_while_vm_runs_and_overwritten_old_copy_cannot_be_chosen() {
 
 #[test]
 fn moved_vms_get_local_points_if_former_site_has_no_space_for_replicas() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            if !history.world.ground.is_mounted() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            if !history.world.filesystems.is_mounted() {
                 return;
             }
             let storage = history.hypervisors().hosts[0].storage();
-            history.world.ground.limit(&storage, Some(64 << 10));
+            history.world.filesystems.limit(&storage, Some(64 << 10));
             let line = format!("site failover {} --yes", cap(0));
             let plan = history.world.read(0, &line.replace("--yes", "--dry-run")).await;
             assert!(plan["warnings"].to_string().contains("cannot replicate back"), "{plan}");
@@ -107,7 +107,7 @@ fn moved_vms_get_local_points_if_former_site_has_no_space_for_replicas() {
             assert!(
                 away.makes_own_points(history.id(DB)) && away.replicas.get(&history.id(DB)).unwrap().in_sync.len() == 2
             );
-            history.world.ground.limit(&storage, Some(1 << 20));
+            history.world.filesystems.limit(&storage, Some(1 << 20));
             history.expect(1, "site failback --yes", 0).await;
             assert_eq!(history.host_of_db(), 0);
             history.end().await;
@@ -118,8 +118,8 @@ fn moved_vms_get_local_points_if_former_site_has_no_space_for_replicas() {
 
 #[test]
 fn vm_blocking_failback_is_reported_at_both_sites_with_workaround() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
             history.expect(1, "site failback --yes --no-wait", 0).await;
             history.hypervisors().hosts[0].is_service_down = true;

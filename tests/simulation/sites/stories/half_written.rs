@@ -7,9 +7,9 @@ use landfall_proto::model::PromotionId;
 use landfall_replica::image::ImageFormat;
 use serde_json::json;
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 impl History {
     /// Leaves on Home's host what an interrupted failback of the database does. Returns the image and its record.
@@ -37,8 +37,8 @@ impl History {
 
 #[test]
 fn half_written_image_stays_blocked_while_search_for_its_users_fails() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             // The VM is back at home on other images, so no failback will complete this one.
             history.hypervisors().hosts[0].fails_file_searches = true;
             let (image, _) = history.leave_half_written_image(PromotionId(1));
@@ -55,8 +55,8 @@ fn half_written_image_stays_blocked_while_search_for_its_users_fails() {
 
 #[test]
 fn half_written_image_is_renamed_without_overwriting_an_earlier_one() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (image, _) = history.leave_half_written_image(PromotionId(1));
             let earlier = image.with_extension("raw.half-written");
             fs::write(&earlier, "earlier").unwrap();
@@ -70,8 +70,8 @@ fn half_written_image_is_renamed_without_overwriting_an_earlier_one() {
 
 #[test]
 fn half_written_image_stays_blocked_while_its_record_is_unreadable() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
             let left_by = history.world.state(0).unwrap().left_by(history.id(DB)).unwrap();

@@ -1,14 +1,14 @@
 //! The images at home are replaced or used by other VMs while their VM is away.
 
-use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, SHARED, run_scenario};
 use crate::hypervisor::Definition;
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 #[test]
 fn repeated_failback_writes_to_images_of_the_current_definition() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
             history.begin_rounds().await;
             history.expect(1, "site cancel --yes", 0).await;
@@ -27,8 +27,8 @@ fn repeated_failback_writes_to_images_of_the_current_definition() {
 /// The ledger fails a start from the outdated copy. The seed decides how far the failback has come.
 #[test]
 fn vm_never_starts_from_stale_image_swapped_in_during_failback() {
-    tell(3, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(3, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
             let db = history.id(DB);
             let defined = |history: &History| history.hypervisors().hosts[0].domains[&db].definition.clone();
@@ -59,8 +59,8 @@ fn vm_never_starts_from_stale_image_swapped_in_during_failback() {
 
 #[test]
 fn failback_does_not_overwrite_image_used_by_vm_on_another_host() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, used) = (history.host_of_db(), history.images_of_db()[0].clone());
             history.after_an_outage().await;
             let other = history.other_host(host);
@@ -78,8 +78,8 @@ fn failback_does_not_overwrite_image_used_by_vm_on_another_host() {
 
 #[test]
 fn failback_does_not_overwrite_image_of_vm_defined_during_in_use_check() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, db) = (history.host_of_db(), history.id(DB));
             let disks = history.hypervisors().hosts[host].domains[&db].definition.disks.clone();
             let used = history.images_of_db();

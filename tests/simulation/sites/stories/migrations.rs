@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 #[test]
 fn migrated_vm_replicates_from_new_host_despite_leftover_definition() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, since) = (history.host_of_db(), history.now() + A_WHILE / 2);
             let to = history.other_host(from);
             history.hypervisors().migrate(from, to, history.id(DB), true).unwrap();
@@ -24,8 +24,8 @@ fn migrated_vm_replicates_from_new_host_despite_leftover_definition() {
 
 #[test]
 fn repaired_host_blocks_stale_definition_and_doctor_reports_it() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let dead = history.host_of_db();
             let (neighbour, name) = (history.other_host(dead), history.world.nodes[dead].name.clone());
             history.world.power_off(&[dead]).await;
@@ -52,8 +52,8 @@ fn repaired_host_blocks_stale_definition_and_doctor_reports_it() {
 
 #[test]
 fn failed_over_vm_keeps_running_after_migration_to_host_without_start_block() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             let (from, db) = (history.host_of_db(), history.id(DB));
             let to = history.other_host(from);
@@ -73,8 +73,8 @@ fn failed_over_vm_keeps_running_after_migration_to_host_without_start_block() {
 
 #[test]
 fn failback_reuses_original_images_after_their_host_rebooted() {
-    tell(2, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(2, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, db) = (history.host_of_db(), history.id(DB));
             let images = history.hypervisors().hosts[host].domains[&db].definition.disks.clone();
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
@@ -93,8 +93,8 @@ fn failback_reuses_original_images_after_their_host_rebooted() {
 
 #[test]
 fn stale_disks_are_not_replicated_if_vm_stops_right_after_migration() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, db) = (history.host_of_db(), history.id(DB));
             let to = history.other_host(from);
             history.hypervisors().migrate(from, to, db, true).unwrap();
@@ -115,8 +115,8 @@ fn stale_disks_are_not_replicated_if_vm_stops_right_after_migration() {
 
 #[test]
 fn planned_failover_is_refused_if_another_host_may_have_newer_disks() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (first, db) = (history.host_of_db(), history.id(DB));
             let second = history.other_host(first);
             history.world.kill_agent(second).await;
@@ -159,8 +159,8 @@ fn planned_failover_is_refused_if_another_host_may_have_newer_disks() {
 
 #[test]
 fn vm_defined_on_two_reachable_hosts_replicates_and_fails_over() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, db) = (history.host_of_db(), history.id(DB));
             let to = history.other_host(from);
             history.hypervisors().migrate(from, to, db, true).unwrap();
@@ -177,8 +177,8 @@ fn vm_defined_on_two_reachable_hosts_replicates_and_fails_over() {
 
 #[test]
 fn planned_failover_right_after_migration_starts_vm_at_other_site() {
-    tell(2, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(2, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (from, db) = (history.host_of_db(), history.id(DB));
             let to = history.other_host(from);
             history.hypervisors().migrate(from, to, db, true).unwrap();
@@ -192,8 +192,8 @@ fn planned_failover_right_after_migration_starts_vm_at_other_site() {
 
 #[test]
 fn stale_definition_does_not_overwrite_replica_after_newer_one_is_removed() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (first, db) = (history.host_of_db(), history.id(DB));
             let second = history.other_host(first);
             history.hypervisors().destroy(first, db);
@@ -215,8 +215,8 @@ fn stale_definition_does_not_overwrite_replica_after_newer_one_is_removed() {
 
 #[test]
 fn labelled_point_stays_usable_after_migration_and_failback() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             let point = history.world.read(0, "point create db").await["point"].clone();
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
@@ -236,8 +236,8 @@ fn labelled_point_stays_usable_after_migration_and_failback() {
 
 #[test]
 fn forced_cancel_is_refused_if_vm_host_is_reachable_through_another_host() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let running = history.host_of_db();

@@ -38,7 +38,7 @@ const UNSHARED: SiteShape = SiteShape { hosts: 3, shares_storage: false };
 pub(super) const A_WHILE: Duration = Duration::from_secs(30);
 
 /// Runs the story of the calling test, whose thread has its name.
-pub(super) fn tell<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
+pub(super) fn run_scenario<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
     each_seed(std::thread::current().name().unwrap(), seeds, story);
 }
 
@@ -56,7 +56,7 @@ impl History {
 
     /// Types a command at `site` that must end with `code`, and returns what it prints.
     pub(super) async fn expect(&mut self, site: usize, line: &str, code: u8) -> String {
-        let answer = self.type_at(self.world.agents_of(site)[0], line, false).await;
+        let answer = self.run_command(self.world.agents_of(site)[0], line, false).await;
         assert_eq!(answer.code, Some(code), "{answer:?}");
         answer.stdout + &answer.stderr
     }

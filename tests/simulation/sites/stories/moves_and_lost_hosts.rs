@@ -2,16 +2,16 @@
 
 use landfall_vm::service::VmRole;
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::hypervisor::equipment::Needs;
 use crate::sites::world::MINUTE;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const WEB: usize = 1;
 
 impl History {
     /// Types a planned command at `site`, while the database passes every trial and starts on no other host.
-    async fn is_given_back(&mut self, site: usize, line: &str) -> String {
+    async fn expect_rollback(&mut self, site: usize, line: &str) -> String {
         let host = self.host_of_db();
         let db = self.id(DB);
         let run = self.hypervisors().hosts[host].domains[&db].run;
@@ -45,21 +45,21 @@ impl History {
 
 #[test]
 fn planned_moves_roll_back_if_vm_fails_to_start_at_destination() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let own = history.images_of_db();
-            history.is_given_back(0, "failover planned db --yes --wait").await;
+            history.expect_rollback(0, "failover planned db --yes --wait").await;
 
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let line = format!("vm move db --to {} --restart --wait", history.second_copy_of_db());
-            let said = history.is_given_back(1, &line).await;
+            let said = history.expect_rollback(1, &line).await;
             assert!(said.contains("QEMU has ended"), "{said}");
 
             while history.repair(1, true).await {}
             history.hypervisors().destroy(0, history.id(DB));
             history.pass(A_WHILE).await;
-            let said = history.is_given_back(1, "site failback --yes").await;
+            let said = history.expect_rollback(1, "site failback --yes").await;
             assert!(said.contains("QEMU has ended"), "{said}");
             history.expect(1, "site failback --yes", 0).await;
             assert_eq!(history.images_of_db(), own);
@@ -70,8 +70,8 @@ fn planned_moves_roll_back_if_vm_fails_to_start_at_destination() {
 
 #[test]
 fn move_to_another_host_shows_in_status_and_can_be_cancelled() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let host = history.host_of_db();
@@ -93,8 +93,8 @@ fn move_to_another_host_shows_in_status_and_can_be_cancelled() {
 
 #[test]
 fn lost_host_returning_after_site_adopt_does_not_adopt_its_old_copy() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let lost = history.lose_host_of_db().await;
@@ -104,7 +104,7 @@ fn lost_host_returning_after_site_adopt_does_not_adopt_its_old_copy() {
             history.pass(A_WHILE).await;
             let role = history.hypervisors().hosts[lost].domains.get(&history.id(DB)).map(|domain| domain.role);
             assert!(role.is_none_or(|role| role == VmRole::Replica), "the lost host still has the VM: {role:?}");
-            history.find_writes();
+            history.check_no_write_lost();
         })
         .await
     });
@@ -112,13 +112,13 @@ fn lost_host_returning_after_site_adopt_does_not_adopt_its_old_copy() {
 
 #[test]
 fn failed_over_vm_with_lost_images_restarts_from_newest_point() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let run_folder = history.images_of_db()[0].ancestors().nth(2).unwrap().to_owned();
             history.world.power_off(&[1]).await;
-            history.find_writes();
+            history.check_no_write_lost();
             std::fs::remove_dir_all(run_folder).unwrap();
             let missing = history.missing_writes();
             history.hypervisors().ledger.destroyed(&missing);
@@ -138,8 +138,8 @@ fn failed_over_vm_with_lost_images_restarts_from_newest_point() {
 
 #[test]
 fn failover_planned_while_peer_was_unreachable_still_checks_memory() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             history.hypervisors().needs.insert(db, Needs { memory: 12, network: false, firmware: false });
             history.hypervisors().hosts[1].equipment.memory = Some(8);
@@ -221,8 +221,8 @@ fn test_and_unplanned_failover_warn_of_missing_memory_without_being_refused() {
 
 #[test]
 fn vm_migrated_to_formerly_lost_host_is_not_mistaken_for_stale_copy() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let lost = history.lose_host_of_db().await;
@@ -241,8 +241,8 @@ fn vm_migrated_to_formerly_lost_host_is_not_mistaken_for_stale_copy() {
 
 #[test]
 fn wiped_host_is_not_in_sync_for_failed_over_vm_that_never_started() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             history.hypervisors().hosts.iter_mut().for_each(|host| _ = host.equipment.fails.insert(db));
             history.lose(0).await;

@@ -1,13 +1,13 @@
 //! What a VM leaves at a site that was lost.
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 #[test]
 fn former_home_blocks_old_copies_after_failback_to_site_unknown_to_it() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
             history.lose_home().await;
             history.expect(1, &format!("site failback --to {} --yes", cap(2)), 0).await;
             history.repair(1, true).await;
@@ -21,8 +21,8 @@ fn former_home_blocks_old_copies_after_failback_to_site_unknown_to_it() {
 
 #[test]
 fn adopted_vm_replicates_to_former_home_once_old_copy_is_stopped() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.expect(1, "site adopt --yes", 0).await;
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = true);
@@ -37,7 +37,7 @@ fn adopted_vm_replicates_to_former_home_once_old_copy_is_stopped() {
             history.expect(1, &enable, 0).await;
             history.pass(A_WHILE).await;
             assert!(history.is_protected(DB, since));
-            history.find_writes();
+            history.check_no_write_lost();
         })
         .await
     });
@@ -45,8 +45,8 @@ fn adopted_vm_replicates_to_former_home_once_old_copy_is_stopped() {
 
 #[test]
 fn failback_protects_vm_at_home_after_other_site_disabled_its_replication() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
             history.lose(1).await;
@@ -70,8 +70,8 @@ fn failback_protects_vm_at_home_after_other_site_disabled_its_replication() {
 
 #[test]
 fn redefined_failed_over_vm_is_not_mistaken_for_an_old_copy() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
             history.lose(1).await;

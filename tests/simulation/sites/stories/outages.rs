@@ -6,10 +6,10 @@ use landfall_kit::ledger::Disks;
 use landfall_proto::model::DepartureState;
 use serde_json::Value;
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::{points_in, read_point};
 use crate::sites::world::{INTERVAL, MINUTE, SiteShape, cap};
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const TWO_HOSTS: SiteShape = SiteShape { hosts: 2, shares_storage: false };
 
@@ -47,7 +47,7 @@ impl History {
         host
     }
 
-    async fn come_home(&mut self) {
+    async fn repair_and_fail_back(&mut self) {
         while self.repair(1, true).await {}
         self.pass(A_WHILE).await;
         self.expect(1, "site failback --yes", 0).await;
@@ -58,9 +58,9 @@ impl History {
 
 #[test]
 fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
-    tell(2, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
+    run_scenario(2, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
             history.lose_home().await;
             history.pass(2 * A_WHILE).await;
             assert_eq!(history.up_to_date_hosts(), 2);
@@ -74,7 +74,7 @@ fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
             history.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(2 * A_WHILE).await;
             assert_eq!(history.up_to_date_hosts(), 2, "the third host has got a copy");
-            let before_the_mistake = history.a_time().await;
+            let before_the_mistake = history.time_between_points().await;
             history.expect(1, &format!("vm restore db --before {before_the_mistake} --yes"), 0).await;
 
             history.world.power_on(lost).await;
@@ -83,7 +83,7 @@ fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
             assert_ne!(history.host_of_db(), lost);
             let status = history.world.read(lost, "failover status db").await;
             assert_eq!(status["branches"].as_array().unwrap().len(), 2, "{status}");
-            history.come_home().await;
+            history.repair_and_fail_back().await;
         })
         .await
     });
@@ -91,10 +91,10 @@ fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
 
 #[test]
 fn points_from_before_failover_are_retained_until_it_is_completed() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let clean = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let clean = history.time_between_points().await;
             history.pass(3 * A_WHILE).await;
             history.lose(0).await;
             history.pass(A_WHILE).await;
@@ -112,7 +112,7 @@ fn points_from_before_failover_are_retained_until_it_is_completed() {
             history.pass(A_WHILE).await;
             assert!(history.points_on(host).0.len() < all.len());
             history.lose_host_of_db().await;
-            history.come_home().await;
+            history.repair_and_fail_back().await;
         })
         .await
     });
@@ -120,8 +120,8 @@ fn points_from_before_failover_are_retained_until_it_is_completed() {
 
 #[test]
 fn new_failover_ignores_points_of_cancelled_failover_by_default() {
-    tell(2, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(2, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             let host = history.host_of_db();
             history.pass(2 * A_WHILE).await;
@@ -129,7 +129,7 @@ fn new_failover_ignores_points_of_cancelled_failover_by_default() {
             let start = history.world.state(1).unwrap().runs_from(history.id(DB)).unwrap();
             if seed % 2 == 0 {
                 history.expect(1, "failover cancel db --yes --wait", 0).await;
-                history.find_writes();
+                history.check_no_write_lost();
             } else {
                 history.lose_host(host).await;
                 history.expect(1, "failover cancel db --yes --force", 0).await;
@@ -147,8 +147,8 @@ fn new_failover_ignores_points_of_cancelled_failover_by_default() {
 
 #[test]
 fn drain_with_restart_moves_failed_over_vm_without_data_loss() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(A_WHILE).await;
             let (first, arrivals) = (history.host_of_db(), history.arrivals);
@@ -169,7 +169,7 @@ fn drain_with_restart_moves_failed_over_vm_without_data_loss() {
             assert_eq!(history.world.nodes[history.host_of_db()].name, other);
             history.pass(Duration::from_secs(2)).await;
             assert_eq!(history.arrivals, arrivals, "it has never been set back");
-            history.come_home().await;
+            history.repair_and_fail_back().await;
         })
         .await
     });
@@ -177,8 +177,8 @@ fn drain_with_restart_moves_failed_over_vm_without_data_loss() {
 
 #[test]
 fn survivor_of_two_hosts_starts_vm_after_cluster_recover() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, TWO_HOSTS], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, TWO_HOSTS], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(2 * A_WHILE).await;
             let (lost, died_at) = (history.host_of_db(), history.now());
@@ -203,8 +203,8 @@ fn survivor_of_two_hosts_starts_vm_after_cluster_recover() {
 
 #[test]
 fn vm_starts_from_lagging_second_copy_after_host_loss() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(2 * A_WHILE).await;
             let (running, since) = (history.host_of_db(), history.now());
@@ -225,7 +225,7 @@ fn vm_starts_from_lagging_second_copy_after_host_loss() {
             assert!(history.watch.announced[&DB] + 2 * INTERVAL >= since);
             history.pass(A_WHILE).await;
             assert_eq!(history.up_to_date_hosts(), 1);
-            history.come_home().await;
+            history.repair_and_fail_back().await;
         })
         .await
     });
@@ -233,8 +233,8 @@ fn vm_starts_from_lagging_second_copy_after_host_loss() {
 
 #[test]
 fn site_learns_of_missed_handover_completion_despite_newer_points() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             let has_departed = |history: &History| {
                 let departure = history.world.state(0).and_then(|state| Some(state.vm(db).departure?.state));

@@ -1,8 +1,8 @@
 //! What an admin reads on a terminal. `LANDFALL_WRITE_DOCS=1` rewrites the snapshot, for review in the diff.
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::MINUTE;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/simulation/sites/stories/tutorial.txt");
 const HOME: usize = 0;
@@ -36,15 +36,15 @@ impl History {
 
     /// Runs a command that the ledger must know of.
     async fn perform(&mut self, site: usize, line: &str) -> String {
-        let answer = self.type_at(site, line, false).await;
+        let answer = self.run_command(site, line, false).await;
         format!("\n{}# landfall {line} | cat\n{}", self.world.nodes[site].name, mask(&answer.stdout))
     }
 }
 
 #[test]
 fn tutorial_output_matches_snapshot() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let mut story = history.show(HOME, &["status", "vm list"]).await;
             story += &history.perform(AWAY, "site drill").await;
             history.pass(A_WHILE).await;
@@ -82,12 +82,12 @@ fn tutorial_output_matches_snapshot() {
 
 #[test]
 fn both_sites_report_not_ready_when_replica_storage_is_full() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
-            if !history.world.ground.is_mounted() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            if !history.world.filesystems.is_mounted() {
                 return;
             }
-            history.world.ground.fill(&history.hypervisors().hosts[AWAY].storage(), true);
+            history.world.filesystems.fill(&history.hypervisors().hosts[AWAY].storage(), true);
             history.pass(A_WHILE).await;
             for site in [HOME, AWAY] {
                 let verdict = &history.world.read(site, "site status").await["readiness"][0];
@@ -103,8 +103,8 @@ fn both_sites_report_not_ready_when_replica_storage_is_full() {
 
 #[test]
 fn disk_can_be_excluded_and_included_during_replication() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             for wrong in
                 ["--exclude vdz", "--exclude machine", "--exclude vda --exclude vdb", "--exclude vdb --include vdb"]
             {
@@ -138,8 +138,8 @@ fn disk_can_be_excluded_and_included_during_replication() {
 
 #[test]
 fn failover_to_older_point_includes_disk_that_was_excluded_later() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let point = history.world.read(HOME, "point create db").await["point"].clone();
             history.expect(HOME, "vm set db --exclude vdb", 0).await;
             history.pass(MINUTE).await;
@@ -155,8 +155,8 @@ fn failover_to_older_point_includes_disk_that_was_excluded_later() {
 
 #[test]
 fn disk_exclusion_is_refused_away_from_the_home_site() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.expect(HOME, "site failover home.example.com --yes", 0).await;
             history.pass(A_WHILE).await;
             assert!(history.expect(AWAY, "vm set db --exclude vdb", 3).await.contains("home site"));

@@ -1,8 +1,8 @@
 //! A site that refuses another one is up, and may be running its VMs.
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 impl History {
     /// Away proposes no failover, and starts nothing without `--force`.
@@ -32,8 +32,8 @@ impl History {
 
 #[test]
 fn former_replica_site_refuses_failover_of_vm_running_at_home() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             history.expect(0, "vm set db --frequency 30", 0).await;
             history.replace_away().await;
             history.pass(3 * A_WHILE).await;
@@ -45,8 +45,8 @@ fn former_replica_site_refuses_failover_of_vm_running_at_home() {
 
 #[test]
 fn unpaired_site_does_not_treat_refusing_peer_as_lost() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.unpair(0, 1).await;
             history.pass(A_WHILE).await;
             history.expect_refused_failovers().await;
@@ -63,8 +63,8 @@ fn unpaired_site_does_not_treat_refusing_peer_as_lost() {
 
 #[test]
 fn second_site_to_fail_over_the_same_vm_reports_split_brain() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             history.replace_away().await;
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
             history.lose(0).await;
@@ -94,8 +94,8 @@ fn second_site_to_fail_over_the_same_vm_reports_split_brain() {
 
 #[test]
 fn site_adopt_requires_name_if_home_is_up_but_refuses_connections() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
             history.lose_home().await;
             history.cut_link(0, 1);

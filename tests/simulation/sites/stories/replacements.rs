@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::model::PromotionId;
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 /// Returns the commands that `text` quotes, without the program's name.
 fn quoted_commands(text: &str) -> Vec<String> {
@@ -16,13 +16,13 @@ fn quoted_commands(text: &str) -> Vec<String> {
 
 #[test]
 fn site_protect_prints_working_commands_to_switch_replica_site() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             let protect = format!("site protect --to {}", cap(2));
             let plan = history.world.read(0, &format!("{protect} --dry-run")).await["warnings"].to_string();
             assert!(plan.contains(&format!("db, web will keep replicating to {}", cap(1))), "{plan}");
 
-            let warnings = history.must(0, &format!("{protect} --yes")).await["warnings"].to_string();
+            let warnings = history.run_until_success(0, &format!("{protect} --yes")).await["warnings"].to_string();
             assert_eq!(warnings, plan);
             for command in quoted_commands(&warnings) {
                 let answer = history.world.call(0, &command).await;
@@ -33,7 +33,7 @@ fn site_protect_prints_working_commands_to_switch_replica_site() {
             let primary = state.vm(history.id(DB)).primary.unwrap();
             assert_eq!((primary.to.to_string(), primary.recovery_points), (cap(2), 6));
             assert!(history.world.state(2).unwrap().vm(history.id(DB)).is_startable());
-            let again = history.must(0, &format!("{protect} --yes")).await;
+            let again = history.run_until_success(0, &format!("{protect} --yes")).await;
             assert_eq!(again["warnings"], serde_json::json!([]));
         })
         .await
@@ -42,8 +42,8 @@ fn site_protect_prints_working_commands_to_switch_replica_site() {
 
 #[test]
 fn both_sites_warn_when_vm_is_recreated_with_a_new_uuid() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, "site protect --off", 0).await;
             let old = history.id(DB);
             history.hypervisors().destroy(0, old);
@@ -82,8 +82,8 @@ fn plant_branch(folder: &Path, id: PromotionId) -> PathBuf {
 
 #[test]
 fn storage_remove_deletes_retired_vm_and_branches_unless_image_may_be_in_use() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             history.expect(0, "vm disable db", 0).await;
             history.pass(A_WHILE).await;
@@ -118,7 +118,7 @@ fn storage_remove_deletes_retired_vm_and_branches_unless_image_may_be_in_use() {
             assert!(own.exists(), "a folder was deleted before all were checked");
 
             history.hypervisors().undefine(1, clone).unwrap();
-            let removed = history.must(1, "storage remove db --yes").await;
+            let removed = history.run_until_success(1, "storage remove db --yes").await;
             assert_eq!(removed["branches"], serde_json::json!([first.to_string(), second.to_string()]));
             assert!(!own.exists() && !replaced.exists());
         })

@@ -4,8 +4,8 @@ use landfall_proto::model::RunStep;
 
 use super::super::failbacks::Moment;
 use super::super::world::{INTERVAL, MINUTE, cap};
-use super::super::{History, live};
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::super::{History, run_history};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 
 const HOME: usize = 0;
 const AWAY: usize = 1;
@@ -28,7 +28,7 @@ impl History {
         self.expect(HOME, &format!("vm restore db --point {target} --no-undo --yes --no-wait"), 0).await;
         self.until(Moment::Step { site: HOME, step: RunStep::Stopped }).await;
         self.give_up_unreplicated_writes();
-        assert!(self.wait_until(5 * MINUTE, Self::is_at_rest).await, "the restore does not end");
+        assert!(self.wait_until(5 * MINUTE, Self::is_idle).await, "the restore does not end");
         self.expect(HOME, "site status last", 0).await
     }
 
@@ -44,8 +44,8 @@ impl History {
 
 #[test]
 fn failover_after_unreplicated_restore_starts_from_restore_target() {
-    tell(1, |seed| async move {
-        live(two_hosts(seed), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;
             history.restore_without_relisting(target).await;
             for line in ["failover unplanned db", "failover unplanned db --force", "failover test db"] {
@@ -65,8 +65,8 @@ fn failover_after_unreplicated_restore_starts_from_restore_target() {
 
 #[test]
 fn failover_uses_newer_point_and_warns_if_restore_target_lacks_a_disk() {
-    tell(1, |seed| async move {
-        live(two_hosts(seed), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;
             let id = history.id(DB);
             history.hypervisors().attach(0, id, "vdc");
@@ -86,8 +86,8 @@ fn failover_uses_newer_point_and_warns_if_restore_target_lacks_a_disk() {
 
 #[test]
 fn changes_discarded_by_restore_need_no_space_at_replica_site() {
-    tell(1, |seed| async move {
-        live(two_hosts(seed), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;
             history.expect(AWAY, "settings set failover_reserve=1000", 0).await;
             history.hypervisors().hosts[0].are_guests_idle = false;

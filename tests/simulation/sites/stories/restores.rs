@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, run_scenario};
 use crate::sites::commands::date;
 use crate::sites::world::{MINUTE, cap};
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 impl History {
     pub(super) fn images_of_db(&self) -> Vec<PathBuf> {
@@ -15,14 +15,14 @@ impl History {
     }
 
     /// A time that has points before and after it.
-    pub(super) async fn a_time(&mut self) -> String {
+    pub(super) async fn time_between_points(&mut self) -> String {
         self.pass(A_WHILE).await;
         let time = date(self.now()).to_string();
         self.pass(A_WHILE).await;
         time
     }
 
-    pub(super) async fn keep_trails(&mut self) {
+    pub(super) async fn enable_rewind_journal(&mut self) {
         for site in [0, 1] {
             self.expect(site, "settings set rewind=8h", 0).await;
         }
@@ -31,15 +31,15 @@ impl History {
 
 #[test]
 fn restore_dropping_a_disk_during_forced_failover_at_home_is_resolvable() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let before_disk = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let before_disk = history.time_between_points().await;
             history.hypervisors().attach(0, history.id(DB), "vdc");
             history.pass(A_WHILE).await;
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
-            history.world.cut_lines.insert([0, 1]);
+            history.world.cut_links.insert([0, 1]);
             history.world.rewire();
             history.expect(1, &format!("vm restore db --before {before_disk} --yes --no-wait"), 0).await;
             history.pass(A_WHILE).await;
@@ -52,15 +52,15 @@ fn restore_dropping_a_disk_during_forced_failover_at_home_is_resolvable() {
 
 #[test]
 fn restore_by_time_never_selects_an_abandoned_lineage() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let clean = history.a_time().await;
-            let encrypted = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let clean = history.time_between_points().await;
+            let encrypted = history.time_between_points().await;
             history.lose(0).await;
             history.pass(A_WHILE).await;
             history.expect(1, &format!("site failover {} --before {clean} --yes", cap(0)), 0).await;
-            let away = history.a_time().await;
+            let away = history.time_between_points().await;
             while history.repair(1, true).await {}
             history.pass(A_WHILE).await;
             history.expect(1, "site failback --yes", 0).await;
@@ -82,14 +82,14 @@ fn restore_by_time_never_selects_an_abandoned_lineage() {
 
 #[test]
 fn restore_by_time_refuses_point_that_an_earlier_restore_replaced() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(1, "settings set rewind=off", 0).await;
             history.expect(0, "vm set db --recovery-points 0", 0).await;
             history.expect(0, "point create db", 0).await;
-            let clean = history.a_time().await;
+            let clean = history.time_between_points().await;
             history.expect(0, &format!("vm restore db --before {clean} --yes"), 0).await;
-            let after = history.a_time().await;
+            let after = history.time_between_points().await;
             let said = history.expect(0, &format!("vm restore db --before {after} --yes"), 3).await;
             assert!(said.contains("a restore has replaced"), "{said}");
 
@@ -105,12 +105,12 @@ fn restore_by_time_refuses_point_that_an_earlier_restore_replaced() {
 
 #[test]
 fn failed_over_vm_can_be_restored_and_stays_failed_over() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let clean = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let clean = history.time_between_points().await;
             history.lose_home().await;
-            let later = history.a_time().await;
+            let later = history.time_between_points().await;
             let said = history.expect(1, &format!("site failover {} --before {later} --yes --force", cap(0)), 3).await;
             assert!(said.contains("`landfall vm restore "), "{said}");
             history.expect(1, &format!("vm restore db --before {later} --yes"), 0).await;
@@ -122,7 +122,7 @@ fn failed_over_vm_can_be_restored_and_stays_failed_over() {
             assert_eq!(history.arrivals, arrivals + 1);
             let status = history.world.read(history.host_of_db(), "failover status db").await;
             assert_eq!(status["branches"].as_array().unwrap().len(), 2, "{status}");
-            history.find_writes();
+            history.check_no_write_lost();
             history.end().await;
         })
         .await
@@ -131,12 +131,12 @@ fn failed_over_vm_can_be_restored_and_stays_failed_over() {
 
 #[test]
 fn moved_vm_can_be_restored_to_before_its_move_and_is_protected_again() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let at_home = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let at_home = history.time_between_points().await;
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
-            let away = history.a_time().await;
+            let away = history.time_between_points().await;
             for time in [&away, &at_home] {
                 let arrivals = history.arrivals;
                 let said = history.expect(1, &format!("vm restore db --before {time} --yes"), 0).await;
@@ -154,8 +154,8 @@ fn moved_vm_can_be_restored_to_before_its_move_and_is_protected_again() {
 
 #[test]
 fn failback_reuses_original_images_after_replication_was_disabled() {
-    tell(2, |seed| async move {
-        live(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(2, |seed| async move {
+        run_history(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
             let own = history.images_of_db();
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             for site in [seed as usize % 2, 1] {
@@ -172,10 +172,10 @@ fn failback_reuses_original_images_after_replication_was_disabled() {
 
 #[test]
 fn restore_refuses_time_repeated_by_clock_jump_and_accepts_earlier_time() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let once = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let once = history.time_between_points().await;
             history.pass(4 * A_WHILE).await;
             let twice = date(history.now() + Duration::from_secs(25));
             history.pass(6 * A_WHILE).await;
@@ -195,8 +195,8 @@ fn restore_refuses_time_repeated_by_clock_jump_and_accepts_earlier_time() {
 
 #[test]
 fn guest_shutting_down_after_aborted_failover_restarts_unless_stopped_by_user() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, db) = (history.host_of_db(), history.id(DB));
             let domain = |history: &History| history.hypervisors().hosts[host].domains[&db].clone();
             let run = domain(history).run;
@@ -220,7 +220,7 @@ fn guest_shutting_down_after_aborted_failover_restarts_unless_stopped_by_user() 
             assert!(history.wait_until(A_WHILE, |history| domain(history).shutdown.is_some()).await);
             history.expect(0, "failover cancel db --yes", 0).await;
             history.pass(6 * A_WHILE).await;
-            history.type_at(host, "vm stop db", false).await;
+            history.run_command(host, "vm stop db", false).await;
             history.hypervisors().hosts[host].holds_shutdowns = false;
             history.pass(2 * A_WHILE).await;
             assert!(!domain(history).is_running);

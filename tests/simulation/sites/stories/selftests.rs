@@ -1,6 +1,6 @@
 //! The agents' side of a self-test: its VM never delays a real operation, and nothing of it remains.
 //!
-//! The ledger does not know this VM, so its commands bypass `History::type_at`.
+//! The ledger does not know this VM, so its commands bypass `History::run_command`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use landfall_proto::id::VmId;
 use landfall_proto::internal::selftest_id;
 use landfall_proto::model::Goal;
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::folders;
 use crate::sites::world::{MINUTE, cap};
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const HOME: usize = 0;
 const AWAY: usize = 1;
@@ -81,8 +81,8 @@ impl History {
 
 #[test]
 fn selftest_failback_does_not_delay_real_failover() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let vm = history.enable_selftest(1).await;
             history.move_selftest(vm).await;
             history.run_at_home(&format!("site failback {vm} --yes --no-wait")).await;
@@ -90,7 +90,8 @@ fn selftest_failback_does_not_delay_real_failover() {
             history.pass(A_WHILE).await;
             assert!(history.is_in_run(AWAY, vm), "the failback has ended by itself");
             let typed_at = history.now();
-            let answer = history.type_at(AWAY, &format!("site failover {} --yes --no-wait", cap(HOME)), false).await;
+            let answer =
+                history.run_command(AWAY, &format!("site failover {} --yes --no-wait", cap(HOME)), false).await;
             assert_eq!(answer.code, Some(0), "the self-test blocks the failover: {answer:?}");
             assert!(!history.is_in_run(AWAY, vm));
             while history.hypervisors().running(history.id(DB)) != [AWAY] {
@@ -107,8 +108,8 @@ fn selftest_failback_does_not_delay_real_failover() {
 
 #[test]
 fn selftest_neither_ends_a_drill_nor_replaces_it_as_last_run() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let vm = history.enable_selftest(1).await;
             history.expect(AWAY, "site drill --keep --no-wait", 0).await;
             history.move_selftest(vm).await;
@@ -133,10 +134,10 @@ fn selftest_neither_ends_a_drill_nor_replaces_it_as_last_run() {
 #[test]
 fn failed_over_selftest_vm_expires_while_home_is_down() {
     const LIFETIME: Duration = Duration::from_secs(240);
-    tell(1, |seed| async move {
+    run_scenario(1, |seed| async move {
         let mut history = History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]);
         history.world.day = Some(12 * LIFETIME);
-        live(history, async |history| {
+        run_history(history, async |history| {
             let begun_at = history.now();
             let vm = history.enable_selftest(1).await;
             history.move_selftest(vm).await;
@@ -161,15 +162,15 @@ fn failed_over_selftest_vm_expires_while_home_is_down() {
 
 #[test]
 fn disabling_selftest_vm_cleans_up_both_sites_in_every_phase() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.expect(AWAY, "settings set keep_days=14 rewind=8h", 0).await;
             let vm = history.enable_selftest(1).await;
             history.run_at_home(&format!("point create {vm}")).await;
             history.clean_selftest(vm, "replicating").await;
 
             let vm = history.enable_selftest(2).await;
-            let time = history.a_time().await;
+            let time = history.time_between_points().await;
             history.hypervisors().hosts[HOME].holds_shutdowns = true;
             history.run_at_home(&format!("vm restore {vm} --before {time} --yes --no-wait")).await;
             history.pass(A_WHILE / 3).await;
@@ -192,7 +193,7 @@ fn disabling_selftest_vm_cleans_up_both_sites_in_every_phase() {
 
             let vm = history.enable_selftest(5).await;
             history.move_selftest(vm).await;
-            history.must(AWAY, &format!("failover reverse {vm} --wait")).await;
+            history.run_until_success(AWAY, &format!("failover reverse {vm} --wait")).await;
             history.clean_selftest(vm, "reversed").await;
 
             let vm = history.enable_selftest(6).await;
@@ -206,14 +207,14 @@ fn disabling_selftest_vm_cleans_up_both_sites_in_every_phase() {
 
 #[test]
 fn hook_scripts_and_protection_rule_ignore_selftest_vm() {
-    tell(1, |seed| async move {
+    run_scenario(1, |seed| async move {
         let mut history = History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]);
-        let scripts = history.world.ground.root.join("steps.d");
+        let scripts = history.world.filesystems.root.join("steps.d");
         std::fs::create_dir(&scripts).unwrap();
         std::fs::write(scripts.join("dns"), "#!/bin/sh\n").unwrap();
         std::fs::set_permissions(scripts.join("dns"), std::fs::Permissions::from_mode(0o755)).unwrap();
         history.world.hook_scripts = Some(scripts);
-        live(history, async |history| {
+        run_history(history, async |history| {
             let vm = history.enable_selftest(1).await;
             history.move_selftest(vm).await;
             let answer = history.world.call(HOME, &format!("site failback {vm} --yes")).await;
@@ -225,7 +226,7 @@ fn hook_scripts_and_protection_rule_ignore_selftest_vm() {
             assert!(history.world.state(HOME).unwrap().replicated(vm).is_none(), "the rule protects the VM");
 
             // The simulated VM service fails every script, which is recorded like any other result.
-            history.type_at(AWAY, "site drill", false).await;
+            history.run_command(AWAY, "site drill", false).await;
             assert!(history.count_hook_results(AWAY) > 0, "the script does not run for a drill either");
         })
         .await

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, SHARED, run_scenario};
 use crate::sites::world::{SiteShape, cap};
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const WEB: usize = 1;
 
@@ -32,7 +32,7 @@ impl History {
     /// Both sites advise a choice, and refuse a failback.
     async fn expect_choice(&mut self) {
         for site in [1, 0] {
-            let answer = self.type_at(self.world.agents_of(site)[0], "site failback --yes", false).await;
+            let answer = self.run_command(self.world.agents_of(site)[0], "site failback --yes", false).await;
             assert_eq!(answer.failure()["code"], "second_version", "the failback replaces production: {answer:?}");
             assert!(answer.remedy().contains("site resolve"), "{answer:?}");
             let status = self.world.read(self.world.agents_of(site)[0], "status").await.to_string();
@@ -43,12 +43,12 @@ impl History {
 
 #[test]
 fn failback_is_refused_if_production_kept_running_at_home() {
-    tell(1, |seed| async move {
-        live(two_sites(seed, SHARED), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, SHARED), async |history| {
             history.fail_over_without_link().await;
             // The failback is typed before Home has heard of the failover.
             history.repair(1, true).await;
-            let answer = history.type_at(3, "site failback --yes", false).await;
+            let answer = history.run_command(3, "site failback --yes", false).await;
             assert!(answer.code != Some(0), "the failback replaces production: {answer:?}");
             history.pass(A_WHILE).await;
             history.expect_choice().await;
@@ -67,8 +67,8 @@ fn failback_is_refused_if_production_kept_running_at_home() {
 
 #[test]
 fn either_site_can_resolve_split_brain_for_home_while_link_is_down() {
-    tell(1, |seed| async move {
-        live(two_sites(seed, ONE_HOST), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
             history.fail_over_without_link().await;
             history.repair_all().await;
             history.cut_link(0, 1);
@@ -93,8 +93,8 @@ fn either_site_can_resolve_split_brain_for_home_while_link_is_down() {
 
 #[test]
 fn split_brain_is_remembered_across_shutdown_and_resolved_per_vm() {
-    tell(1, |seed| async move {
-        live(two_sites(seed, ONE_HOST), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
             history.fail_over_without_link().await;
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
             history.lose(0).await;
@@ -123,8 +123,8 @@ fn split_brain_is_remembered_across_shutdown_and_resolved_per_vm() {
 
 #[test]
 fn vm_running_without_its_agent_is_split_brain_until_failover_is_cancelled() {
-    tell(1, |seed| async move {
-        live(two_sites(seed, ONE_HOST), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
             history.world.kill_agent(0).await;
             history.pass(A_WHILE).await;
             history.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
@@ -147,8 +147,8 @@ fn vm_running_without_its_agent_is_split_brain_until_failover_is_cancelled() {
 
 #[test]
 fn vm_that_ran_without_its_agent_is_split_brain_after_host_reboot() {
-    tell(1, |seed| async move {
-        live(two_sites(seed, ONE_HOST), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
             history.world.kill_agent(0).await;
             history.pass(A_WHILE).await;
             history.expect(1, &format!("site failover {} --yes", cap(0)), 0).await;
@@ -156,7 +156,7 @@ fn vm_that_ran_without_its_agent_is_split_brain_after_host_reboot() {
             history.world.power_off(&[0]).await;
             history.pass(A_WHILE).await;
             history.repair_all().await;
-            let answer = history.type_at(history.world.agents_of(1)[0], "site failback --yes", false).await;
+            let answer = history.run_command(history.world.agents_of(1)[0], "site failback --yes", false).await;
             assert_eq!(answer.failure()["code"], "second_version", "{answer:?}");
             // The database has started with its host, so its images no longer show when it stopped.
             let plan = history.expect(1, "site failback db --dry-run", 0).await;
@@ -169,10 +169,10 @@ fn vm_that_ran_without_its_agent_is_split_brain_after_host_reboot() {
 #[test]
 fn old_copy_counts_as_split_brain_only_after_running_for_a_day() {
     const DAY: Duration = Duration::from_secs(150);
-    tell(1, |seed| async move {
+    run_scenario(1, |seed| async move {
         let mut history = two_sites(seed, ONE_HOST);
         history.world.day = Some(DAY);
-        live(history, async |history| {
+        run_history(history, async |history| {
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = true);
             history.after_an_outage().await;
             assert_eq!(history.sites_running(DB), [0, 1]);
@@ -193,8 +193,8 @@ fn old_copy_counts_as_split_brain_only_after_running_for_a_day() {
 
 #[test]
 fn split_brain_reported_by_untrusted_home_needs_confirmation_and_stops_no_vm() {
-    tell(1, |seed| async move {
-        live(two_sites(seed, ONE_HOST), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
             history.expect(1, &format!("site failover {} --force --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
             assert_eq!(history.sites_running(DB), [0, 1]);

@@ -1,8 +1,8 @@
 //! Home starts its VMs during their failback, because the other site has become unreachable.
 
-use super::{A_WHILE, DB, ONE_HOST, tell};
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 impl History {
     async fn take_over(&mut self) {
@@ -16,7 +16,7 @@ impl History {
 
     /// Only the link fails, and the guests at the other site ignore the request to shut down.
     fn cut_link_during_rounds(&mut self) {
-        self.world.cut_lines.insert([0, 1]);
+        self.world.cut_links.insert([0, 1]);
         self.world.rewire();
         self.hypervisors().hosts[1].domains.values_mut().for_each(|domain| domain.shutdown = None);
     }
@@ -24,15 +24,15 @@ impl History {
 
 #[test]
 fn failback_does_not_overwrite_vm_that_home_started_in_a_takeover() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
             history.begin_rounds().await;
             history.lose(1).await;
             history.take_over().await;
             assert_eq!(history.host_of_db(), 0, "the returning host starts its outdated VM");
             for site in [1, 0] {
-                let answer = history.type_at(site, "site failback --yes", false).await;
+                let answer = history.run_command(site, "site failback --yes", false).await;
                 history.pass(A_WHILE / 10).await;
                 let said = answer.stdout + &answer.stderr;
                 assert!(
@@ -51,8 +51,8 @@ fn failback_does_not_overwrite_vm_that_home_started_in_a_takeover() {
 
 #[test]
 fn takeover_during_failback_stops_no_vm_and_remote_version_can_be_kept() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
             history.begin_rounds().await;
             history.cut_link_during_rounds();
@@ -73,9 +73,9 @@ fn takeover_during_failback_stops_no_vm_and_remote_version_can_be_kept() {
 
 #[test]
 fn takeover_by_untrusted_home_raises_alert_and_blocks_no_vm() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
-            let time = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
+            let time = history.time_between_points().await;
             history.lose(0).await;
             history.pass(A_WHILE).await;
             history.expect(1, &format!("site failover {} --before {time} --yes", cap(0)), 0).await;

@@ -1,14 +1,14 @@
 //! Which site an old copy deals with, once its VM has moved on.
 
-use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, run_scenario};
 use crate::sites::world::{SiteShape, cap};
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const TWO_HOSTS: SiteShape = SiteShape { hosts: 2, shares_storage: false };
 
 /// Three sites, all paired. Home is lost, and its VMs run at the second and are protected at the third.
 async fn away_from_home(seed: u64, shapes: [SiteShape; 3], story: impl AsyncFnOnce(&mut History)) -> String {
-    live(History::new(seed, &shapes, vec![[0, 1], [1, 2], [0, 2]]), async |history| {
+    run_history(History::new(seed, &shapes, vec![[0, 1], [1, 2], [0, 2]]), async |history| {
         history.lose_home().await;
         history.protect(1, 2).await;
         story(history).await;
@@ -55,7 +55,7 @@ impl History {
 
 #[test]
 fn failback_from_third_site_succeeds_and_second_site_blocks_its_old_copies() {
-    tell(4, |seed| {
+    run_scenario(4, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.power_on_site(0, true).await;
             assert_eq!(history.rival_at(0), Some(cap(1)));
@@ -63,7 +63,7 @@ fn failback_from_third_site_succeeds_and_second_site_blocks_its_old_copies() {
             assert_eq!(history.rival_at(0), Some(cap(2)));
             history.expect(2, "site failback --yes", 0).await;
             assert_eq!(history.host_of_db(), 0);
-            history.find_writes();
+            history.check_no_write_lost();
             history.power_on_site(1, false).await;
             assert_eq!(history.hypervisors().start(1, history.id(DB)), Err("it is barred".to_owned()));
         })
@@ -72,14 +72,14 @@ fn failback_from_third_site_succeeds_and_second_site_blocks_its_old_copies() {
 
 #[test]
 fn old_copy_becomes_replica_after_its_vm_failed_back_and_over_again() {
-    tell(1, |seed| {
+    run_scenario(1, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.fail_over(1, 1).await;
             history.lose_to(2, 1).await;
             history.power_on_site(0, false).await;
             history.expect(1, "site failback --yes", 0).await;
             history.pass(A_WHILE).await;
-            history.world.cut_lines.insert([0, 2]);
+            history.world.cut_links.insert([0, 2]);
             history.power_on_site(2, false).await;
             assert_eq!(history.rival_at(2), Some(cap(1)));
             history.repair(1, true).await;
@@ -93,7 +93,7 @@ fn old_copy_becomes_replica_after_its_vm_failed_back_and_over_again() {
 
 #[test]
 fn failback_blocked_by_idle_replica_at_home_succeeds_after_suggested_command() {
-    tell(1, |seed| {
+    run_scenario(1, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.power_on_site(0, false).await;
             history.lose(2).await;
@@ -113,14 +113,14 @@ fn failback_blocked_by_idle_replica_at_home_succeeds_after_suggested_command() {
             history.pass(A_WHILE).await;
             history.expect(2, "site failback --yes", 0).await;
             assert_eq!(history.host_of_db(), 0);
-            history.find_writes();
+            history.check_no_write_lost();
         })
     });
 }
 
 #[test]
 fn home_does_not_yield_to_third_site_while_unreachable_host_runs_old_copy() {
-    tell(1, |seed| {
+    run_scenario(1, |seed| {
         away_from_home(seed, [SHARED, ONE_HOST, ONE_HOST], async |history| {
             let db = history.id(DB);
             let has_it = |host: &usize| history.hypervisors().hosts[*host].domains.contains_key(&db);
@@ -137,7 +137,7 @@ fn home_does_not_yield_to_third_site_while_unreachable_host_runs_old_copy() {
             let plan = history.expect(1, "site failback db --dry-run", 0).await;
             assert!(plan.contains("Refused: db: the host of VM"), "{plan}");
             history.lose_to(1, 2).await;
-            history.type_at(history.world.hosts_of(2)[0], "site failback db --yes", false).await;
+            history.run_command(history.world.hosts_of(2)[0], "site failback db --yes", false).await;
             history.pass(A_WHILE).await;
             let home = history.world.state(0).unwrap();
             let is_open = home.vm(db).rival.is_some_and(|rival| !rival.yielded);
@@ -148,19 +148,19 @@ fn home_does_not_yield_to_third_site_while_unreachable_host_runs_old_copy() {
 
 #[test]
 fn site_returning_with_old_copy_does_not_reclaim_vm_from_third_site() {
-    tell(1, |seed| {
+    run_scenario(1, |seed| {
         away_from_home(seed, [UNSHARED, TWO_HOSTS, ONE_HOST], async |history| {
             history.power_on_site(0, false).await;
             history.lose_to(1, 2).await;
             assert_eq!(history.rival_at(0), Some(cap(2)));
-            history.world.cut_lines.insert([1, 2]);
+            history.world.cut_links.insert([1, 2]);
             history.power_on_site(1, false).await;
             history.repair(1, true).await;
             history.pass(2 * A_WHILE).await;
             assert_eq!(history.rival_at(1), Some(cap(2)));
             let named = history.rival_at(0);
             history.expect(2, "site failback --yes", 0).await;
-            history.find_writes();
+            history.check_no_write_lost();
             assert_eq!(named, Some(cap(2)));
         })
     });
@@ -168,7 +168,7 @@ fn site_returning_with_old_copy_does_not_reclaim_vm_from_third_site() {
 
 #[test]
 fn home_stays_blocked_after_third_site_cancels_its_failover() {
-    tell(1, |seed| {
+    run_scenario(1, |seed| {
         away_from_home(seed, [TWO_HOSTS, ONE_HOST, TWO_HOSTS], async |history| {
             history.power_on_site(0, false).await;
             history.lose_to(1, 2).await;

@@ -4,14 +4,14 @@ use std::fs;
 
 use landfall_replica::folder::run::has_failovers;
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::entries;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 #[test]
 fn leftover_failover_images_are_kept_until_vm_list_is_available() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(2 * A_WHILE).await;
             let lost = history.lose_host_of_db().await;
@@ -47,8 +47,8 @@ fn leftover_failover_images_are_kept_until_vm_list_is_available() {
 
 #[test]
 fn start_block_is_kept_while_vm_list_is_unavailable() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, "site protect --off", 0).await;
             let vm = history.hypervisors().create(0, "mail", &["vda"], true);
             history.pass(A_WHILE / 3).await;
@@ -72,8 +72,8 @@ fn start_block_is_kept_while_vm_list_is_unavailable() {
 
 #[test]
 fn site_protect_names_host_whose_vms_cannot_be_listed() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.world.kill_agent(2).await;
             history.pass(A_WHILE).await;
             let plan = history.world.read(0, "site protect --dry-run").await.to_string();

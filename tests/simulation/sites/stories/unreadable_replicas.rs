@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::{A_WHILE, DB, ONE_HOST, UNSHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::world::cap;
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 const WEB: usize = 1;
 
@@ -45,8 +45,8 @@ impl History {
 
 #[test]
 fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose(0).await;
             history.pass(A_WHILE).await;
             let (db, state) = (history.id(DB), history.world.state(1).unwrap());
@@ -73,8 +73,8 @@ fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
 
 #[test]
 fn site_failover_reports_failure_if_one_replica_is_unreadable() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose(0).await;
             history.world.kill_agent(1).await;
             history.unmount_replica(1);
@@ -83,7 +83,7 @@ fn site_failover_reports_failure_if_one_replica_is_unreadable() {
 
             let failover = format!("site failover {} --yes", cap(0));
             let plan = history.world.read(1, &format!("site failover {} --dry-run", cap(0))).await;
-            let answer = history.type_at(1, &failover, false).await;
+            let answer = history.run_command(1, &failover, false).await;
             assert_ne!(answer.code, Some(0), "{answer:?}");
             assert!(plan.to_string().contains("cannot read the VM's replica"), "{plan}");
             assert_eq!(history.hypervisors().running(history.id(WEB)), [1]);
@@ -101,10 +101,10 @@ fn site_failover_reports_failure_if_one_replica_is_unreadable() {
 
 #[test]
 fn repeated_failover_does_not_suggest_cancel_when_host_is_unreachable() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let clean = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let clean = history.time_between_points().await;
             history.lose(0).await;
             history.pass(A_WHILE).await;
             let failover = format!("site failover {} --before {clean} --yes", cap(0));
@@ -122,10 +122,10 @@ fn repeated_failover_does_not_suggest_cancel_when_host_is_unreachable() {
 
 #[test]
 fn failover_to_earlier_time_warns_of_moved_vm_with_unreadable_points() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
-            history.keep_trails().await;
-            let clean = history.a_time().await;
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+            history.enable_rewind_journal().await;
+            let clean = history.time_between_points().await;
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
 
@@ -141,8 +141,8 @@ fn failover_to_earlier_time_warns_of_moved_vm_with_unreadable_points() {
 
 #[test]
 fn unreadable_second_copy_is_not_reported_as_missing_after_host_loss() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
             history.pass(2 * A_WHILE).await;
             let lost = history.world.nodes[history.host_of_db()].name.clone();
@@ -159,8 +159,8 @@ fn unreadable_second_copy_is_not_reported_as_missing_after_host_loss() {
 
 #[test]
 fn vm_failover_reports_unreadable_replica_as_unreadable_not_empty() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose(0).await;
             history.world.kill_agent(1).await;
             history.unmount_replica(1);

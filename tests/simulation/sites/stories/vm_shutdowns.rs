@@ -1,14 +1,14 @@
 //! A VM that Landfall stops runs again, and one that cannot go on is not stopped.
 
-use super::{A_WHILE, DB, ONE_HOST, SHARED, tell};
+use super::{A_WHILE, DB, ONE_HOST, SHARED, run_scenario};
 use crate::sites::commands::date;
 use crate::sites::world::{MINUTE, cap};
-use crate::sites::{History, live};
+use crate::sites::{History, run_history};
 
 #[test]
 fn running_vm_restarts_on_same_host_after_restore() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let (host, before) = (history.host_of_db(), date(history.now()));
             history.pass(A_WHILE).await;
             history.expect(0, &format!("vm restore db --before {before} --yes --no-wait"), 0).await;
@@ -22,8 +22,8 @@ fn running_vm_restarts_on_same_host_after_restore() {
 
 #[test]
 fn failover_and_restore_do_not_stop_vm_whose_replication_is_paused() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (db, before) = (history.id(DB), date(history.now()));
             let run = history.hypervisors().hosts[0].domains[&db].run;
             for site in [0, 1] {
@@ -44,8 +44,8 @@ fn failover_and_restore_do_not_stop_vm_whose_replication_is_paused() {
 
 #[test]
 fn vm_restarts_if_replication_is_paused_during_shutdown_for_failover_or_restore() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (db, before) = (history.id(DB), date(history.now()));
             let restore = format!("vm restore db --before {before} --yes --no-wait");
             let of_site = format!("site failover {} --yes --no-wait", cap(0));
@@ -74,8 +74,8 @@ fn vm_restarts_if_replication_is_paused_during_shutdown_for_failover_or_restore(
 
 #[test]
 fn planned_failover_does_not_leave_vm_off_if_changes_cannot_be_sent() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             let domain = |history: &History| history.hypervisors().hosts[0].domains[&db].clone();
             let run = domain(history).run;
@@ -99,8 +99,8 @@ fn planned_failover_does_not_leave_vm_off_if_changes_cannot_be_sent() {
 
 #[test]
 fn vm_saved_instead_of_shut_down_for_failover_or_restore_resumes_unchanged() {
-    tell(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let (db, before) = (history.id(DB), date(history.now()));
             let restore = format!("vm restore db --before {before} --yes --no-wait");
             for line in [&restore, "failover planned db --yes"] {
