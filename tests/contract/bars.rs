@@ -1,4 +1,4 @@
-//! What keeps a VM from starting on a host: a lock, or a reservation of its images.
+//! Locks and image reservations, which block a VM from starting on a host.
 
 use landfall_replica::evidence::IN_USE;
 use landfall_vm::service::{Terms, VmRole, VmState};
@@ -59,7 +59,7 @@ pub async fn lock_leaves_vm_running_and_unlock_restarts_it_only_after_shut_down(
     service.lock(vm.id, false).await.unwrap();
     assert_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
 
-    // So does what an admin has switched off.
+    // So does a VM that an admin has powered off.
     service.start(vm.id).await.unwrap();
     service.lock(vm.id, true).await.unwrap();
     hosts.destroy(FIRST, vm);

@@ -1,4 +1,4 @@
-//! Replicas, and a VM that fails over from the first host to the second, and comes home to its own image.
+//! Replicas, and a failover from the first host to the second and back to the original image.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ fn replica(hosts: &dyn Hosts, vm: VmSpec) -> Registration {
     Registration { vm, primary: "home.example.com".parse().unwrap(), epoch: Epoch::default(), folder, run: None }
 }
 
-/// Copies `targets` of the VM on `host` into a new `folder`, as a failover has them from a point.
+/// Copies the disks `targets` of the VM on `host` into a new `folder`, as a failover would from a recovery point.
 async fn failover(hosts: &dyn Hosts, host: usize, vm: &Vm, targets: &[&str], folder: &str) -> Registration {
     let service = hosts.service(host);
     let folder = hosts.folder(folder);
@@ -44,7 +44,7 @@ fn image_of(registration: &Registration) -> PathBuf {
     registration.run.as_ref().unwrap().images.last().unwrap().path.clone()
 }
 
-/// Who uses `file` on the host of `service`.
+/// Returns the users of `file` on the host of `service`.
 async fn users(service: &dyn VmService, file: &Path) -> Vec<User> {
     let uses = service.file_uses().await.unwrap();
     let mut users: Vec<User> = uses.into_iter().filter(|one| one.path == file).map(|one| one.by).collect();

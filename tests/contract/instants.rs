@@ -1,4 +1,4 @@
-//! Instants: what they read, and when they have held.
+//! Instants (point-in-time views of a VM's disks): their content, and how long they stay valid.
 
 use std::fs;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use landfall_vm::service::{FreezeMethod, VmService, VmState};
 
 use super::{FIRST, Hosts, Vm, assert_refused, defined, running, wait_for_state};
 
-/// Longer than any clause takes.
+/// Longer than any check takes.
 pub const HOLD: Duration = Duration::from_secs(600);
 
 pub async fn begin(service: &dyn VmService, vm: &Vm) -> Instant {
     service.instant(vm.id, HOLD, &Asked::default()).await.unwrap()
 }
 
-/// Ends an instant, and says whether it has held.
+/// Ends an instant. Returns true if it was still valid.
 pub async fn held(service: &dyn VmService, instant: &Instant) -> bool {
     service.thaw(instant.id()).await.unwrap().held
 }
@@ -76,7 +76,7 @@ pub async fn instant_of_stopped_vm_is_valid_until_vm_starts(hosts: &dyn Hosts) {
     assert!(read(hosts, FIRST, &instant, "vda") == fs::read(&vm.image).unwrap(), "the instant is not the image");
     assert!(held(service, &instant).await);
 
-    // It keeps nobody from starting the VM, and it is over although the VM is off again.
+    // An instant does not block a start. The start invalidates it, even if the VM stops again.
     let instant = begin(service, &vm).await;
     hosts.start(FIRST, &vm).unwrap();
     wait_for_state(service, &vm, VmState::Running).await;
@@ -85,7 +85,7 @@ pub async fn instant_of_stopped_vm_is_valid_until_vm_starts(hosts: &dyn Hosts) {
     assert!(!held(service, &instant).await);
 }
 
-/// The first one is never ended, as when its agent has died.
+/// The first instant is never ended, as if its agent had died.
 pub async fn second_instant_waits_until_first_expires(hosts: &dyn Hosts) {
     let service = hosts.service(FIRST);
     let vm = defined(hosts, FIRST, "twice").await;

@@ -1,7 +1,8 @@
-//! What the agent relies on in a VM service that defines VMs. `tests/libvirt` holds the real service against it, and
-//! `tests/simulation` the simulated one, so the two cannot drift apart. If they differ, libvirt is right.
+//! The behavior that the agent requires of a VM service that defines VMs. `tests/libvirt` runs these checks against the
+//! real service and `tests/simulation` against the simulated one, so the two cannot drift apart. If they differ,
+//! libvirt is right.
 //!
-//! Each clause has VMs of its own, and leaves them off.
+//! Each check uses its own VMs, and leaves them stopped.
 
 mod bars;
 mod failovers;
@@ -59,9 +60,10 @@ pub trait Hosts {
     fn write(&self, host: usize, vm: &Vm);
 }
 
-/// Runs every clause.
+/// Runs every check.
 pub async fn check(hosts: &dyn Hosts) {
-    // Begun first: a guest that still boots misses the power button, and is asked again only 10 s later.
+    // Started first: a guest that is still booting misses the power button, and the request is repeated only 10 s
+    // later.
     let booted = running(hosts, FIRST, "locked").await;
     reports::service_declares_that_it_defines_vms_and_supports_instants(hosts).await;
     reports::report_reflects_vm_state_and_missing_image(hosts).await;
@@ -102,7 +104,7 @@ async fn wait_for_state(service: &dyn VmService, vm: &Vm, state: VmState) -> VmR
     assert_reported(service, vm.id, VmRole::Primary, state).await
 }
 
-/// What a service has done itself is in its next report.
+/// Checks the VM's role and state without waiting: a service must report its own actions at once.
 async fn assert_reported(service: &dyn VmService, vm: VmId, role: VmRole, state: VmState) -> VmReport {
     let found = report(service, vm).await.unwrap_or_else(|| panic!("{vm} is not reported"));
     assert_eq!(found.role, role, "{found:?}");

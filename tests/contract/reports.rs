@@ -1,4 +1,4 @@
-//! What a service says of itself, and of VMs that an admin defines, starts, migrates and saves.
+//! What a service reports about its abilities, and about VMs that an admin defines, starts, migrates and saves.
 
 use landfall_proto::message::control::Consistency;
 use landfall_vm::instant::Asked;

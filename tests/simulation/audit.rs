@@ -1,5 +1,5 @@
-//! Rule R1, watched all the time: at most one agent acts as the owner, and no older term after a newer one. What the nodes
-//! have committed is read besides: [`committed`].
+//! Continuously checks rule R1: at most one agent acts as leader, and terms never go back. [`committed`] checks the
+//! nodes' committed state.
 
 mod committed;
 
@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep};
 
 use self::committed::Committed;
 
-/// How often everybody is asked: the step of the simulation's clock.
+/// The polling interval, which is the resolution of the simulated clock.
 const STEP: Duration = Duration::from_millis(1);
 
-/// The most broken rules that are kept: one is enough to fail.
+/// The maximum number of violations to keep. One is enough to fail the test.
 const FAULTS_MAX: usize = 20;
 
-/// Who acts when. Clones share what they saw.
+/// Records which node leads when. Clones share their observations.
 #[derive(Clone, Default)]
 pub struct Audit(Arc<Mutex<Seen>>);
 
@@ -30,7 +30,7 @@ struct Seen {
     newest: Option<Term>,
     faults: Vec<String>,
     looks: u64,
-    /// (since the start, node, term) each time that another one acted than before.
+    /// (time since the start, node, term) for each change of leader or term.
     turns: Vec<(Duration, String, Term)>,
 }
 
@@ -42,19 +42,19 @@ impl Seen {
 }
 
 impl Audit {
-    /// Watches the node called `name` from now on; an earlier life of it is watched no more.
+    /// Starts watching the node `name`, in place of any earlier run of its agent.
     pub fn watch(&self, name: &str, node: Node) {
         let mut seen = self.lock();
         seen.nodes.retain(|(known, _)| known != name);
         seen.nodes.push((name.to_owned(), node));
     }
 
-    /// Watches the node called `name` no more: its process is gone.
+    /// Stops watching the node `name`, whose process has exited.
     pub fn forget(&self, name: &str) {
         self.lock().nodes.retain(|(known, _)| known != name);
     }
 
-    /// Looks at every step of the clock, for ever.
+    /// Checks all nodes at every step of the clock. Never returns.
     pub async fn run(self) {
         let start = Instant::now();
         loop {
@@ -63,7 +63,7 @@ impl Audit {
         }
     }
 
-    /// Looks whenever a tenure of `owner` changes: two could act only from such a moment on.
+    /// Checks all nodes whenever the tenure of `owner` changes, because only then can a second leader appear.
     pub async fn follow(self, start: Instant, owner: Owner) {
         let mut tenure = owner.watch();
         while tenure.changed().await.is_ok() {
@@ -71,7 +71,7 @@ impl Audit {
         }
     }
 
-    /// Reads everything that `node`, called `name`, has committed, whenever that changes, until its agent stops.
+    /// Checks the committed state of `node` after each change, until its agent stops.
     pub async fn read(self, start: Instant, name: String, node: Node) {
         let mut states = node.consensus.watch_state();
         drop(node);
@@ -85,7 +85,7 @@ impl Audit {
         }
     }
 
-    /// Somebody was told of what is committed at `position`: whoever owns the CAP has it from now on.
+    /// Records that `position` was acknowledged to a client. Every later leader must have applied it.
     pub fn told(&self, position: Position) {
         self.lock().committed.told(position);
     }
@@ -115,22 +115,22 @@ impl Audit {
         seen.keep(faults.into_iter());
     }
 
-    /// The node that acts now.
+    /// The current leader.
     pub fn acting(&self) -> Option<String> {
         self.lock().nodes.iter().find(|(_, node)| node.owner.active_term().is_some()).map(|(name, _)| name.clone())
     }
 
-    /// What broke a rule.
+    /// The rule violations so far.
     pub fn faults(&self) -> Vec<String> {
         self.lock().faults.clone()
     }
 
-    /// Each owner in turn: since when, who, in which term.
+    /// The start time, name and term of each leader.
     pub fn turns(&self) -> Vec<(Duration, String, Term)> {
         self.lock().turns.clone()
     }
 
-    /// How often everybody was asked.
+    /// The number of checks so far.
     pub fn looks(&self) -> u64 {
         self.lock().looks
     }

@@ -15,7 +15,7 @@ use crate::seeds::each_seed;
 /// How long the longest answer takes: an export of a large point.
 const LONG: Duration = Duration::from_secs(600);
 
-/// Answers each request after as many seconds as it says, and counts them.
+/// Answers each request after the number of seconds that it contains, and counts the requests.
 async fn answer_late(link: Link, asked: Arc<AtomicUsize>) {
     while let Ok((mut send, mut receive)) = link.connection().accept_bi().await {
         let (asked, max) = (Arc::clone(&asked), link.alpn().frame_max());
@@ -23,7 +23,7 @@ async fn answer_late(link: Link, asked: Arc<AtomicUsize>) {
             let seconds = frame::receive::<u64, _>(&mut receive, max).await.unwrap();
             asked.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(seconds)).await;
-            // Nobody hears the answer who has asked again meanwhile: the count tells.
+            // If the caller has retried, this send fails. The count reveals the retry.
             drop(frame::send(&mut send, &seconds, max).await);
             drop(send.finish());
         });

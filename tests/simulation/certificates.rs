@@ -1,5 +1,4 @@
-//! Certificates over weeks: renewed in time without a change of the owner, and after a sleep or with a clock that has
-//! forgotten the date.
+//! Certificate renewal: over weeks without a change of leader, after long downtime, and after a clock reset.
 
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use crate::world::{NODES, World};
 
 const DAY: i64 = 24 * 3600 * 1000;
 
-/// A node looks at its certificate every minute; dialling anew may take a few seconds on top.
+/// A node checks its certificate every minute, and reconnecting may take a few more seconds.
 const RENEWAL_DEADLINE: Duration = Duration::from_secs(90);
 
 fn end(world: &World, at: usize) -> UnixMillis {
@@ -30,14 +29,14 @@ async fn renewed(world: &World, nodes: &[usize]) {
         .await;
 }
 
-/// Whether a node follows the owner, with everything applied.
+/// Whether a node follows the leader, with everything applied.
 fn follows(world: &World, at: usize) -> bool {
     let Some(owner) = world.owner() else { return false };
     let (node, owner) = (world.node(at), world.node(owner));
     node.consensus.status().leader == Some(owner.me) && node.state().applied == owner.state().applied
 }
 
-/// The open connections over which the nodes keep their log.
+/// The open Raft connections.
 fn entries(world: &World) -> Vec<Link> {
     let links = (0..NODES).flat_map(|at| world.node(at).calls.endpoint(Alpn::Raft).links());
     links.filter(|link| link.alpn() == Alpn::Raft).collect()
@@ -47,7 +46,7 @@ async fn weeks(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
     let first = world.owner().expect("somebody owns the CAP");
-    // Four weeks, each half of them: every certificate is renewed, and nobody loses the CAP over it.
+    // Four weeks in eight steps: every certificate is renewed, and the leader does not change.
     let open = entries(&world);
     assert!(open.len() >= NODES, "{open:?}");
     for half in 1..=8 {
@@ -59,7 +58,7 @@ async fn weeks(seed: u64) -> String {
     world.pass(Duration::from_secs(5)).await;
     assert_eq!((world.owner(), world.audit.turns().len()), (Some(first), 1), "{:?}", world.audit.turns());
 
-    // One sleeps for a month, and issues its own when it wakes up.
+    // One node is down for a month, and issues its own certificate when it returns.
     let sleeper = (first + 1) % NODES;
     world.kill(sleeper).await;
     for half in 9..=16 {
@@ -70,7 +69,7 @@ async fn weeks(seed: u64) -> String {
     world.restart(sleeper).await;
     world.until("return of the sleeper", RENEWAL_DEADLINE, |world| follows(world, sleeper)).await;
 
-    // And one board begins in 1970: it knows what its log says of the time.
+    // One node boots with its clock at 1970, and takes the time from its log.
     let board = (first + 2) % NODES;
     world.kill(board).await;
     world.pass(RENEWAL_DEADLINE).await;
@@ -87,7 +86,7 @@ fn certificates_renew_for_weeks_and_after_long_downtime_or_clock_reset() {
     each_seed(test, 2, weeks);
 }
 
-/// A witness has no key of the CA: it asks for its certificates, also once the last one has ended.
+/// A witness lacks the CA's key, so it requests its certificates, even after the last one has expired.
 async fn witness(seed: u64) -> String {
     const WITNESS: usize = NODES - 1;
     let mut world = World::with_witness(seed, Weather::CALM).await;

@@ -1,5 +1,4 @@
-//! What the data port makes of a line between two sites: endpoints without their agents, over a network that delays and
-//! loses.
+//! Congestion control on the data port, with endpoints but no agents, over a link with delay and loss.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use landfall_proto::endpoint::Link;
 use crate::endpoints::End;
 use crate::seeds::each_seed;
 
-/// 40 ms there and back.
+/// A round-trip time of 40 ms.
 const FAR: Weather = Weather { delay: Duration::from_millis(20), ..Weather::CALM };
 
 /// A data connection, and a task at its other end that reads all that comes and answers each stream with its length.
@@ -30,7 +29,7 @@ async fn connect([sender, receiver]: &[End; 2]) -> Link {
     sender.data.dial(&receiver.target(Alpn::Data), Alpn::Data).await.unwrap()
 }
 
-/// Sends so many bytes; returns when they have arrived.
+/// Sends `bytes` bytes, and waits until they have arrived.
 async fn carry(link: &Link, bytes: usize) {
     let (mut send, mut receive) = link.connection().open_bi().await.unwrap();
     send.write_all(&vec![7; bytes]).await.unwrap();

@@ -29,33 +29,33 @@ impl SimDisk {
         Self { kv, files: MemoryFiles::new() }
     }
 
-    /// Lets no write return, or those that wait and all later ones.
+    /// Blocks all writes, or unblocks pending and future ones.
     pub fn hang(&self, hangs: bool) {
         self.kv.hang(hangs);
     }
 
-    /// Has each sync take so long from here on.
+    /// Sets the latency of each further sync.
     pub fn slow_down(&self, sync: Duration) {
         self.kv.set_latency(sync);
     }
 
-    /// What a copy of it has.
+    /// Returns a copy of the durable content.
     pub fn copy(&self) -> DiskCopy {
         DiskCopy(self.kv.durable())
     }
 
-    /// Has nothing but what `copy` has.
+    /// Replaces the content with `copy`.
     pub fn put_back(&self, copy: DiskCopy) {
         self.kv.put_back(copy.0);
     }
 
-    /// Has the sync after the next `successes` fail; nothing more is taken then until the power was cut.
+    /// Fails the sync after the next `successes`, and then all writes until the power is cut.
     pub fn fail_sync_after(&self, successes: u64) {
         self.kv.fail_sync_after(successes);
     }
 
-    /// Loses what was not durable yet, but for a part of it that `draw` decides: the first so many of the writes that were
-    /// under way, or none. Returns how many were under way, and how many of them stay.
+    /// Drops pending writes, except for a prefix whose length `draw` selects. Returns the numbers of pending and kept
+    /// writes.
     pub fn cut_power(&self, draw: usize) -> (usize, usize) {
         let waited = self.kv.waiting();
         let kept = draw % (waited + 1);
@@ -64,7 +64,7 @@ impl SimDisk {
     }
 }
 
-/// What a disk had once.
+/// A snapshot of a disk.
 pub struct DiskCopy(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl Storage for SimDisk {

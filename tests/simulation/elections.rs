@@ -1,4 +1,4 @@
-//! A cluster that is founded, loses its owner, elects another and takes the first one back: the same every time.
+//! Leader elections after node and disk failures, and their reproducibility.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use crate::seeds::{each_seed, is_child, run, seeds};
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// Founds, joins twice, kills the owner, waits for the next one, and lets the killed node come back.
+/// Founds, joins twice, kills the leader, waits for the next one, and lets the killed node come back.
 async fn two_elections(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(3)).await;
-    // Through a node that does not own the CAP: forwarded, committed, answered.
+    // A write at a follower is forwarded, committed and answered.
     Box::pin(world.agent(2).token_create(TokenCreate::default())).await.unwrap();
     let first = world.owner().expect("somebody owns the CAP");
     world.kill(first).await;
@@ -60,13 +60,12 @@ fn same_seed_reproduces_the_trace_of_two_elections() {
     assert_eq!(digests.len() as u64, seeds.end - seeds.start, "two seeds had the same trace");
 }
 
-/// A first wait, and eight more of a lease at most: nodes that draw are parted by the first or second.
+/// One initial timeout and at most eight more of one lease each. Randomized timeouts break the tie in the first two.
 const SIMULTANEOUS_START_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long the owner may go on whose disk hangs: until its next small commit (3 s), two leases, and an election.
+/// How long a leader with a hung disk may remain: until its next probe commit (3 s), two leases, and an election.
 const HUNG_DEADLINE: Duration = Duration::from_secs(3 + 2 * 2 + 10);
 
-/// The disk of the owner takes no write any more.
 async fn hung_disk(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
@@ -92,11 +91,11 @@ fn leader_with_hung_disk_is_replaced() {
     each_seed("elections::leader_with_hung_disk_is_replaced", 3, hung_disk);
 }
 
-/// More than half of all datagrams are lost: what the owner writes has mostly not got through when it is heard no more.
+/// With 60 % loss, the leader's last entry usually has not been replicated when the leader is muted.
 const HEAVY_LOSS: Weather = Weather { loss: 0.6, ..Weather::CALM };
 
-/// The third node is dead, and the owner is heard by nobody from the moment on in which it makes one of its small commits:
-/// then it alone has the last entry, and nobody else can be elected.
+/// One follower is dead, and the leader is muted during a probe commit. Only the leader then has the last entry, so no
+/// other node can be elected.
 async fn last_entry(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     let first = world.owner().expect("somebody owns the CAP");
@@ -106,7 +105,7 @@ async fn last_entry(seed: u64) -> String {
     let before = last(&world);
     world.until("small commit", OWNER_DEADLINE, |world| last(world) > before).await;
     world.mute(first);
-    // It gives up after two leases.
+    // The leader steps down after two leases.
     world.pass(Duration::from_secs(8)).await;
     world.net.heal_all();
     world.net.set_weather(Weather::CALM);
@@ -124,8 +123,8 @@ fn leader_is_elected_when_only_the_old_leader_has_the_last_entry() {
 /// Where the witness is in [`World::with_witness`].
 const WITNESS: usize = NODES - 1;
 
-/// Only the owner and the witness have the last entry, and the owner dies: the other node cannot be elected before it has the
-/// entry, and a witness may not own the CAP. It leads for as long as it takes to pass the entry on.
+/// Only the leader and the witness have the last entry, and the leader dies. The other node cannot be elected without
+/// that entry, and a witness may not own the CAP. So the witness leads Raft only until it has replicated the entry.
 async fn entry_only_at_witness(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(seed * 137 % 3000)).await;
@@ -151,14 +150,14 @@ fn witness_forwards_log_entry_that_only_it_and_the_dead_leader_have() {
     each_seed(test, 8, entry_only_at_witness);
 }
 
-/// How long a sync of a slow disk takes, by the seed: a disk that others fill, one that fails, one that has nearly failed.
+/// Sync latencies, selected by the seed: a busy disk, a failing one, and one that has nearly failed.
 const SLOW: [Duration; 3] = [Duration::from_millis(300), Duration::from_secs(1), Duration::from_secs(4)];
 
-/// What a write may take beside its syncs: it took 40 ms at most in nine seeds.
+/// The time for a write apart from its syncs. The maximum over nine seeds was 40 ms.
 const WRITTEN_WITHIN: Duration = Duration::from_millis(250);
 
-/// The disk of a node becomes slow. Another node's costs nobody anything; the owner's costs each write a sync of its own and
-/// that of the write before, until a sync outlasts the lease: then it is succeeded as if the disk hung.
+/// A slow disk on a follower delays nothing. On the leader, each write waits for its own sync and for the previous one.
+/// If a sync outlasts the lease, the leader is replaced as if its disk hung.
 async fn slow_disk(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
@@ -197,8 +196,8 @@ async fn datagrams(world: &World) -> u64 {
     world.net.trace().count() - before
 }
 
-/// A sync of the owner's disk fails: it says so and votes no more, another owns the CAP without asking it more often than a well
-/// node, and once it was started anew it has everything again (R8).
+/// A sync fails on the leader. It reports the failure and stops voting. A new leader takes over without a surge of
+/// traffic, and the old one catches up after a restart (R8).
 async fn failed_disk(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
@@ -229,7 +228,7 @@ fn leader_with_failed_disk_is_replaced_and_catches_up_after_restart() {
     each_seed(test, 3, failed_disk);
 }
 
-/// Two nodes that begin at the same moment: did they wait equally long, they would stand at the same moments, again and again.
+/// Two nodes start at the same moment. With equal election timeouts, they would split the vote forever.
 async fn simultaneous_start(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(3)).await;

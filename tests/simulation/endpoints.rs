@@ -80,7 +80,7 @@ impl End {
         Self { control, data, calls, cap: cap.clone(), trust, member }
     }
 
-    /// How the other one dials it for `alpn`.
+    /// The target with which the other member connects for `alpn`.
     pub fn target(&self, alpn: Alpn) -> Target {
         let address = if alpn == Alpn::Data { self.member.data } else { self.member.control };
         Target { cap: self.cap.clone(), address, key: Some(self.member.key) }

@@ -1,4 +1,4 @@
-//! The process's randomness, as a simulation's thread sees it: a stream that the seed decides.
+//! Replaces the process's randomness with a seeded stream on the simulation's threads.
 //!
 //! std (the keys of `HashMap`s) and every version of the getrandom crate ask the C library's `getrandom`. This binary
 //! defines that symbol itself, so its own definition is found first. A thread that was never given a seed gets the
@@ -9,8 +9,8 @@ use std::fs::File;
 use std::io::Read;
 
 thread_local! {
-    /// The state of this thread's stream; `None` until it has a seed. Needs no destructor, so it works in any hour of a
-    /// thread's life.
+    /// The state of this thread's stream; `None` until it is seeded. It has no destructor, so it also works during
+    /// thread exit.
     static STREAM: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
@@ -41,11 +41,11 @@ fn fill(bytes: &mut [u8]) {
     }
 }
 
-/// The C library's function, in its place.
+/// Overrides the C library's function.
 ///
 /// # Safety
 ///
-/// As `getrandom(2)`: `buffer` has room for `length` bytes. A length of zero is asked with a pointer to nowhere.
+/// As for `getrandom(2)`, `buffer` must be valid for `length` bytes. It may dangle if `length` is zero.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     if length > 0 {

@@ -1,4 +1,4 @@
-//! Nodes that were off for longer than a certificate lasts: the member list and their key are enough to come back.
+//! Nodes that were off until their certificates expired. Their keys and the member list are enough to rejoin.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::world::{NODES, World};
 
 const DAY: i64 = 24 * 3600 * 1000;
 
-/// How long it may take until somebody owns the CAP: a new certificate within seconds, then an election.
+/// The deadline for a leader: a few seconds for a new certificate, then an election.
 const RETURN_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The last node.
 const WITNESS: usize = NODES - 1;
 
-/// The whole site was off for three weeks, and one of its two data nodes stays so.
+/// The whole site was off for three weeks, and one of its two data nodes returns last.
 async fn long_site_shutdown(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
@@ -45,7 +45,7 @@ fn site_with_expired_certificates_elects_leader_once_majority_is_back() {
     each_seed(test, 2, long_site_shutdown);
 }
 
-/// A witness that was removed while it was off has the key that it had, and the list does not.
+/// A witness is removed while it is off. It still has its key, but the member list does not.
 async fn removed(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
@@ -66,7 +66,7 @@ fn removed_member_cannot_renew_its_certificate() {
     each_seed("expired_certificates::removed_member_cannot_renew_its_certificate", 2, removed);
 }
 
-/// A witness was off while the CA was replaced: its certificate looks good to itself, and nobody else accepts it.
+/// A witness was off during a CA rotation. It considers its certificate valid, but no other node accepts it.
 async fn retired(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;

@@ -1,4 +1,4 @@
-//! How soon a dead node is known for one: in the moment in which its time is over, and never before.
+//! A dead node is marked down when `node_down_after` expires, and not earlier.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use crate::seeds::each_seed;
 use crate::world::{NODES, World};
 
-/// Deaths in one life of a cluster.
+/// The number of node failures per run.
 const DEATHS: usize = 8;
-/// `node_down_after`, which counts from when the node was heard last, and so begins at its death at the latest.
+/// `node_down_after`. It counts from the last contact, which is no later than the failure.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
-/// How far apart a world's looks at it are.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(10);
 /// How long a node is given to come back.
 const BACK_DEADLINE: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! A node that comes and goes is left alone until it is steady, whoever owns the CAP, and an operator may vouch for it.
+//! A flapping node is quarantined until it is stable or an operator restores it.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use landfall_proto::id::{MemberId, VmId};
 use crate::seeds::each_seed;
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// How long a node may take that was cut off until it is seen again, and one until it is lost: connections come first.
+/// The deadline for noticing a node's loss or return, including connection timeouts.
 const SEEN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long after the third loss it counts, and a little.
+/// The delay until the third loss counts, plus a margin.
 const SETTLED: Duration = Duration::from_secs(10);
 
 fn live(world: &World, from: usize, member: MemberId) -> bool {
@@ -27,7 +27,7 @@ fn holds(world: &World, from: usize, member: MemberId) -> bool {
     world.node(from).quarantines.snapshot().contains_key(&member)
 }
 
-/// Cuts a node off, so often, each time until the others have lost it and see it again.
+/// Isolates and reconnects a node `times` times, and waits each time until the others have noticed.
 async fn flap(world: &World, at: usize, times: usize) {
     let member = world.node(at).me;
     let others: Vec<usize> = (0..NODES).filter(|other| *other != at).collect();
@@ -68,7 +68,7 @@ async fn flapping_follower(seed: u64) -> String {
         assert!(!holds(&world, at, world.node(owner).me), "whoever was cut off accuses nobody");
     }
     assert!(!holds(&world, victim, other));
-    // Everybody shows what the owner holds.
+    // Every node lists the leader's quarantines.
     let shown = |at: usize| {
         let agent = world.agent(at).clone();
         async move { agent.node_list().await.unwrap() }
@@ -83,7 +83,7 @@ async fn flapping_follower(seed: u64) -> String {
             );
         }
     }
-    // Its vote counts as ever: it makes a majority with the owner.
+    // A quarantined node remains a voter.
     assert_eq!(world.node(owner).consensus.status().voters.len(), NODES);
 
     world.pass(Duration::from_secs(240)).await;
@@ -92,7 +92,7 @@ async fn flapping_follower(seed: u64) -> String {
     world.until("end of the quarantine", Duration::from_secs(70), free).await;
     assert_eq!(heir(&world, it), Ok(()));
 
-    // A relapse takes longer, and an operator ends it everywhere.
+    // A second quarantine lasts longer. An operator can end it on all nodes.
     flap(&world, victim, 3).await;
     world.until("quarantine", SETTLED, |world| holds(world, owner, it) && holds(world, third, it)).await;
     assert_eq!(world.node(owner).quarantines.snapshot()[&it].steady_seconds, 600);
@@ -109,7 +109,8 @@ fn flapping_node_is_quarantined_until_stable_or_restored_by_operator() {
     each_seed("flapping::flapping_node_is_quarantined_until_stable_or_restored_by_operator", 3, flapping_follower);
 }
 
-/// Every other node has come and gone: an operator is refused the one that he names, and an owner that must go has one.
+/// All followers are quarantined. A transfer to a named one is refused, but a leader that must step down finds a
+/// successor.
 async fn all_followers_flap(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;

@@ -1,4 +1,4 @@
-//! What the others know of a node whose agent is told to stop.
+//! How quickly other nodes notice a graceful stop.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use landfall_proto::id::VmId;
 use crate::seeds::each_seed;
 use crate::world::{NODES, World};
 
-/// A close's way, and a look of the simulation: a thirtieth of what heartbeats need to tell the same.
+/// The delivery of a connection close plus one poll. Heartbeats would take thirty times as long.
 const STOP_NOTICED_WITHIN: Duration = Duration::from_millis(100);
 
 /// A start, and some rounds of gossip.
 const KNOWN_WITHIN: Duration = Duration::from_secs(10);
 
-/// One node after the other, the owner among them.
+/// Stops and restarts each node in turn, including the leader.
 async fn stop_each_node(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     for at in (0..NODES).map(|turn| (turn + seed as usize) % NODES) {

@@ -1,4 +1,4 @@
-//! The CAP given from node to node: at once, and never to two, whatever happens on the way.
+//! Leadership transfers are fast, and never yield two leaders despite faults.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,16 +16,16 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::seeds::each_seed;
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// How long nobody may act while the CAP is given in calm weather: a tenth of what an election takes.
+/// The longest time without a leader during a transfer on a healthy network: a tenth of an election.
 const GAP_MAX_MS: u64 = 350;
 
 /// How long a command may take, whatever happens to it.
 const ASKED_MAX: Duration = Duration::from_secs(40);
 
-/// How long after its claim an owner may be asked to go: a lease.
+/// A leader can transfer leadership one lease after its claim.
 const SETTLED: Duration = Duration::from_millis(2_500);
 
-/// What an owner holds besides its lease: the terms in which it was given back.
+/// A resource of the leader that records the terms in which it was released.
 #[derive(Clone, Default)]
 struct Held(Arc<Mutex<Vec<Term>>>);
 
@@ -37,7 +37,7 @@ impl LeaderResource for Held {
     }
 }
 
-/// From node to node, asked at another one each time.
+/// Repeated transfers, each requested at a different node.
 async fn moves(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     let held = Held::default();
@@ -92,14 +92,14 @@ fn leadership_transfer_waits_for_node_that_missed_the_previous_transfer() {
     );
 }
 
-/// Asks the owner to give the CAP to `next`, and goes on.
+/// Requests a transfer to `next` in the background.
 fn asked(world: &World, owner: usize, next: usize) -> JoinHandle<Result<BrokerMoved, Refusal>> {
     let request = BrokerMove { to: world.node(next).name.clone() };
     let agent = world.agent(owner).clone();
     tokio::spawn(async move { Box::pin(agent.broker_move(request)).await })
 }
 
-/// A cut in the middle of it: of either side or of a bystander, at any moment, in any direction.
+/// Partitions the leader, the target or the third node during a transfer. The seed selects the time and direction.
 async fn partition_during_transfer(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     for round in 0..4u64 {
@@ -137,7 +137,6 @@ fn partition_during_leadership_transfer_leaves_one_leader() {
     );
 }
 
-/// The node that is to own it dies while it is given the CAP.
 async fn transfer_target_dies(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(SETTLED).await;
@@ -161,7 +160,6 @@ fn leader_is_elected_in_time_if_transfer_target_dies() {
     each_seed("leader_transfers::leader_is_elected_in_time_if_transfer_target_dies", 8, transfer_target_dies);
 }
 
-/// An agent that is told to stop gives the CAP away first.
 async fn retires(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(SETTLED).await;

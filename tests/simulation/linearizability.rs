@@ -1,11 +1,10 @@
-//! What clients see while nodes fail: settings that are read, written and replaced, replicas that are placed and located,
-//! at any agent at once. Every history has one order that explains it, in which no call comes before one that had ended.
+//! Linearizability under faults. Clients concurrently read, write and compare-and-swap a setting, and place and locate
+//! replicas, at any agent.
 //!
-//! A client reads a setting where everything is applied that was committed when it asked; it locates with `at_least`, the
-//! highest position that any client had been told of. An error, and an agent that dies, leave open whether the call took
-//! effect.
+//! A read waits until the node has applied everything that was committed before the call. Locate passes `at_least`, the
+//! highest position acknowledged to any client. After an error or an agent's death, the outcome of a call is unknown.
 //!
-//! Where a replica is changes by Place, and by the owner when a node is lost; Place and Locate tell it (`homes`).
+//! A replica moves on a Place request, or when the leader replaces a lost node. `replica_locations` checks the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,10 +31,11 @@ use crate::seeds::each_seed;
 use crate::stub_vm_service::STORAGE;
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// The setting: any word will do, so that each value is written once.
+/// This setting accepts any word, so each write can use a unique value.
 const SETTING: &str = "default_storage_location";
 
-/// Clients of the setting, at most eight, since the search grows with the calls that overlap; and of the replicas.
+/// The numbers of clients for the setting (at most eight, since the search grows with overlapping calls) and for
+/// replicas.
 const SETTERS: u64 = 4;
 const PLACERS: u64 = 6;
 
@@ -47,7 +47,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long clients go on after the last fault.
 const CALM: Duration = Duration::from_secs(10);
-/// Places that were taken, at least: without them nothing is said of where replicas are.
+/// The minimum number of assignments for the check of replica locations to be meaningful.
 const ASSIGNED: usize = 20;
 
 pub const PRIMARY: &str = "p-broker-cap.contoso.com";
@@ -55,14 +55,14 @@ pub const PRIMARY: &str = "p-broker-cap.contoso.com";
 type Settings = History<(), RegisterCall, RegisterAnswer>;
 type Places = History<VmId, (), Option<Home>>;
 
-/// What all clients write down.
+/// The observations of all clients.
 #[derive(Clone, Default)]
 struct Observations {
     settings: Settings,
     places: Places,
     /// Every assignment that was seen, by anybody.
     assigned: Arc<Mutex<BTreeSet<(VmId, Home)>>>,
-    /// The highest position that anybody was told.
+    /// The highest position acknowledged to any client.
     position: Arc<Mutex<Position>>,
     values: Arc<AtomicU64>,
     audit: Audit,
@@ -76,7 +76,8 @@ impl Observations {
         home
     }
 
-    /// What was told of `vm` by anybody: answers, and what some node had applied, at whatever time that was.
+    /// Returns all observed locations of `vm`: the clients' answers, and assignments that a node applied at an unknown
+    /// time.
     fn observations_of(&self, vm: VmId) -> Vec<Asked> {
         let assigned = self.assigned.lock().unwrap();
         let applied = |home: &Home| Asked { call: (), began: 0, answer: Some((Some(*home), u64::MAX)) };
@@ -85,7 +86,7 @@ impl Observations {
         asked.chain(assigned).collect()
     }
 
-    /// Notes every assignment that the agent of `place` applies, in each of its lives.
+    /// Records every assignment that the agent at `place` applies, across restarts.
     async fn follow(self, running: Running, place: usize) {
         while !self.ended.load(Ordering::Relaxed) {
             let books = self.clone();
@@ -117,7 +118,7 @@ struct Client {
     sequence: u64,
     /// What it read last.
     read: Option<(u64, Revision)>,
-    /// Where it was told last that each replica is.
+    /// The last epoch that this client saw for each replica.
     homes: BTreeMap<VmId, Epoch>,
 }
 
@@ -163,7 +164,7 @@ impl Client {
         }
     }
 
-    /// Writes a value that nobody has written, in place of what it has read where that is given.
+    /// Writes a unique value. With `over`, the write is a compare-and-swap.
     async fn write(&mut self, place: usize, over: Option<(u64, Revision)>) {
         let value = self.books.values.fetch_add(1, Ordering::Relaxed) + 1;
         let call = over.map_or(RegisterCall::Write(value), |(old, _)| RegisterCall::Replace(old, value));
@@ -235,7 +236,7 @@ fn vm(number: u128) -> VmSpec {
     }
 }
 
-/// Lets the cluster know a primary, and take its replicas: its nodes are nowhere, the clients ask in its name.
+/// Pairs and authorizes a fictitious primary site, in whose name the clients send requests.
 pub async fn pair(world: &World) {
     let cap: Fqdn = PRIMARY.parse().unwrap();
     let mut member = world.node(0).state().members.values().next().cloned().unwrap();
@@ -268,12 +269,12 @@ pub async fn pair(world: &World) {
     Box::pin(world.agent(0).settings_set(request, Caller { uid: 0, pid: None })).await.unwrap();
 }
 
-/// One fault after the other: nodes that are cut off, deaf, mute, that die, and weather.
+/// Injects faults in sequence: full and one-way partitions, node crashes, and an unreliable network.
 async fn faults(world: &mut World, random: &mut ChaCha12Rng) {
     for _ in 0..5 {
         world.pass(Duration::from_millis(random.random_range(1_000..4_000))).await;
         let (at, kind) = (random.random_range(0..NODES), random.random_range(0..6));
-        // The owner as often as all others together.
+        // Half of the faults target the leader.
         let at = world.owner().filter(|_| random.random_bool(0.5)).unwrap_or(at);
         let lasts = Duration::from_millis(random.random_range(500..9_000));
         match kind {
@@ -294,10 +295,9 @@ async fn faults(world: &mut World, random: &mut ChaCha12Rng) {
     world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
 }
 
-/// The calls of the setting without those that explain nothing: replacements that were refused ([`unexplained`] has looked
-/// at them), and changes without an
-/// answer whose value nobody has seen. Each of these would double the search, and an order exists with them where one
-/// exists without: what follows such a change is another write, or nothing.
+/// Removes calls that do not constrain the order: refused replacements, which [`unexplained`] checks, and unanswered
+/// writes whose value nobody saw. Each would double the search. Such a write is followed by another write or by
+/// nothing, so the history is linearizable with it if it is without.
 fn seen(mut settings: Vec<Entry<RegisterCall, RegisterAnswer>>) -> Vec<Entry<RegisterCall, RegisterAnswer>> {
     let told = |entry: &Entry<RegisterCall, RegisterAnswer>| match (entry.call, &entry.answer) {
         (RegisterCall::Read, Some((RegisterAnswer::Value(value), _))) => Some(*value),
@@ -315,8 +315,8 @@ fn seen(mut settings: Vec<Entry<RegisterCall, RegisterAnswer>>) -> Vec<Entry<Reg
     settings
 }
 
-/// The replacements that were refused though nothing can have come between: no other write that may have taken effect after
-/// the value that was to be replaced was first read, and before the refusal.
+/// Returns the replacements that were refused although no other write can have taken effect between the first read of
+/// the old value and the refusal.
 fn unexplained(settings: &[Entry<RegisterCall, RegisterAnswer>]) -> Vec<&Entry<RegisterCall, RegisterAnswer>> {
     let is_false = |entry: &&Entry<RegisterCall, RegisterAnswer>| {
         let (RegisterCall::Replace(old, _), Some((RegisterAnswer::Refused, refused))) = (entry.call, &entry.answer)
@@ -362,7 +362,7 @@ fn checker_detects_revision_conflict_without_concurrent_write() {
 async fn histories(seed: u64) -> String {
     let mut world = World::hosting(seed, Weather::CALM).await;
     pair(&world).await;
-    // Until each node has said that its VM service runs.
+    // Wait until each node has reported its VM service.
     world.pass(Duration::from_secs(5)).await;
     let books = Observations { audit: world.audit.clone(), ..Observations::default() };
     let mut clients = Vec::new();

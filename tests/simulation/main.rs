@@ -1,15 +1,13 @@
-//! The real agent in a simulator: some of them in one process, on simulated sockets, disks and clocks and on paused time.
+//! Runs several real agents in one process, on simulated sockets, disks and clocks, in virtual time.
 //!
-//! Nothing of the agent is replaced: [`landfall_agent::Agent`] gets its `Seams` from `landfall_kit::sim` and a storage of
-//! `MemoryKv` and `MemoryFiles`, and clusters are founded and joined through the real join protocol. Minutes of a
-//! cluster's life take seconds.
+//! No agent code is replaced: [`landfall_agent::Agent`] gets its `Seams` from `landfall_kit::sim` and its storage from
+//! `MemoryKv` and `MemoryFiles`, and nodes join through the real protocol. Minutes of virtual time take seconds.
 //!
 //! # What a seed decides
 //!
-//! Every seed runs in a process of its own, on one thread: the network's delays and losses, every node's keys, handshakes
-//! and election timeouts. What the seams do not reach (chitchat's choice of partners, the order of `HashMap`s in crates,
-//! the branch at which tokio's `select!` starts) comes from the process's randomness, which [`entropy`] pins. With it the
-//! whole trace repeats: every event of every node at its virtual time, and every datagram byte for byte.
+//! Each seed runs in its own process, on one thread. It determines network delays and losses, keys, handshakes and
+//! election timeouts. [`entropy`] seeds the remaining randomness: chitchat's choice of partners, the order of
+//! `HashMap`s, and the first branch of tokio's `select!`. So every event and every datagram is reproducible.
 //!
 //! Replicas and images are real files. The agents' work on them runs in turns ([`threads`]), so the seed decides its order
 //! too. [`sites`] takes whole sites through failovers, on the hosts of [`hypervisor`].

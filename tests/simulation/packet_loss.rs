@@ -1,4 +1,4 @@
-//! A bad network that is no reason to change the owner, and one that is bad while the owner dies.
+//! Packet loss must not change the leader, nor yield two leaders when the leader fails.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::world::{OWNER_DEADLINE, World};
 /// One datagram in ten is lost.
 const LOSSY: Weather = Weather { loss: 0.1, ..Weather::CALM };
 
-/// How long nothing must happen.
+/// How long the leader must stay the same.
 const MINUTES: Duration = Duration::from_secs(180);
 
 async fn lossy(seed: u64) -> String {
@@ -33,7 +33,7 @@ fn ten_percent_packet_loss_does_not_change_the_leader() {
     each_seed("packet_loss::ten_percent_packet_loss_does_not_change_the_leader", 3, lossy);
 }
 
-/// A rough network, an owner that dies, one that is cut off, and calm in the end.
+/// On an unreliable network, one leader dies and one is isolated. Then the network recovers.
 async fn rough(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.net.set_weather(Weather::ROUGH);
@@ -61,16 +61,16 @@ fn unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery() {
     each_seed("packet_loss::unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery", 5, rough);
 }
 
-/// How long a cluster of five must be left in peace, in minutes: ten, and a day in the long form.
+/// The duration of a run in minutes: ten, or a day in the long form.
 const LASTS: (u64, u64) = (10, 24 * 60);
 
-/// The lives of such clusters.
+/// The number of runs, in the short and the long form.
 const LIVES: (u64, u64) = (5, 20);
 
-/// How often it is looked whom the owner holds for dead: it takes a node five seconds to become so.
+/// The polling interval. A node is marked down only after five seconds.
 const DEATHS_LOOK: Duration = Duration::from_millis(250);
 
-/// Five nodes, one of which hardly gets to run, and loss: nobody is held for dead, and the owner stays who it is.
+/// Five nodes with packet loss, one of them starved of CPU. No node is marked down, and a healthy leader stays.
 async fn five(seed: u64) -> String {
     let world = World::founded_of(5, seed, Weather::CALM).await;
     world.net.set_weather(LOSSY);

@@ -1,5 +1,5 @@
-//! The owner cut off from the others, in every direction: it stops to act before another one begins (R1), and once the
-//! network is whole again there is one owner in time (R9).
+//! Network partitions. An isolated leader stops acting before another starts (R1), and once the network is repaired
+//! there is one leader within a deadline (R9).
 
 use std::time::Duration;
 
@@ -8,23 +8,23 @@ use landfall_kit::sim::Weather;
 use crate::seeds::{each_seed, is_child, run};
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// How long a one-way cut may last until another owner acts: the old connections must first be found to be dead.
+/// The deadline for a new leader in a one-way partition. The old connections must time out first.
 const ONE_WAY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Long enough for connections to be given up and dialled anew while the cut lasts.
+/// Long enough for connections to time out and be retried during the partition.
 const CUT_FOR: Duration = Duration::from_secs(20);
 
 enum Cut {
     Both,
-    /// The owner is heard by nobody.
+    /// The leader cannot send.
     Mute,
-    /// The owner hears nobody.
+    /// The leader cannot receive.
     Deaf,
 }
 
 async fn cut(seed: u64, how: Cut) -> String {
     let world = World::founded(seed, Weather::CALM).await;
-    // The moment of the cut differs with the seed, so that it falls anywhere between two renewals.
+    // The seed varies the time of the partition between two lease renewals.
     world.pass(Duration::from_millis(2000 + seed * 137 % 500)).await;
     let first = world.owner().expect("somebody owns the CAP");
     match how {
@@ -43,7 +43,7 @@ async fn cut(seed: u64, how: Cut) -> String {
     world.pass(CUT_FOR).await;
     world.net.heal_all();
     world.record.note("--", "healed");
-    // Whoever it is: one owner, whom all know, and all have applied its claim.
+    // All nodes follow the same leader and have applied its claim.
     let agreed = |world: &World| {
         let Some(owner) = world.owner() else { return false };
         let claim = world.node(owner).state().claim.as_ref().map(|claim| claim.term);
@@ -89,7 +89,7 @@ fn leader_that_cannot_receive_steps_down_before_new_leader_acts() {
     each_seed("partitions::leader_that_cannot_receive_steps_down_before_new_leader_acts", 5, deaf);
 }
 
-/// A node that does not own the CAP is cut off and returns: the owner owns it all the time, under one term.
+/// A follower is isolated and returns. The leader and its term do not change.
 async fn bystander(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 500)).await;
@@ -112,7 +112,7 @@ fn isolated_follower_rejoins_without_changing_the_leader() {
     each_seed("partitions::isolated_follower_rejoins_without_changing_the_leader", 5, bystander);
 }
 
-/// The owner's machine stands still, and goes on with a lease that is over.
+/// The leader's machine is paused, and resumes with an expired lease.
 async fn paused_leader(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     for round in 0..3 {
@@ -131,7 +131,7 @@ fn leader_paused_beyond_its_lease_does_not_act_on_resume() {
     each_seed("partitions::leader_paused_beyond_its_lease_does_not_act_on_resume", 3, paused_leader);
 }
 
-/// Two clusters under one audit: two owners that know nothing of each other.
+/// Two independent clusters under one audit, which therefore sees two leaders.
 async fn two_clusters(seed: u64) -> String {
     let mut world = World::new(seed, Weather::CALM);
     for at in 0..2 {
@@ -142,7 +142,6 @@ async fn two_clusters(seed: u64) -> String {
     world.audit.faults().join("\n")
 }
 
-/// The audit can fail: where two act at once, it is seen.
 #[test]
 fn audit_detects_two_simultaneous_leaders() {
     if is_child(two_clusters) {
@@ -153,14 +152,14 @@ fn audit_detects_two_simultaneous_leaders() {
     assert!(faults.contains("act at once"), "{faults}");
 }
 
-/// Longer than gossip remembers the dead.
+/// Longer than gossip remembers dead nodes.
 const FORGOTTEN: Duration = Duration::from_secs(16 * 60);
 
-/// How soon two nodes hear each other once there is a way again: connections that were given up, and a greeting.
+/// The time for two nodes to reconnect and exchange gossip after a partition.
 const HEARD_AGAIN: Duration = Duration::from_secs(12);
 
-/// One of the ways that no owner needs is cut for so long that each end has forgotten the other. Of five nodes: with fewer,
-/// chitchat comes upon one of its first addresses again.
+/// Two followers are partitioned until each has forgotten the other. This needs five nodes: with fewer, chitchat
+/// happens to retry one of its seed addresses.
 async fn forgotten(seed: u64) -> String {
     let world = World::founded_of(5, seed, Weather::CALM).await;
     let (first, one, other) = (world.owner(), 1, 2);

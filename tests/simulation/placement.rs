@@ -1,4 +1,4 @@
-//! The owner dies with its node, and the next one is asked for places before gossip has missed it.
+//! The leader dies, and the new leader must place replicas before gossip has detected the failure.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::linearizability::{PRIMARY, pair};
 use crate::seeds::each_seed;
 use crate::world::World;
 
-/// Replicas that are placed at once: each would be on the dead node in one case of three.
+/// The number of replicas to place. A blind placement would put a third of them on the dead node.
 const PLACED: u64 = 8;
 
 async fn placement_after_leader_death(seed: u64) -> String {
     let mut world = World::hosting(seed, Weather::CALM).await;
     pair(&world).await;
-    // Until each node has said that its VM service runs.
+    // Wait until each node has reported its VM service.
     world.pass(Duration::from_secs(5)).await;
     let dead = world.owner().expect("somebody owns the CAP");
     let name = world.node(dead).name.clone();

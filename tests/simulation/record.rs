@@ -1,4 +1,4 @@
-//! What happened in a run, line by line: the virtual time, the node, the event.
+//! The event log of a run. Each line has the virtual time, the node and the event.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,7 +13,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// An empty one, whose time starts now.
+    /// Creates an empty log whose time starts now.
     pub fn new() -> Self {
         Self { start: Instant::now(), lines: Arc::default() }
     }

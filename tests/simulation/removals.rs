@@ -1,4 +1,4 @@
-//! A node that is removed: within a second nobody listens to it any more, though it hears nothing of that (R11).
+//! A removed node is disconnected within a second, even if it never learns of its removal (R11).
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use crate::seeds::each_seed;
 use crate::world::World;
 
 const NODES: usize = 5;
-/// From the command on.
+/// Measured from the start of the command.
 const OUT_WITHIN: Duration = Duration::from_secs(1);
-/// For how long the node then goes on trying.
+/// How long the removed node keeps trying to connect.
 const TRIES: Duration = Duration::from_secs(20);
 
 /// How many connections the other nodes have with a member.
@@ -40,7 +40,7 @@ async fn removed(seed: u64) -> String {
     let gone = (owner + 1 + seed as usize % (NODES - 1)) % NODES;
     let node = world.node(gone);
     assert!(connections(&world, node.me) > 0);
-    // It would leave by itself if it were told.
+    // The node would leave by itself if it learned of its removal.
     world.deafen(gone);
     let removing = Box::pin(world.agent(owner).node_remove(node.name.clone(), None));
     let out = world.until("end of its connections", OUT_WITHIN, |world| connections(world, node.me) == 0);
@@ -48,7 +48,7 @@ async fn removed(seed: u64) -> String {
     answer.unwrap();
     world.record.note("--", format!("out after {took:?}"));
 
-    // It hears again, and tries again; nobody lets it in.
+    // The node can receive again and retries, but every node rejects it.
     world.net.heal_all();
     let begun = tokio::time::Instant::now();
     while begun.elapsed() < TRIES {
@@ -86,7 +86,7 @@ async fn removed_before_a_restart(seed: u64) -> String {
         .until("removal at the other host", OUT_WITHIN, |world| !world.node(1).state().members.contains(&gone.me))
         .await;
 
-    // Of two voters one comes back: nobody tells it what of its log counts.
+    // Only one of two voters returns, so no leader tells it which log entries are committed.
     world.kill(0).await;
     world.kill(1).await;
     world.restart(0).await;

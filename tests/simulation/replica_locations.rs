@@ -1,18 +1,18 @@
-//! Whether one order explains what everybody was told of where a replica is.
+//! Checks that the reported locations of a replica are linearizable.
 //!
-//! A replica goes from one epoch to a later one, never back, and nobody sees when. So there is an order exactly where nobody
-//! who asked after an answer had come was told of an earlier epoch than that answer, and where no epoch has two nodes. The
-//! search of `wgl` would come to the same, and needs minutes where there is none: each assignment may come at any time.
+//! Epochs only increase, at unobserved times. So a history is linearizable if and only if no epoch has two nodes, and
+//! no call that starts after an answer returns an earlier epoch than that answer. The search in `wgl` gives the same
+//! result, but needs minutes for a bad history, because each assignment may happen at any time.
 
 use landfall_kit::wgl::Entry;
 
 /// Where a replica is: its epoch and node, by numbers.
 pub type Home = (u64, u64);
 
-/// A question where it is, or a Place, which tells the same; `None` is told where it is nowhere yet.
+/// A Locate or Place call. The answer is `None` if the replica does not exist yet.
 pub type Asked = Entry<(), Option<Home>>;
 
-/// Two answers about one replica that no order explains.
+/// Returns two answers about one replica that cannot be linearized.
 pub fn contradiction(asked: &[Asked]) -> Option<[&Asked; 2]> {
     let answers = || asked.iter().filter_map(|asked| Some((asked, asked.answer?)));
     let contradict = |(_, (old, ended)): &(&Asked, (Option<Home>, u64)), (next, (new, _)): &(&Asked, _)| {

@@ -1,5 +1,5 @@
-//! Nodes that are started again: one whose disk was put back from a copy stays out of every vote, and whoever has lost
-//! nothing takes part as soon as the others have said so.
+//! Rollback detection at restart. A node whose disk was restored from a copy never votes. Any other node votes as soon
+//! as its peers confirm that it has lost nothing.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::seeds::each_seed;
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// How long a node may take that came back until it has everything: connections must be dialled anew.
+/// The deadline for a restarted node to reconnect and catch up.
 const BACK_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Longer than every term, lease and election together.
@@ -22,7 +22,7 @@ async fn write(world: &World, at: usize) {
     Box::pin(world.agent(at).token_create(TokenCreate::default())).await.unwrap();
 }
 
-/// Waits until a node has applied what the owner has.
+/// Waits until a node has applied what the leader has.
 async fn back(world: &World, at: usize) {
     let same = |world: &World| {
         let Some(owner) = world.owner() else { return false };
@@ -31,7 +31,7 @@ async fn back(world: &World, at: usize) {
     world.until("return of a host", BACK_DEADLINE, same).await;
 }
 
-/// The disk of a node that does not own the CAP is put back from a copy, while the owner lives or after it has died.
+/// A follower's disk is rolled back, while the leader is up or after it has died.
 async fn put_back(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
@@ -44,7 +44,7 @@ async fn put_back(seed: u64) -> String {
         write(&world, owner).await;
     }
     back(&world, victim).await;
-    // One small commit of the owner's, by which everybody remembers it.
+    // Wait for a probe commit, with which all nodes record this node's progress.
     world.pass(Duration::from_secs(4)).await;
     world.kill(victim).await;
     world.put_back(victim, copy);
@@ -59,7 +59,7 @@ async fn put_back(seed: u64) -> String {
         world.restart(owner).await;
     }
     world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
-    // Two of three would be a majority, were it one of them. No owner is better than one that lacks something.
+    // With the rolled-back node there would be a majority. Having no leader is safer than a leader that lacks entries.
     let owner = world.owner().expect("somebody owns the CAP");
     assert_ne!(owner, victim);
     let other = if owner == third { 3 - victim - third } else { third };
@@ -72,7 +72,7 @@ async fn put_back(seed: u64) -> String {
     }
     world.restart(other).await;
     world.until("an owner", OWNER_DEADLINE * 2, |world| world.owner().is_some()).await;
-    // However often it is started.
+    // The node stays excluded after another restart.
     world.kill(victim).await;
     world.restart(victim).await;
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(victim).gate.loss().is_some()).await;
@@ -88,7 +88,7 @@ fn node_with_rolled_back_disk_never_votes_again() {
     each_seed("rollback::node_with_rolled_back_disk_never_votes_again", 6, put_back);
 }
 
-/// A node starts and reaches nobody: what the others remember of it is not known.
+/// A node restarts in isolation, so it cannot compare its state with what its peers remember.
 async fn restart_without_peers(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
@@ -146,7 +146,7 @@ fn power_loss_is_not_mistaken_for_disk_rollback() {
     each_seed("rollback::power_loss_is_not_mistaken_for_disk_rollback", 8, power_losses);
 }
 
-/// The disk of the founder is put back from a time when it was alone, and the others live.
+/// The founder's disk is rolled back to when it was the only member, while the other nodes are up.
 async fn founder_rollback(seed: u64) -> String {
     let mut world = World::new(seed, Weather::CALM);
     for at in 0..NODES {
@@ -157,7 +157,7 @@ async fn founder_rollback(seed: u64) -> String {
     world.kill(0).await;
     let copy = world.copy_disk(0);
     world.restart(0).await;
-    // Alone, it cannot know that it is: a lease passes first.
+    // The node cannot be sure that it is the only member, so it waits for one lease.
     let took = world.until("the owner again", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
     assert!(took >= Duration::from_secs(2), "seed {seed}: it acts after {took:?}");
     Box::pin(world.join_others()).await;

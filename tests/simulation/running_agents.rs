@@ -1,4 +1,4 @@
-//! The agents that run now, for clients that ask while nodes come and go.
+//! The running agents, for clients that send requests while nodes stop and start.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,12 +9,12 @@ use tokio::sync::watch;
 #[derive(Clone, Default)]
 pub struct Running {
     agents: Arc<Mutex<Vec<Option<Agent>>>>,
-    /// Of each place how often it has changed.
+    /// The number of starts and stops of each node.
     changes: Arc<watch::Sender<Vec<u64>>>,
 }
 
 impl Running {
-    /// The agent of `place` runs, or does not any more.
+    /// Records that the agent at `place` has started or stopped.
     pub fn set(&self, place: usize, agent: Option<Agent>) {
         let mut agents = self.agents.lock().unwrap_or_else(PoisonError::into_inner);
         if agents.len() <= place {
@@ -28,7 +28,7 @@ impl Running {
         });
     }
 
-    /// What `ask` gives at the agent of `place`; `None` where none runs there, or it dies before it has answered.
+    /// Runs `ask` at the agent at `place`. Returns `None` if that agent is down or dies before it answers.
     pub async fn ask<T, F: Future<Output = T>>(&self, place: usize, ask: impl FnOnce(Agent) -> F) -> Option<T> {
         let mut changes = self.changes.subscribe();
         let life = changes.borrow_and_update().get(place).copied()?;

@@ -39,7 +39,7 @@ pub fn each_seed<F: Future<Output = String> + 'static>(test: &str, few: u64, sce
             while let Some(seed) = next() {
                 let ran = std::panic::catch_unwind(|| run(test, seed, &folder.join(seed.to_string())));
                 if let Err(failure) = ran {
-                    // One failure says enough, and the other workers begin no more seeds.
+                    // After the first failure, the other workers start no more seeds.
                     *seeds.lock().unwrap() = 0..0;
                     std::panic::resume_unwind(failure);
                 }
@@ -52,7 +52,7 @@ pub fn each_seed<F: Future<Output = String> + 'static>(test: &str, few: u64, sce
     });
 }
 
-/// Whether this process is one run, which it then carries out; to be asked first by a test that calls [`run`].
+/// In a child process, runs the scenario and returns true. A test that uses [`run`] must call this first.
 pub fn is_child<F: Future<Output = String> + 'static>(scenario: fn(u64) -> F) -> bool {
     let Some(role) = role() else { return false };
     let (seed, path) = role.split_once(' ').expect("a role is a seed and a path");
@@ -68,7 +68,7 @@ pub fn is_child<F: Future<Output = String> + 'static>(scenario: fn(u64) -> F) ->
     true
 }
 
-/// One run in a process of its own; its trace.
+/// Runs one seed in a child process, and returns its trace.
 pub fn run(test: &str, seed: u64, path: &Path) -> String {
     let mut command = rerun(test, &format!("{seed} {}", path.display()));
     let output = command.stdin(Stdio::null()).output().unwrap();

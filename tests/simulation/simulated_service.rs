@@ -1,4 +1,4 @@
-//! The simulated VM service keeps the contract that libvirt's keeps.
+//! Runs the contract tests of the libvirt service against the simulated VM service.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! Everything at once: five nodes to which a seed does whatever it draws for ten minutes, while clients change a setting.
-//! Then it is calm, and there is one owner, and everybody has the same state, in time (R9).
+//! Five nodes suffer random faults for ten minutes while a client changes a setting. Once the faults stop, there must
+//! be one leader and one state within a deadline (R9).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::running_agents::Running;
 use crate::seeds::each_seed;
 use crate::world::{OWNER_DEADLINE, World};
 
-/// How many nodes there are: two of them can be lost, and a cut has a majority on one side.
+/// Five nodes tolerate two failures, and a partition leaves a majority on one side.
 const NODES: usize = 5;
 
-/// How many may be dead or have a disk that does not work: the others can go on.
+/// The maximum number of nodes that are dead or have a broken disk, so that a majority remains.
 const MAX_DOWN: usize = 2;
 
 /// How long it lasts.
@@ -29,10 +29,10 @@ const STORM: Duration = Duration::from_secs(600);
 /// How long a client waits for one answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The settings that clients must have been told of, so that the run says something.
+/// The minimum number of acknowledged writes for a run to be meaningful.
 const MIN_ACKNOWLEDGED: u64 = 50;
 
-/// What the storm has done and not mended yet.
+/// The faults that are not repaired yet.
 struct Storm {
     random: ChaCha12Rng,
     dead: BTreeSet<usize>,
@@ -45,7 +45,7 @@ impl Storm {
         Duration::from_millis(self.random.random_range(0..most))
     }
 
-    /// A node that runs: the owner a third of the time.
+    /// A node that runs: the leader a third of the time.
     fn victim(&mut self, world: &World) -> Option<usize> {
         let alive: Vec<usize> = (0..NODES).filter(|at| !self.dead.contains(at)).collect();
         let drawn = (!alive.is_empty()).then(|| alive[self.random.random_range(0..alive.len())]);
@@ -56,14 +56,14 @@ impl Storm {
         self.dead.union(&self.sick).count()
     }
 
-    /// Any mixture of what a network does to datagrams.
+    /// Draws random network conditions.
     fn weather(&mut self) -> Weather {
         let mut chance = |most: f64| if self.random.random() { self.random.random_range(0.0..most) } else { 0.0 };
         let (loss, duplicate, reorder, damage) = (chance(0.3), chance(0.1), chance(0.1), chance(0.01));
         Weather { delay: self.millis(60), jitter: self.millis(40), loss, duplicate, reorder, damage }
     }
 
-    /// Does one thing.
+    /// Injects or repairs one random fault.
     async fn strike(&mut self, world: &mut World) {
         let Some(at) = self.victim(world) else { return Box::pin(self.restart_one(world)).await };
         let kind = self.random.random_range(0..18);
@@ -85,8 +85,8 @@ impl Storm {
                 self.dead.insert(at);
                 self.sick.remove(&at);
             }
-            // Only of the owner: nobody's time but its own stands still here, so that another one's vote, held for a lease, would
-            // be free too early for those that count on it.
+            // Pause only the leader. A pause advances only the paused node's clock, so a follower would release its
+            // vote, which it holds for one lease, earlier than the other nodes expect.
             8 => {
                 let time = self.millis(10_000);
                 world.owner().into_iter().for_each(|owner| world.stand_still(owner, time));
@@ -109,7 +109,7 @@ impl Storm {
         }
     }
 
-    /// Starts a node again: one that is dead, else one that is sick.
+    /// Restarts a dead node, or else one with a broken disk.
     async fn restart_one(&mut self, world: &mut World) {
         if let Some(at) = self.dead.pop_first() {
             Box::pin(world.restart(at)).await;
@@ -119,7 +119,7 @@ impl Storm {
         }
     }
 
-    /// Mends everything.
+    /// Repairs all faults.
     async fn end(&mut self, world: &mut World) {
         while !(self.dead.is_empty() && self.sick.is_empty()) {
             Box::pin(self.restart_one(world)).await;
@@ -131,7 +131,7 @@ impl Storm {
     }
 }
 
-/// Changes a setting at any node, again and again, and has the audit remember what was acknowledged. Returns how often.
+/// Repeatedly changes a setting at random nodes, and reports each acknowledgement to the audit. Returns their number.
 async fn client(seed: u64, running: Running, audit: Audit) -> u64 {
     let mut random = ChaCha12Rng::from_seed(SeededRandom::named(seed, "client").bytes::<32>());
     let (begun, mut told) = (Instant::now(), 0);
@@ -150,7 +150,7 @@ async fn client(seed: u64, running: Running, audit: Audit) -> u64 {
     told
 }
 
-/// Whether there is an owner whom everybody follows, with the same state at every node.
+/// Whether there is a leader whom everybody follows, with the same state at every node.
 fn is_settled(world: &World) -> bool {
     let Some(owner) = world.owner().map(|owner| world.node(owner)) else { return false };
     (0..NODES).map(|at| world.node(at)).all(|node| {

@@ -1,4 +1,4 @@
-//! A VM service that runs nothing: it takes registrations, in memory that outlives the agent, and has room for replicas.
+//! A VM service that runs no VMs. It keeps registrations in memory across agent restarts, and offers replica storage.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,12 +25,12 @@ pub struct SimVms {
 }
 
 impl SimVms {
-    /// One without VMs, whose replicas lie in `folder`.
+    /// Creates a service without VMs that stores replicas in `folder`.
     pub fn new(folder: PathBuf) -> Self {
         Self { folder, registered: Mutex::default() }
     }
 
-    /// The location of its replicas, for the node's file.
+    /// The storage location for the node's configuration.
     pub fn storage(&self) -> StorageConfig {
         StorageConfig { name: STORAGE.parse().unwrap(), path: self.folder.clone() }
     }

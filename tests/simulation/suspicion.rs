@@ -1,5 +1,5 @@
-//! What another pace of gossip would do: the measurement behind it (docs/timing.md). It holds nothing, and so runs only when
-//! it is asked for:
+//! Measures failure detection for other gossip settings (docs/timing.md). It is not a regression test, so it runs only
+//! on request:
 //!
 //!     cargo test --test simulation suspicion -- --ignored --nocapture
 
@@ -13,26 +13,27 @@ use crate::seeds::is_child;
 use crate::timing::{LIFE, count_false_suspicions, lives, silent, split, spread};
 use crate::world::{NODES, World};
 
-/// Rounds in milliseconds with times the usual pause, and losses of the network in percent, each tried with each.
+/// Gossip intervals in milliseconds with their phi thresholds, and packet loss in percent. All combinations are
+/// measured.
 const PACES: [(u64, u32); 10] =
     [(250, 4), (250, 8), (250, 16), (500, 4), (500, 8), (500, 16), (750, 5), (1000, 4), (1000, 8), (1000, 16)];
 const LOSSES: [u32; 3] = [0, 10, 25];
 const ROWS: usize = PACES.len() * LOSSES.len();
 
-/// How often the others of a dead node are looked at.
+/// The polling interval after a node is killed.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// How long the discovery of a death is waited for: beyond that it is told as none.
+/// A detection that takes longer is reported as none.
 const FOUND_MAX: Duration = Duration::from_secs(60);
 
-/// The clocks and the loss of a row.
+/// The gossip settings and packet loss of a row.
 fn row(row: usize) -> (Pace, u32) {
     let (round, phi) = PACES[row / LOSSES.len()];
     (Pace { round: Duration::from_millis(round), phi }, LOSSES[row % LOSSES.len()])
 }
 
-/// How often a live node was suspected by somebody; how many the owner held for lost; and in milliseconds, until both others
-/// suspected one that was killed, and until the owner held it for dead.
+/// Returns the number of false suspicions, the number of live nodes marked down, and the milliseconds until a killed
+/// node is suspected by both others and until the leader marks it down.
 async fn life(seed: u64) -> String {
     let (number, seed) = split(seed, ROWS);
     let (pace, loss) = row(number);

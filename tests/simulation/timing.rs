@@ -1,9 +1,9 @@
-//! What other leases would do: the measurement behind the cluster's clocks (docs/timing.md). It holds nothing, and so runs
-//! only when it is asked for:
+//! Measures the effect of other lease lengths (docs/timing.md). It is not a regression test, so it runs only on
+//! request:
 //!
 //!     cargo test --test simulation timing -- --ignored --nocapture
 //!
-//! `LANDFALL_SEEDS` is how many lives of a cluster each row is taken from.
+//! `LANDFALL_SEEDS` sets the number of runs per row.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,30 +15,30 @@ use tokio::time::Instant;
 use crate::seeds::{is_child, run, seeds};
 use crate::world::{NODES, World};
 
-/// Leases in milliseconds, and losses of the network in percent, that are tried with each other.
+/// Leases in milliseconds, and packet loss in percent. All combinations are measured.
 const LEASES: [u64; 5] = [1000, 1500, 2000, 3000, 4000];
 const LOSSES: [u32; 3] = [0, 10, 25];
 const ROWS: usize = LEASES.len() * LOSSES.len();
 
-/// How long each cluster lives in its weather before one of its nodes is killed.
+/// How long each cluster runs with packet loss before a node is killed.
 pub const LIFE: Duration = Duration::from_secs(600);
 
-/// How often everybody is looked at meanwhile.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// How long the next owner is waited for: beyond that it is told as none.
+/// An election that takes longer is reported as none.
 const NEXT_MAX: Duration = Duration::from_secs(60);
 
-/// What one life showed.
+/// The results of one run.
 struct Life {
-    /// How often the CAP changed hands while nothing was wrong but the weather.
+    /// The number of leader changes caused by packet loss alone.
     changes: usize,
-    /// For how long nobody acted then, in milliseconds.
+    /// The time without a leader, in milliseconds.
     without: u64,
-    /// How often a live node was suspected by somebody, and how many were held for lost by the owner.
+    /// The number of false suspicions, and the number of live nodes that the leader marked down.
     suspected: usize,
     lost: usize,
-    /// From the owner's death until another acted, in milliseconds.
+    /// From the leader's death until another acted, in milliseconds.
     next: Option<u64>,
 }
 
@@ -61,19 +61,19 @@ impl Life {
     }
 }
 
-/// Each row of a table has seeds of its own: (its number, the seed in it).
+/// Splits a seed into a row number and a seed within that row.
 pub fn split(seed: u64, rows: usize) -> (usize, u64) {
     ((seed % rows as u64) as usize, seed / rows as u64)
 }
 
-/// Runs the lives of one row of a table, as many as `LANDFALL_SEEDS` says; what each returned.
+/// Runs one row as often as `LANDFALL_SEEDS` says, and returns the results.
 pub fn lives(test: &str, row: usize, rows: usize) -> Vec<String> {
     let folder = tempfile::tempdir().unwrap();
     let seeds = seeds(10).map(|number| number * rows as u64 + row as u64);
     seeds.map(|seed| run(test, seed, &folder.path().join("line"))).collect()
 }
 
-/// Half of `millis` are no longer than the first, and none is longer than the second; `None` is told as such.
+/// Formats the median and the maximum. `None` is shown as "none".
 pub fn spread(mut millis: Vec<Option<u64>>) -> [String; 2] {
     millis.sort_by_key(|one| one.unwrap_or(u64::MAX));
     let told = |one: Option<&Option<u64>>| match one {
@@ -111,7 +111,7 @@ async fn life(seed: u64) -> String {
     life.to_line()
 }
 
-/// Lets nodes of which none fails live for [`LIFE`]; how often one was suspected by another, and how many were held for lost.
+/// Runs healthy nodes for [`LIFE`]. Returns the number of suspicions and the number of nodes marked down.
 pub async fn count_false_suspicions(world: &World, mut look: impl FnMut()) -> (usize, usize) {
     let (begun, mut times, mut suspected, mut lost) = (Instant::now(), 0, BTreeSet::new(), BTreeSet::new());
     while begun.elapsed() < LIFE {
@@ -125,7 +125,7 @@ pub async fn count_false_suspicions(world: &World, mut look: impl FnMut()) -> (u
     (times, lost.len())
 }
 
-/// Members that the node does not hear, each with who says so.
+/// Returns a pair of `at` and the member for each member that this node suspects.
 pub fn silent(world: &World, at: usize) -> Vec<(usize, MemberId)> {
     let node = world.node(at);
     let view = node.view.borrow();

@@ -1,4 +1,4 @@
-//! Some nodes on one simulated network.
+//! A cluster of nodes on one simulated network.
 
 mod faults;
 
@@ -30,23 +30,23 @@ use crate::stub_vm_service::SimVms;
 /// How many nodes most worlds have.
 pub const NODES: usize = 3;
 
-/// R9: once faults stop there is one owner within 4 L + 2 s.
+/// R9: once faults stop there is one leader within 4 L + 2 s.
 pub const OWNER_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How long founding a cluster and bringing two nodes in may take.
 const SETUP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How long the sockets of a stopped agent may stay bound, for the goodbyes of its connections.
+/// How long a stopped agent's sockets may stay bound while its connections close.
 const UNBIND_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The step in which conditions are looked at.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// What the nodes' clocks gain in a million: a machine's clock may be off by a thousandth either way (decide/cluster/lease.rs).
-/// The founder's is slow: it believes in its lease for longest.
+/// Clock skew in ppm, up to the 0.1 % that decide/cluster/lease.rs allows. The founder's clock is slow, so it trusts
+/// its lease longest.
 const SKEW_PPM: [i64; 3] = [-1000, 0, 1000];
 
-/// One node: its agent comes and goes, the rest stays.
+/// The state of one node that outlives its agent.
 struct Place {
     name: String,
     address: IpAddr,
@@ -54,7 +54,7 @@ struct Place {
     disk: SimDisk,
     lives: u32,
     witness: bool,
-    /// Whether somebody has put an old copy in the place of its disk: it may commit something else by itself then.
+    /// Whether its disk was rolled back. The node may then commit a diverging log on its own.
     is_rolled_back: bool,
     vms: Option<Arc<SimVms>>,
     /// What attaches the VM service to the agent.
@@ -62,7 +62,7 @@ struct Place {
     agent: Option<Agent>,
 }
 
-/// The nodes, their network and what is noted of them.
+/// The nodes, their network, and the observations of them.
 pub struct World {
     pub net: SimNet,
     pub record: Record,
@@ -71,7 +71,7 @@ pub struct World {
     start: Instant,
     seed: u64,
     places: Vec<Place>,
-    /// The clocks of the cluster that is founded, where they are others.
+    /// Overrides of the cluster's timing.
     pub testing: Testing,
     /// The storage of nodes that keep replicas.
     _storage: Option<tempfile::TempDir>,
@@ -83,7 +83,7 @@ impl World {
         Self::of(NODES, seed, weather)
     }
 
-    /// So many nodes without agents.
+    /// Creates `nodes` nodes without agents.
     fn of(nodes: usize, seed: u64, weather: Weather) -> Self {
         let place = |at: usize| Place {
             name: format!("r{}", at + 1),
@@ -104,7 +104,7 @@ impl World {
         Self { net, record, audit, running, start, seed, places, testing: Testing::default(), _storage: None }
     }
 
-    /// So many agents, all of them voters, `r1` the owner, and no replicas on any.
+    /// Creates a cluster of `nodes` voters, led by `r1` and without replicas.
     pub async fn founded_of(nodes: usize, seed: u64, weather: Weather) -> Self {
         let mut world = Self::of(nodes, seed, weather);
         Box::pin(world.found()).await;
@@ -130,7 +130,7 @@ impl World {
         self.places.len()
     }
 
-    /// Three agents, all of them voters, and `r1` the owner.
+    /// Three agents, all of them voters, and `r1` the leader.
     pub async fn founded(seed: u64, weather: Weather) -> Self {
         let mut world = Self::new(seed, weather);
         Box::pin(world.found()).await;
@@ -145,7 +145,7 @@ impl World {
         world
     }
 
-    /// A token for a node at its place.
+    /// Creates a join token at `from` for the node `at`.
     pub async fn token(&self, from: usize, at: usize) -> String {
         let wish = TokenCreate { witness: self.places[at].witness, ..TokenCreate::default() };
         Box::pin(self.agent(from).token_create(wish)).await.unwrap().token
@@ -202,7 +202,7 @@ impl World {
         self.register_agent(other, second.unwrap());
     }
 
-    /// What the next life of a node gets.
+    /// Returns the configuration and seams for the next start of a node.
     fn config_and_seams(&mut self, at: usize) -> (NodeConfig, Seams) {
         let (net, seed) = (self.net.clone(), self.seed);
         let place = &mut self.places[at];
@@ -262,7 +262,7 @@ impl World {
         self.agent(at).membership().expect("the host is a member").control.node.clone()
     }
 
-    /// The place of the node that acts as owner now.
+    /// The index of the current leader.
     pub fn owner(&self) -> Option<usize> {
         let name = self.audit.acting()?;
         self.places.iter().position(|place| place.name == name)
@@ -295,12 +295,12 @@ impl World {
         begun.elapsed()
     }
 
-    /// Waits until a node other than `than` acts as the owner.
+    /// Waits until a node other than `than` acts as the leader.
     pub async fn another_owner(&self, than: usize) -> Duration {
         self.until("other owner", OWNER_DEADLINE, |world| world.owner().is_some_and(|owner| owner != than)).await
     }
 
-    /// Fails the test where a rule was broken.
+    /// Fails the test if a rule was violated.
     pub fn check(&self) {
         let faults = self.audit.faults();
         assert!(faults.is_empty(), "seed {}: {faults:#?}\n{}", self.seed, self.record.lines().join("\n"));

@@ -1,6 +1,6 @@
-//! What every node has committed, read whenever it changes there: rules R2, R3, R6 and R13, a file each.
+//! Checks each node's committed state against rules R2, R3, R6 and R13 whenever it changes.
 //!
-//! A node shows its state once for each batch of entries that it applies, so entries may have come between two looks.
+//! A node publishes its state once per batch of applied entries, so several entries may lie between two observations.
 
 mod agreed;
 mod answered;
@@ -15,7 +15,7 @@ use self::agreed::Agreed;
 use self::answered::Answered;
 use self::assigned::Assigned;
 
-/// What all nodes together have shown.
+/// The observations of all nodes.
 #[derive(Default)]
 pub struct Committed {
     agreed: Agreed,
@@ -24,7 +24,7 @@ pub struct Committed {
 }
 
 impl Committed {
-    /// What is broken where a node that has shown `before` in this life shows `now`.
+    /// Returns the violations in a node's transition from `before` to `now`, within one run of its agent.
     pub fn see(&mut self, before: &State, now: &Arc<State>) -> Vec<String> {
         let mut faults: Vec<String> = self.agreed.see(now).into_iter().collect();
         faults.extend(self.answered.see(before, now));
@@ -32,12 +32,12 @@ impl Committed {
         faults
     }
 
-    /// Somebody was told of what is committed at `position`.
+    /// Records that `position` was acknowledged to a client.
     pub fn told(&mut self, position: Position) {
         self.agreed.told(position);
     }
 
-    /// What is broken where a node acts as the owner that has applied as much as `state`.
+    /// Returns the violation, if any, of a leader that has applied only `state`.
     pub fn owned(&self, state: &State) -> Option<String> {
         self.agreed.owned(state)
     }

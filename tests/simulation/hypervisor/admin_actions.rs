@@ -1,4 +1,4 @@
-//! What an admin does to hosts and VMs, beside Landfall. An error is what libvirt would refuse.
+//! What an admin does to hosts and VMs without Landfall. An error means that libvirt would refuse.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -59,7 +59,7 @@ impl Definition {
         })
     }
 
-    /// The disk `machine` in `folder`, written anew if the definition has changed.
+    /// The disk `machine` in `folder`, written again if the definition has changed.
     pub fn machine_disk(&self, folder: &Path) -> Image {
         let (path, mut bytes) = (folder.join(format!("{}.{MACHINE_DISK}", self.id)), self.xml().into_bytes());
         let written = folder.join(format!("{}.written", self.id));

@@ -1,4 +1,4 @@
-//! What hosts have and VMs need, and what a host's trial says of that.
+//! The resources that hosts have and VMs need, and the preflight check that compares them.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub struct Equipment {
     pub lacks_network: bool,
     /// Without it a VM does not start.
     pub lacks_firmware: bool,
-    /// The VMs that pass their trial, and then do not start.
+    /// The VMs that pass the preflight check but fail to start.
     pub fails: BTreeSet<VmId>,
 }
 
@@ -32,7 +32,7 @@ pub struct Needs {
     pub firmware: bool,
 }
 
-/// What a trial notes of a VM that would start unconnected.
+/// The preflight warning for a VM that would start without its network.
 pub const NO_NETWORK: &str = "an adapter is not connected: this host has no network dmz";
 
 impl Hypervisors {
@@ -55,7 +55,7 @@ impl Hypervisors {
         host.equipment.memory.is_some_and(|memory| running.map(|(_, needs)| needs.memory).sum::<u64>() > memory)
     }
 
-    /// What QEMU says to a start.
+    /// Returns QEMU's error if it cannot start the VM.
     pub(super) fn ask_qemu(&self, host: usize, vm: VmId) -> Result<(), String> {
         if self.lacks_firmware(host, vm) {
             return Err("the host has no UEFI firmware".to_owned());

@@ -24,7 +24,8 @@ const NOISE_AT: usize = SERIAL_AT + (8 << 10);
 /// After how many writes the guests of this process replace their noise, if they are busy. Set before the first disk is made.
 pub static NOISE_EVERY: OnceLock<usize> = OnceLock::new();
 
-/// Where `offset` is in an image. A busy guest's halves change places: its noise then fills a part, which ends amid the disk.
+/// Maps `offset` to a position in the image. A busy guest's halves are swapped, so that its noise fills a batch that
+/// ends mid-disk.
 fn place(offset: usize) -> usize {
     if NOISE_EVERY.get().is_some() { offset ^ SERIAL_AT } else { offset }
 }
@@ -94,7 +95,7 @@ pub fn read(path: &Path) -> Result<Content, String> {
     Err(format!("nobody wrote what {} has after its block {}", path.display(), content.len()))
 }
 
-/// Whether a disk with `content` has room for another write.
+/// Whether a disk with `content` has space for another write.
 pub fn has_room(content: &Content) -> bool {
     (content.len() + 1) * BLOCK < SERIAL_AT
 }
@@ -131,7 +132,7 @@ pub fn copy(from: &Path, to: &Path, now: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// The agent asks a file when its guest last wrote.
+/// Sets the modification time, from which the agent learns when the guest last wrote.
 fn date(path: &Path, now: Duration) {
     let time = UNIX_EPOCH + Duration::from_millis(WALL_START.0) + now;
     File::open(path).unwrap().set_modified(time).unwrap();

@@ -1,7 +1,8 @@
 //! The hypervisors of a simulation. They behave as libvirt does with Landfall's hook, which `tests/contract` checks.
 //!
-//! This file has the hosts and their guests, `admin_actions` what an admin does to them, and `service` what an agent may ask.
-//! Hosts may differ in their `equipment`. Each stop and write goes to the ledger, and each start through `start_checks`.
+//! This file has the hosts and their guests, `admin_actions` what an admin does to them, and `service` what an agent
+//! may request. Hosts may differ in their `equipment`. The ledger records each stop and write, and `start_checks`
+//! checks each start.
 
 mod admin_actions;
 mod definition;
@@ -73,11 +74,11 @@ pub struct Host {
     /// Whether the hosts of its site see each other's files.
     pub shares_storage: bool,
     pub equipment: equipment::Equipment,
-    /// The VMs whose trial it has run.
+    /// The VMs whose preflight check it has run.
     tried: BTreeSet<VmId>,
     pub is_on: bool,
     pub boots: u64,
-    /// Counts the lives of its agent. Only the present one is answered.
+    /// Counts the runs of its agent. The service answers only the current one.
     pub agent_life: u64,
     pub is_service_down: bool,
     /// Whether its VM service answers, but is still waiting for libvirt's first list of VMs.
@@ -89,7 +90,7 @@ pub struct Host {
     pub fails_file_searches: bool,
     /// Whether a search has had to wait.
     pub has_held_file_search: bool,
-    /// Whether its guests take until further notice to shut down.
+    /// While true, its guests do not finish shutting down.
     pub holds_shutdowns: bool,
     /// Whether its guests write only when they start or shut down.
     pub are_guests_idle: bool,
@@ -147,7 +148,7 @@ impl Host {
     }
 }
 
-/// A start that the history has yet to look into.
+/// A start that the history has not checked yet.
 #[derive(Clone, Debug)]
 pub struct Started {
     pub vm: usize,
@@ -159,19 +160,19 @@ pub struct Started {
 pub struct Hypervisors {
     pub hosts: Vec<Host>,
     pub ledger: Ledger,
-    /// The VMs that people have made, in the ledger's order.
+    /// The VMs that admins have made, in the ledger's order.
     pub vms: Vec<(VmId, String)>,
     pub started: Vec<Started>,
     pub needs: BTreeMap<VmId, equipment::Needs>,
     /// By the ledger's number.
     pub expected: BTreeMap<usize, start_checks::Expected>,
-    /// Whether a person has accepted that memory is short.
+    /// Whether an operator has accepted that memory is short.
     pub may_overcommit: bool,
     /// The hosts to which a planned command has taken a VM without its network.
     pub moved_unconnected: BTreeSet<usize>,
     /// The VMs of which an agent has asked for all blocks, and not for those that have changed.
     pub read_whole: BTreeSet<VmId>,
-    /// The VM that a person is stopping with a command of Landfall's.
+    /// The VM that an operator is stopping with a command of Landfall's.
     pub stopping: Option<VmId>,
     /// The images whose storage has failed. Their guests hang.
     damaged: BTreeSet<PathBuf>,
@@ -270,7 +271,7 @@ impl Hypervisors {
         self.hosts.iter().position(|host| host.domains.values().any(|other| other.is_running && uses(other)))
     }
 
-    /// What the hook says to a start on `host`.
+    /// Returns the hook's error if it blocks the start on `host`.
     fn ask_hook(&self, host: usize, definition: &Definition) -> Result<(), String> {
         let host = &self.hosts[host];
         if host.locked.contains(&definition.id) {

@@ -34,7 +34,7 @@ pub(super) const CALL: Duration = Duration::from_millis(30);
 /// How long QEMU takes to start.
 const START: Duration = Duration::from_millis(600);
 
-/// The VM service of one host, as one life of its agent reaches it.
+/// The VM service of one host, as seen by one run of its agent.
 pub struct Service {
     pub hypervisors: Shared,
     pub host: usize,

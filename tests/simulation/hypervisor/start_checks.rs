@@ -1,4 +1,4 @@
-//! Holds each start against the ledger, against what its host has, and against what people have asked for.
+//! Checks each VM start against the ledger, the host's resources, and the operator's commands.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use landfall_vm::service::VmRole;
 
 use super::{Domain, Hypervisors, Started, images};
 
-/// A whole point that a host had when a command was typed.
+/// A complete recovery point that a host had when a command was run.
 #[derive(Clone, Debug)]
 pub struct Reachable {
     pub host: usize,
@@ -16,10 +16,10 @@ pub struct Reachable {
     pub at: Duration,
 }
 
-/// What the next start of a VM is held against.
+/// The expectations for the next start of a VM.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
-    /// The points within reach of the command that starts it after a loss. Empty if a person has chosen a point.
+    /// The points within reach of the command that starts it after a loss. Empty if an operator has chosen a point.
     pub reachable: Option<Vec<Reachable>>,
     pub is_stopped_on_purpose: bool,
     /// Where it has run last.
@@ -47,7 +47,7 @@ impl Hypervisors {
         self.start(host, vm)
     }
 
-    /// Only the hosts count that have answered ever since the command.
+    /// Checks that the VM starts from the newest point on the hosts that have been reachable since the command.
     fn check_newest(&self, vm: usize, site: usize, disks: &Disks) -> Result<(), String> {
         let counts = |point: &&Reachable| {
             let host = &self.hosts[point.host];
@@ -100,7 +100,7 @@ impl Hypervisors {
             });
         }
         if matches!(arrival, Arrival::SetBack { by: Permit::Failover { .. }, .. }) {
-            // An earlier failover may have been taken back since.
+            // An earlier failover may have been cancelled since.
             self.hosts
                 .iter_mut()
                 .filter(|other| other.site != place.site)
@@ -123,7 +123,8 @@ impl Hypervisors {
         }
     }
 
-    /// A person keeps the failed-over `vm` off on `host`. If it has never started there, the ledger has not seen it arrive.
+    /// An operator keeps the failed-over `vm` off on `host`. If it has never started there, the ledger has not seen it
+    /// arrive.
     pub fn kept_off(&mut self, host: usize, vm: VmId) {
         let domain = self.hosts[host].domains.get(&vm).filter(|one| one.role == VmRole::FailedOver && !one.has_run);
         let Some((number, disks)) = self.number(vm).zip(domain.and_then(|domain| domain.definition.read().ok())) else {
@@ -139,7 +140,7 @@ impl Hypervisors {
         }
     }
 
-    /// A failover has made `vm` the own of `host`. If it has stayed off, the ledger has seen no start there.
+    /// A failover has made `vm` a primary on `host`. If it has stayed off, the ledger has seen no start there.
     pub(super) fn adopted(&mut self, host: usize, vm: VmId) {
         let (domain, site, now) = (&self.hosts[host].domains[&vm], self.hosts[host].site, self.now());
         if let Some((number, disks)) = self.number(vm).zip(domain.definition.read().ok()) {

@@ -1,4 +1,4 @@
-//! What people do beside Landfall: with virsh, with the power button and with the clock.
+//! What admins do without Landfall: virsh commands, reboots and clock changes.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ impl History {
         outcome.unwrap_or_else(|why| self.record(&format!("  refused: {why}")));
     }
 
-    /// Draws something that a person does; false if it cannot be done now.
+    /// Runs a random admin action. Returns false if the drawn action is not possible now.
     pub(super) async fn random_admin_action(&mut self) -> bool {
         match self.random.below(20) {
             0..=5 => self.migrate(),

@@ -1,4 +1,5 @@
-//! A person who does what Landfall prints: the steps and findings of `status`, and the remedies of refusals.
+//! A simulated operator who follows Landfall's advice: the next steps and findings of `status`, and the remedies of
+//! errors.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,17 +11,17 @@ use super::commands::date;
 use super::terminal::Answer;
 use super::world::{SITES, cap};
 
-/// How many commands the person tries before looking at `status` again.
+/// How many commands the operator tries before looking at `status` again.
 const TRIES: usize = 8;
-/// After how many refusals in a row a person in a hurry gives up.
+/// After how many refusals in a row an operator in a hurry gives up.
 const REFUSALS: usize = 3;
-/// The words after a command that send the person to the VM's other site.
+/// The words after a command that send the operator to the VM's other site.
 const AT_PEER: [&str; 4] = ["there", "at that site", "at the other site,", "at the replica's site"];
 
 /// A command that Landfall suggests for a VM.
 #[derive(PartialEq)]
 pub struct Advice {
-    /// Where it is to be typed.
+    /// Where it is to be run.
     pub site: usize,
     vm: usize,
     pub command: String,
@@ -33,8 +34,8 @@ pub fn only_shows(command: &str) -> bool {
 }
 
 impl History {
-    /// Types advice for a VM that is not protected, until a command is accepted. The site whose VM counts is asked first, and
-    /// advice that was `followed` before comes last.
+    /// Runs advised commands for an unprotected VM until one is accepted. The site with the authoritative version is
+    /// asked first, and advice that was `followed` before comes last.
     pub(super) async fn follow_advice(&mut self, since: Duration, followed: &mut Vec<Advice>) {
         let Some(vm) = self.vms().find(|vm| !self.is_protected(*vm, since)) else { return };
         let (first, _) = self.hypervisors().ledger.counts_at(vm);
@@ -55,14 +56,16 @@ impl History {
         }
     }
 
-    /// In the middle of the trouble, types the first thing that `site` advises for a VM. False if it advises nothing.
+    /// Runs the first command that `site` advises for a VM, before faults are repaired. Returns false if there is no
+    /// advice.
     pub(super) async fn follow_status(&mut self, site: usize, vm: usize) -> bool {
         let Some(advice) = self.advice_of_status(site, vm).await.into_iter().next() else { return false };
         self.follow_from(advice).await;
         true
     }
 
-    /// Types that advice, and the first choice of each error. None may give up data with which the VM could run on.
+    /// Runs that advice, and then the first remedy of each error. None may discard data from which the VM could still
+    /// run.
     pub(super) async fn follow_from(&mut self, mut advice: Advice) {
         for _ in 0..REFUSALS {
             let Some(host) = self.world.agents_of(advice.site).first().copied() else { return };
@@ -144,7 +147,7 @@ impl History {
         loop {
             let answer = self.run_command(host, &line, false).await;
             let remedy = answer.remedy();
-            // The person answers the question, and names a site if asked to.
+            // The operator answers the question, and names a site if asked to.
             let is_asked_for = |option: &&str| answer.is_refused() && remedy.contains(option) && !line.contains(option);
             match ["--yes", "--peer", "--to"].into_iter().find(is_asked_for).filter(|_| !remedy.contains('`')) {
                 Some("--yes") => line += " --yes",
@@ -166,7 +169,7 @@ impl History {
             .clone()
     }
 
-    /// A command of virsh is typed on the host that the sentence names, or else on one that has the VM.
+    /// A command of virsh is run on the host that the sentence names, or else on one that has the VM.
     pub(super) fn run_advised_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
         // The refusal of a site's command may be about another VM.
         let vm = self.vms().find(|named| command.ends_with(&self.id(*named).to_string())).unwrap_or(*vm);

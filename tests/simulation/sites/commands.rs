@@ -18,7 +18,7 @@ use crate::hypervisor::images;
 pub struct Verb {
     /// How often it is drawn.
     weight: usize,
-    /// The phases of a VM in which it makes sense, at the site where it is typed. `guest` is one that is not at its home.
+    /// The phases of a VM in which it makes sense, at the site where it is run. `guest` is one that is not at its home.
     phases: &'static str,
     /// Words in capitals are filled in.
     words: &'static str,
@@ -137,7 +137,7 @@ impl History {
         more.into_iter().filter(|(_, fits)| *fits).map(|(word, _)| word).chain([phase]).collect()
     }
 
-    /// Draws a command and types it; false if it makes no sense now. One in ten is typed whatever the VM's phase.
+    /// Draws a command and runs it; false if it makes no sense now. One in ten is run whatever the VM's phase.
     pub(super) async fn command(&mut self, verbs: &[Verb]) -> bool {
         let verb = self.random.one_of(verbs.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
         let is_blind = self.random.one_in(10);
@@ -176,7 +176,7 @@ impl History {
         self.world.nodes.iter().position(|node| Some(node.name.as_str()) == word_after(line, "--lost-host"))
     }
 
-    /// Reads the plan of a command with `--lost-host`, as a person does who is asked to confirm it.
+    /// Reads the plan of a command with `--lost-host`, as an operator does who is asked to confirm it.
     async fn read_announced_losses(&mut self, host: usize, line: &str) {
         let asked_at = self.now();
         let plan = self.world.read(host, &format!("{line} --dry-run")).await;
@@ -223,7 +223,8 @@ impl History {
         })
     }
 
-    /// Types a command, perhaps while something else happens. It may be refused or fail: only the ledger judges.
+    /// Runs a command, with a concurrent fault if `is_disturbed`. It may be refused or fail: only the ledger decides
+    /// correctness.
     pub(super) async fn run_command(&mut self, host: usize, line: &str, is_disturbed: bool) -> Answer {
         let named = self
             .vms()
@@ -233,7 +234,7 @@ impl History {
             self.hypervisors().ledger.discard(vm, &disks);
         }
         if let Some(lost) = self.host_named_lost(line) {
-            // A person makes sure that a silent host is off, as the command asks.
+            // An operator makes sure that an unreachable host is off, as the command asks.
             if [lost, host].iter().any(|one| !self.hypervisors().has_answered(*one)) && lost != host {
                 self.lose_host(lost).await;
             }
@@ -278,7 +279,7 @@ impl History {
         answer
     }
 
-    /// What a command allows to which VM.
+    /// Returns the rollbacks that a command permits for each VM.
     fn permits(&self, site: usize, line: &str, named: Option<usize>) -> Vec<(usize, Permit)> {
         let (is, before) = (|beginning: &str| line.starts_with(beginning), word_after(line, "--before").and_then(time));
         let is_own_site = line.split(' ').nth(2).is_some_and(|word| cap(site).starts_with(&word.to_lowercase()));
@@ -294,7 +295,7 @@ impl History {
                 (self.vms().filter(|vm| named != Some(*vm)).collect(), Permit::Failover { site, before })
             }
             _ if is("site resolve") => {
-                // Keeping the version that counts chooses no old copy.
+                // Keeping the authoritative version selects no old copy.
                 let kept = self.world.sites().find(|kept| word_after(line, "--keep") == Some(&cap(*kept)));
                 let is_changed = |vm: &usize| kept != Some(self.hypervisors().ledger.counts_at(*vm).0);
                 let is_selected = |vm: &usize| named.is_none_or(|named| (named == *vm) != line.contains("--except"));
@@ -309,7 +310,7 @@ impl History {
             _ => return Vec::new(),
         };
         let is_concerned = |vm: &usize| {
-            // To keep the version that counts chooses no old copy.
+            // Keeping the authoritative version selects no old copy.
             let counts_here = self.hypervisors().ledger.counts_at(*vm).0 == site;
             !line.contains(if counts_here { "--keep here" } else { "--keep there" })
         };
@@ -321,7 +322,7 @@ impl History {
         vms.into_iter().filter(|vm| is_concerned(vm) && !is_being_restored(vm)).map(|vm| (vm, permit)).collect()
     }
 
-    /// What a branch has, as Landfall exports it. Nothing if it does not.
+    /// Exports a branch and returns its disks, or none if the export fails.
     async fn export(&self, host: usize, vm: usize, branch: &str) -> Disks {
         let folder = self.world.filesystems.root.join(format!("export-{}", self.now().as_millis()));
         self.world.call(host, &format!("point export {} {} --branch {branch}", self.name(vm), folder.display())).await;

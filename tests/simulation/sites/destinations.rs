@@ -1,4 +1,5 @@
-//! Histories of failed-over VMs that get another destination over a slow line (R21). The seed chooses what happens meanwhile.
+//! Histories in which failed-over VMs get a new replica site over a slow link (R21). The seed selects a concurrent
+//! fault.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ const AWAY: usize = 1;
 const THIRD: usize = 2;
 const DB: usize = 0;
 
-/// On it a first copy takes several intervals.
+/// At this rate, initial replication takes several intervals.
 const SLOW_LINK: u32 = 4_000;
 
 const TROUBLES: u64 = 8;
@@ -34,7 +35,7 @@ impl History {
         promotion.is_some_and(|promotion| promotion.state == PromotionState::Reversing)
     }
 
-    /// Waits for the reversal, and holds it against the third site's points at that very moment.
+    /// Waits for the reversal, and checks that the third site has a point at that moment.
     async fn until_reversed(&mut self) {
         let deadline = self.now() + 60 * MINUTE;
         while self.is_reversing() {

@@ -1,5 +1,5 @@
-//! Histories whose fault is never repaired (R22). A person follows the printed advice, and the ledger judges the data with which the
-//! VM then runs. The seed chooses the fault, the sites and the timing.
+//! Histories whose fault is never repaired (R22). An operator follows the printed advice, and the ledger judges the
+//! data with which the VM then runs. The seed chooses the fault, the sites and the timing.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const DB: usize = 0;
 const FAULTS: u64 = 6;
 
 impl History {
-    /// Types `line`, and does what each error advises until a command succeeds. Returns all that was printed.
+    /// Runs `line`, and does what each error advises until a command succeeds. Returns all that was printed.
     async fn run_following_remedies(&mut self, mut site: usize, line: &str) -> String {
         let (mut line, mut printed) = (line.to_owned(), String::new());
         for _ in 0..4 {

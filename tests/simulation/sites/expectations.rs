@@ -1,4 +1,4 @@
-//! What a person may expect of a command: the newest data, no surprise that its plan has not named, and no unasked start.
+//! What an operator may expect of a command: the newest data, no effect that the plan omits, and no unrequested start.
 
 use landfall_kit::ledger::Permit;
 
@@ -9,7 +9,7 @@ use crate::hypervisor::equipment::NO_NETWORK;
 use crate::hypervisor::start_checks::Reachable;
 
 impl History {
-    /// The whole points of a VM on the hosts that `asked` can reach at its site.
+    /// The complete points of a VM on the hosts that `asked` can reach at its site.
     pub(super) fn reachable_points(&self, vm: usize, asked: usize) -> Vec<Reachable> {
         let all = self.hypervisors();
         let hosts = self.world.hosts_of(self.world.nodes[asked].site).into_iter();
@@ -31,7 +31,7 @@ impl History {
             .collect()
     }
 
-    /// Reads the plan of a command, if it can hold a surprise.
+    /// Reads the plan of a command that may have to warn of something.
     pub(super) async fn read_plan(&mut self, host: usize, line: &str, named: Option<usize>) {
         let restored = named.filter(|_| line.starts_with("vm restore"));
         let is_unlike = self.hypervisors().hosts.iter().any(|host| host.equipment.lacks_network);
@@ -44,7 +44,7 @@ impl History {
         }
     }
 
-    /// Before a command. Returns the VMs whose next start is now held against the points within its reach.
+    /// Call before a command. Returns the VMs whose next start is now checked against the reachable points.
     pub(super) fn expect_starts(
         &self,
         host: usize,
@@ -98,7 +98,7 @@ impl History {
         }
     }
 
-    /// A planned command has said so before it took a VM to a host without its network.
+    /// Checks that a planned command warned before it moved a VM to a host without its network.
     pub(super) fn check_warnings(&mut self) {
         let is_told = self.watch.printed.contains(NO_NETWORK);
         if self.is_idle() && self.vms().all(|vm| !self.hypervisors().ledger.is_moving(vm)) {

@@ -1,4 +1,4 @@
-//! Histories of a failback in rounds. The seed chooses one of its steps, and what is lost or typed at that moment.
+//! Histories of a failback in rounds. The seed chooses one of its steps, and what is lost or run at that moment.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const DB: usize = 0;
 /// Too little for the log of a busy guest's whole round.
 pub(super) const LOW_FREE_BYTES: u64 = 440 << 10;
 
-/// How far the database's failback or restore is when the trouble comes.
+/// How far the database's failback or restore is when the fault comes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Moment {
     Step { site: usize, step: RunStep },
@@ -99,7 +99,7 @@ impl History {
         self.pass(2 * MINUTE).await;
         let has_round = |vm: &usize| self.content_at_home(*vm).is_some_and(|content| content.round().is_some());
         let whole: Vec<usize> = self.vms().filter(has_round).collect();
-        // A person would rather wait than go back to before the outage.
+        // An operator would rather wait than go back to before the outage.
         let except = self.vms().filter(|vm| self.content_at_home(*vm) == Some(HomeContent::Old));
         let except: Vec<String> = except.map(|vm| format!(" --except {}", self.name(vm))).collect();
         self.run_command_at_site(HOME, &format!("site failover {} --yes{}", cap(AWAY), except.concat())).await;

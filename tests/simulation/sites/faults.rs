@@ -1,4 +1,4 @@
-//! What breaks in a history. It stays broken until a later step repairs it.
+//! The faults of a history. Each lasts until a later step repairs it.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use super::History;
 use super::world::SITES;
 
 impl History {
-    /// Something happens while a command runs.
+    /// Injects a fault or an admin action while a command runs.
     pub(super) async fn disturb(&mut self) {
         while !(if self.random.one_in(2) { self.random_fault().await } else { self.random_admin_action().await }) {}
     }
 
-    /// Draws an accident; false if it cannot happen now.
+    /// Injects a random fault. Returns false if the drawn fault is not possible now.
     pub(super) async fn random_fault(&mut self) -> bool {
         let Some(host) =
             self.random.one_of((0..self.world.nodes.len()).filter(|host| self.world.nodes[*host].life.is_some()))
@@ -63,14 +63,14 @@ impl History {
         }
     }
 
-    /// A site loses its power, and a person notices that.
+    /// A site loses its power, and an operator notices that.
     pub(super) async fn lose(&mut self, site: usize) {
         self.record(&format!("{} is lost", SITES[site]));
         self.world.power_off(&self.world.hosts_of(site)).await;
         self.pass(Duration::from_secs(self.random.below(20) as u64)).await;
     }
 
-    /// A host dies, and a person notices that.
+    /// A host dies, and an operator notices that.
     pub(super) async fn lose_host(&mut self, host: usize) {
         if self.hypervisors().hosts[host].is_on {
             self.record(&format!("{} is lost", self.world.nodes[host].name));
@@ -98,7 +98,8 @@ impl History {
         self.join_again(host).await || was_out || was_full
     }
 
-    /// Repairs the lines, and each host or lost site with the chance of one in `odds`. Returns whether anything was broken.
+    /// Repairs the links, and each host or lost site with the chance of one in `odds`. Returns whether anything was
+    /// broken.
     pub(super) async fn repair(&mut self, odds: usize, lost_sites_too: bool) -> bool {
         let mut was_broken = false;
         if !self.world.cut_links.is_empty() && self.random.one_in(odds) {

@@ -1,5 +1,5 @@
-//! The file systems of a history. As root each storage and `data_dir` is a tmpfs that only this process sees, so it can run full, and
-//! paths and free room are the same in every run of a seed.
+//! The file systems of a history. As root, each storage location and `data_dir` is a private tmpfs, so it can fill up,
+//! and paths and free space are the same in every run of a seed.
 
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change, mount_remount};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-/// The folder that this process covers with its own. Below /dev the agent would take images for devices.
+/// The mount point. Below /dev, the agent would mistake images for devices.
 const COVERED: &str = "/mnt";
 /// The size of a storage that is not full. It takes memory only for what is written.
 const TMPFS_SIZE: &str = "size=200g";
 
 pub struct Filesystems {
     pub root: PathBuf,
-    /// The folder of a user who may not mount.
+    /// The temporary directory that is used if mounting is not permitted.
     folder: Option<tempfile::TempDir>,
 }
 
@@ -23,9 +23,9 @@ fn mount_tmpfs(at: &Path) -> rustix::io::Result<()> {
 }
 
 impl Filesystems {
-    /// To be called before the thread begins others: they inherit its mounts.
+    /// Call this before spawning threads, so that they inherit the mounts.
     pub fn new() -> Self {
-        // SAFETY: only a table of file descriptors that is no longer shared could break the rules of memory.
+        // SAFETY: only unsharing the file descriptor table could violate memory safety, and this call does not do that.
         let mounted = unsafe { unshare_unsafe(UnshareFlags::NEWNS) }
             .and_then(|()| mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE))
             .and_then(|()| mount_tmpfs(Path::new(COVERED)));
@@ -61,7 +61,7 @@ impl Filesystems {
         }
     }
 
-    /// Leaves a storage no room, or gives it back.
+    /// Makes a storage location full, or restores its free space.
     pub fn fill(&self, storage: &Path, is_full: bool) {
         self.limit(storage, is_full.then_some(0));
     }

@@ -1,4 +1,4 @@
-//! The end of a history: all faults are repaired, and a person does what Landfall says until each VM is protected.
+//! The end of a history: all faults are repaired, and an operator follows Landfall's advice until each VM is protected.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use super::History;
 use super::invariants::{points_in, read_point};
 use super::world::{INTERVAL, MINUTE, SITES, cap};
 
-/// How long runs may take to end once nothing is broken: the product's longest patience, and some more.
+/// The deadline for operations once all faults are repaired: the product's longest timeout plus a margin.
 const SETTLING: Duration = MINUTE.saturating_mul(20);
-/// How often a person looks at `status` before giving up.
+/// How often an operator looks at `status` before giving up.
 const LOOKS: usize = 10;
 
 impl History {
@@ -59,7 +59,7 @@ impl History {
         condition(self)
     }
 
-    /// Whether no site that has an owner is in the middle of a run or of a VM's step.
+    /// Whether no site with a leader has a site operation or a VM transition in progress.
     pub(super) fn is_idle(&self) -> bool {
         self.world.sites().filter_map(|site| self.world.state(site)).all(|state| {
             let is_moving = |vm| match state.vm(self.id(vm)).phase() {
@@ -95,7 +95,7 @@ impl History {
             || (running.len() > 1 && self.is_split_on_purpose(vm))
     }
 
-    /// Whether a person has ended the replication of a VM that had two versions, so that they are two VMs now.
+    /// Whether an operator has ended the replication of a VM that had two versions, so that they are two VMs now.
     fn is_split_on_purpose(&self, vm: usize) -> bool {
         self.disabled.contains(&vm)
     }

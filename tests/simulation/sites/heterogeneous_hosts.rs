@@ -1,4 +1,4 @@
-//! Short histories of an outage at a site whose hosts differ, lose their storage and are given up.
+//! Short histories of an outage at a site whose hosts differ, lose their storage, and are removed.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const EVERYDAY_VERBS: &[Verb] = &[
 
 impl History {
     fn draw_equipment(&mut self) {
-        // A host of 8 GiB has room for one of them.
+        // A host of 8 GiB has space for one of them.
         self.needs = vec![
             Needs { memory: 6, network: false, firmware: true },
             Needs { memory: 4, network: true, firmware: false },
@@ -43,7 +43,8 @@ impl History {
         }
     }
 
-    /// A planned command, after which the VM runs somewhere. Now and then its start fails although the trial has passed.
+    /// A planned command, after which the VM runs somewhere. Now and then its start fails although the preflight check
+    /// has passed.
     async fn move_as_planned(&mut self) -> Option<()> {
         let vm = self.random.one_of(self.vms())?;
         let [host] = self.hypervisors().running(self.id(vm))[..] else { return None };
@@ -101,12 +102,13 @@ impl History {
         Some(())
     }
 
-    /// If both copies of a VM were lost, a person follows the advice to its end, and does not wait long for a new replica.
+    /// If both copies of a VM were lost, an operator follows the advice to its end, and does not wait long for a new
+    /// replica.
     async fn go_on_without_copies(&mut self) {
-        // A person who doubted a host that is just back would switch it off again.
+        // An operator who doubted a host that is just back would switch it off again.
         self.pass(2 * INTERVAL).await;
         let host = self.world.agents_of(AWAY)[0];
-        // A refusal names one VM at a time, so the person looks twice.
+        // A refusal names one VM at a time, so the operator looks twice.
         for vm in self.vms().chain(self.vms()) {
             if self.world.read(host, &format!("failover status {}", self.name(vm))).await["fault"]["code"] == "run_lost"
             {

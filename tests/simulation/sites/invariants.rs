@@ -1,4 +1,4 @@
-//! What is held against the ledger all the time: each new point, each start from a point, and that no write is lost.
+//! Continuous checks against the ledger: each new point, each start from a point, and that no write is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,7 +28,7 @@ pub struct Watch {
     points: BTreeSet<(PathBuf, Root)>,
     /// When each host was last seen out of touch.
     out_of_touch_at: Vec<Duration>,
-    /// The starts from a point whose site has had no owner since.
+    /// The starts from a point whose site has had no leader since.
     set_back: Vec<Started>,
     /// The time as of which each VM was last announced to start, after the loss of its host.
     pub announced: BTreeMap<usize, Duration>,
@@ -62,7 +62,7 @@ pub fn read_point(folder: &Path, point: &PointEntry) -> Result<Disks, String> {
 }
 
 impl History {
-    /// Looks at what has happened since the last time.
+    /// Checks the events since the last call.
     pub(super) fn watch(&mut self) {
         self.record_informed_hosts();
         self.record_vms_kept_off();
@@ -123,7 +123,7 @@ impl History {
         {
             let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
             let Some(point) = points_in(&folder).pop() else { continue };
-            // Parts must leave it as it is.
+            // Batches must leave it as it is.
             if self.watch.points.insert((folder.clone(), point.root)) || folder.join("parts").exists() {
                 let judged =
                     read_point(&folder, &point).and_then(|disks| self.hypervisors().ledger.time_of(vm, &disks));
@@ -135,7 +135,8 @@ impl History {
         }
     }
 
-    /// Holds a start from a point against what its site has announced. False if that site cannot say yet.
+    /// Checks the data loss of a start from a point against what its site announced. Returns false if the site has no
+    /// leader yet.
     fn check_announced_loss(&self, Started { vm, host, arrival }: &Started) -> bool {
         let Arrival::SetBack { by, lost_since, replaced } = arrival else { return true };
         let Some(state) = self.world.state(self.world.nodes[*host].site) else { return false };
@@ -171,7 +172,7 @@ impl History {
         true
     }
 
-    /// Ends what `--lost-host` has permitted to a VM that runs on undisturbed. That needs no word of a site that is lost.
+    /// Revokes the permits of `--lost-host` for a VM that keeps running. This works even while another site is down.
     fn end_permits_of_losses(&self, vm: usize) {
         let (site, _) = self.hypervisors().ledger.counts_at(vm);
         let is_quiet = self
@@ -187,7 +188,7 @@ impl History {
         }
     }
 
-    /// Ends the permits whose commands have done all that they will.
+    /// Revokes the permits of commands that have finished.
     pub(super) fn end_permits(&self) {
         self.vms().for_each(|vm| self.end_permits_of_losses(vm));
         let states: Option<Vec<_>> = self.world.sites().map(|site| self.world.state(site)).collect();
@@ -213,7 +214,7 @@ impl History {
         }
     }
 
-    /// Each write is in an image of a person's, of a failover or of a branch, or in a listed point.
+    /// Checks that each write is in a VM's own image, in an image of a failover or branch, or in a listed point.
     pub(super) fn check_no_write_lost(&self) {
         let missing = self.missing_writes();
         if !missing.is_empty() {

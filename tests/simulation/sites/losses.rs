@@ -1,4 +1,4 @@
-//! What does not come back as it was: a host's storage, a member that is removed, and a site's majority.
+//! Permanent losses: a host's storage, a removed member, and a site's quorum.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use landfall_vm::service::VmRole;
 use super::History;
 use super::world::{INTERVAL, MINUTE};
 
-/// How long a person takes to notice a loss. By then Landfall has noticed it too.
+/// How long an operator takes to notice a loss. By then Landfall has noticed it too.
 const NOTICING: Duration = Duration::from_secs(16);
-/// How often a person looks at `status` for a VM that is down.
+/// How often an operator looks at `status` for a VM that is down.
 const LOOKS: usize = 4;
 
 impl History {
@@ -26,7 +26,7 @@ impl History {
         self.vms().filter(is_guest).collect()
     }
 
-    /// A host of a whole and quiet `site`, most often one that runs a failed-over VM. No VM has its own disks there.
+    /// Picks a host without primary VMs at a healthy, idle `site`, preferably one that runs a failed-over VM.
     fn victim(&self, site: usize) -> Option<usize> {
         let hosts = self.world.hosts_of(site);
         let is_whole = hosts.iter().all(|host| self.hypervisors().hosts[*host].answers_since.is_some());
@@ -39,13 +39,13 @@ impl History {
         self.hypervisors().running(self.id(vm)).into_iter().filter(|host| self.world.nodes[*host].site == site).count()
     }
 
-    /// Whether the version that counts runs. A failback may have taken it home.
+    /// Whether the authoritative version runs. A failback may have moved it home.
     fn is_up(&self, vm: usize) -> bool {
         let (site, _) = self.hypervisors().ledger.counts_at(vm);
         self.runs_at(vm, site) > 0
     }
 
-    /// The advice starts each of the `vms` of which a host that could run it has a point of the outage.
+    /// Checks that the advice starts each of `vms` for which a suitable host has a point from after the failover.
     async fn bring_up(&mut self, site: usize, vms: Vec<usize>) {
         for vm in vms {
             let can_run = |host: &usize| {
@@ -90,7 +90,7 @@ impl History {
         Some(())
     }
 
-    /// A host dies, and a person has the site go on without it.
+    /// A host dies, and an operator has the site go on without it.
     pub(super) async fn give_host_up(&mut self, site: usize) -> Option<()> {
         let host = self.victim(site)?;
         // A peer that is off meanwhile finds the site only by a host that it knows.
@@ -115,7 +115,7 @@ impl History {
         Some(())
     }
 
-    /// A person frees room. That may cost points and branches, but nothing that the VM holds.
+    /// An operator frees space. That may cost points and branches, but nothing that the VM holds.
     pub(super) async fn remove_replica_files(&mut self, site: usize) -> Option<()> {
         let host = self.random.one_of(self.world.agents_of(site))?;
         let vm = self.random.one_of(self.vms())?;
@@ -127,7 +127,7 @@ impl History {
         Some(())
     }
 
-    /// Before `cluster recover`, a person switches the other hosts off, as the command asks.
+    /// Before `cluster recover`, an operator switches the other hosts off, as the command asks.
     pub(super) async fn prepare_recovery(&mut self, host: usize, line: &str) {
         let others = self.world.hosts_of(self.world.nodes[host].site).into_iter().filter(|other| *other != host);
         for other in others.filter(|_| line.starts_with("cluster recover")) {

@@ -1,8 +1,8 @@
 //! Random histories of two or three sites of up to three hosts, through failovers, failbacks, drills and restores.
 //!
-//! A step is one of the `commands`, one of the `faults`, or something that `admin_actions` do beside Landfall. It does not wait
-//! for the step before it. `invariants` holds all that happens against the ledger, and `final_checks` has what must hold once the
-//! faults are over and a person has followed Landfall's `advice`.
+//! Each step is one of the `commands`, `faults` or `admin_actions`, and does not wait for the previous step.
+//! `invariants` checks every event against the ledger. `final_checks` has what must hold once the faults are repaired
+//! and an operator has followed Landfall's `advice`.
 //!
 //! A failure prints its steps. `LANDFALL_LOG=debug` adds the agents' log.
 
@@ -51,7 +51,7 @@ use crate::seeds::{each_seed, is_child, run};
 const VMS: [&str; 2] = ["db", "web"];
 /// The steps of a history.
 const STEPS: usize = 16;
-/// How much later than its instant a point is dated.
+/// How much later than its instant a point's timestamp may be.
 const POINT_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The runtime catches the panic of a task, and the agent would go on without that task.
@@ -70,9 +70,9 @@ struct History {
     /// When the last command ended.
     typed_at: Duration,
     failovers_typed_at: Vec<Duration>,
-    /// The VMs whose replication a person has ended at some time.
+    /// The VMs whose replication an operator has ended at some time.
     disabled: BTreeSet<usize>,
-    /// How often a VM has started in another way than where and as it was.
+    /// The number of VM starts that did not simply resume the VM in place.
     arrivals: usize,
 }
 
@@ -135,7 +135,7 @@ impl History {
         VMS[vm].to_owned()
     }
 
-    /// Lets time pass, and watches.
+    /// Advances time while checking the invariants.
     async fn pass(&mut self, time: Duration) {
         let until = self.now() + time;
         while self.now() < until {
@@ -144,7 +144,7 @@ impl History {
         }
     }
 
-    /// Types a command of the set-up until it succeeds, and returns what it prints.
+    /// Runs a command of the set-up until it succeeds, and returns what it prints.
     async fn run_until_success(&mut self, host: usize, line: &str) -> serde_json::Value {
         for _ in 0..30 {
             let answer = self.world.call(host, &format!("{line} -o json")).await;
@@ -169,7 +169,7 @@ impl History {
                 let token = self.run_until_success(hosts[0], "token create").await;
                 self.run_until_success(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
             }
-            // Without a trail, change sets land in other ways.
+            // Without a rewind journal, change sets land in other ways.
             if !self.random.one_in(4) {
                 self.run_until_success(hosts[0], "settings set rewind=8h").await;
             }
@@ -192,7 +192,7 @@ impl History {
         self.pass(2 * world::INTERVAL).await;
     }
 
-    /// Draws something to happen; false if it cannot happen now.
+    /// Runs a random event. Returns false if the drawn event is not possible now.
     async fn random_event(&mut self) -> bool {
         match self.random.below(10) {
             0..=4 => self.command(VERBS).await,
@@ -201,7 +201,7 @@ impl History {
         }
     }
 
-    /// The same with more of what writes into a VM's own disks, and of what makes that dangerous.
+    /// Like `random_event`, but favors commands that overwrite a VM's disks, and changes that make them risky.
     async fn random_disk_event(&mut self) -> bool {
         match self.random.below(12) {
             0..=5 => self.command(VERBS_OF_DISKS).await,
@@ -211,7 +211,7 @@ impl History {
         }
     }
 
-    /// The same with more of what happens to VMs while they are failed over.
+    /// Like `random_event`, but favors events that affect failed-over VMs.
     async fn random_outage_event(&mut self) -> bool {
         match self.random.below(12) {
             0..=7 => self.command(VERBS_OF_OUTAGES).await,
@@ -250,7 +250,7 @@ impl History {
     }
 }
 
-/// Sets the sites up, and lets `story` happen to them. Returns the steps and the digest of all datagrams.
+/// Sets up the sites and runs `story`. Returns the steps and the digest of all datagrams.
 async fn run_history(mut history: History, story: impl AsyncFnOnce(&mut History)) -> String {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -341,7 +341,7 @@ fn same_seed_reproduces_the_same_history() {
     let folder = tempfile::tempdir().unwrap();
     let [first, second] = ["first", "second"].map(|name| {
         let trace = run("sites::same_seed_reproduces_the_same_history", 1, &folder.path().join(name));
-        // Without root, paths and free room differ from run to run, and datagrams have both.
+        // Without root, paths and free space differ from run to run, and datagrams have both.
         if rustix::process::geteuid().is_root() { trace } else { trace.lines().take(8).collect() }
     });
     let difference = first.lines().zip(second.lines()).find(|(first, second)| first != second);

@@ -1,4 +1,5 @@
-//! Histories with real proportions: guests that change more than a spool holds, and lines on which that lasts many intervals.
+//! Histories with realistic limits: guests that change more than a spool holds, and links that need many intervals to
+//! send it.
 
 use std::path::PathBuf;
 
@@ -9,9 +10,9 @@ use super::{History, STEPS, VMS, run_history};
 use crate::hypervisor::images::NOISE_EVERY;
 use crate::seeds::each_seed;
 
-/// The room that a host may have left for spools and indexes. A busy guest changes 56 KiB of a disk at a time.
+/// The space that a host may have left for spools and indexes. A busy guest changes 56 KiB of a disk at a time.
 const FREE_BYTES: [u64; 4] = [70 << 10, 100 << 10, 200 << 10, 1 << 30];
-/// The bytes that a line may carry in a second.
+/// The bytes that a link may carry in a second.
 const RATES: [u32; 4] = [3_000, 6_000, 20_000, 10_000_000];
 
 impl History {
@@ -26,7 +27,7 @@ impl History {
         self.hypervisors().hosts.iter().map(|host| host.root.join("data")).collect()
     }
 
-    /// Change sets then overwrite that point, which no part may.
+    /// Change sets then overwrite that point, which no batch may.
     async fn keep_only_the_newest_point(&mut self) {
         self.run_until_success(self.world.hosts_of(1)[0], "settings set rewind=off").await;
         for vm in VMS {

@@ -58,7 +58,7 @@ impl History {
         serde_json::from_slice::<Value>(&saved).is_ok_and(|saved| !saved["newer"].is_null())
     }
 
-    /// Whether Home replicates all VMs to Away, and no command is under way.
+    /// Whether Home replicates all VMs to Away, and no command is in progress.
     fn is_normal_operation(&self) -> bool {
         let is_in = |site, phase: Phase| {
             self.world.state(site).is_some_and(|state| {
@@ -103,7 +103,7 @@ impl History {
             all.ledger.put_back(vm, disks, now);
             all.expected.remove(&vm);
         }
-        // The person has overwritten what only this host had.
+        // The operator has overwritten what only this host had.
         let overwritten = self.missing_writes();
         self.hypervisors().ledger.forfeit(&overwritten);
         self.watch.restored_hosts.insert(HOST);
@@ -144,7 +144,7 @@ impl History {
         newer
     }
 
-    /// Types one of the commands that either site advises, until no VM waits.
+    /// Runs one of the commands that either site advises, until no VM waits.
     async fn choose_as_advised(&mut self) {
         for vm in self.vms() {
             let site = self.random.below(2);
@@ -199,7 +199,7 @@ impl History {
         self.vms.iter().all(is_same)
     }
 
-    /// Backs Home's host up, lets anything happen, and restores the host if it is an ordinary day again by then.
+    /// Backs up Home's host, runs random events, and restores the host if normal operation has resumed by then.
     async fn back_up_and_restore_host(&mut self, steps: usize) -> bool {
         let backup = self.back_up();
         for _ in 0..steps {
@@ -224,7 +224,7 @@ impl History {
             self.pass(2 * A_WHILE).await;
         }
         self.choose_as_advised().await;
-        // From here on, a person may remove the points that keep the replaced states.
+        // From here on, an operator may remove the points that keep the replaced states.
         newer.iter().enumerate().for_each(|(vm, (_, disks))| self.hypervisors().ledger.discard(vm, disks));
         self.watch.restored_hosts.clear();
         true
@@ -237,7 +237,7 @@ fn sites(seed: u64, hosts_away: usize) -> History {
 
 async fn history(seed: u64) -> String {
     run_history(sites(seed, 1 + seed as usize % 2), async |history| {
-        // The shorter the gap, the likelier an ordinary day. Each history has at least one restored host.
+        // Fewer steps make normal operation more likely. Each history restores the host at least once.
         let mut was_restored = false;
         for steps in [3, 2, 1, 0] {
             if history.is_normal_operation() && (steps > 1 || !was_restored) {

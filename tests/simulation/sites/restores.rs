@@ -1,4 +1,5 @@
-//! Histories of a restore. As in `failbacks`, the seed chooses one of its steps, and what is lost or typed at that moment.
+//! Histories of a restore. As in `failbacks`, the seed chooses one of its steps, and what is lost or run at that
+//! moment.
 
 use landfall_kit::ledger::Content;
 use landfall_proto::model::{Goal, RunStep};
@@ -14,7 +15,7 @@ const HOME: usize = 0;
 const AWAY: usize = 1;
 const DB: usize = 0;
 
-/// The first seeds run in CI, so they pair the most dangerous moments with the most likely troubles.
+/// The first seeds run in CI, so they pair the most dangerous moments with the most likely faults.
 const MOMENTS: [Moment; 7] = [
     Moment::HalfWritten,
     Moment::Step { site: HOME, step: RunStep::Released },
@@ -27,7 +28,7 @@ const MOMENTS: [Moment; 7] = [
 
 #[derive(Clone, Copy, Debug)]
 enum Trouble {
-    /// Home is lost. After a failover it returns, and the operator types these commands at the other site.
+    /// Home is lost. After a failover it returns, and the operator runs these commands at the other site.
     Failover(&'static [&'static str]),
     /// Only the link fails, and the operator fails the VM over.
     FailoverBehindCutLink,
@@ -181,7 +182,7 @@ async fn history(seed: u64) -> String {
             history.limit_home(Some(LOW_FREE_BYTES));
             line += " --in-place";
         }
-        // The steps take long enough for the trouble to fall into them.
+        // The steps take long enough for the fault to fall into them.
         history.world.limit_bandwidth(20_000);
         history.expect(HOME, &line, 0).await;
         if no_undo {

@@ -1,4 +1,4 @@
-//! Histories of a restore whose log fits nowhere. The seed chooses when its parts are disturbed, and how.
+//! Histories of a restore whose log fits nowhere. The seed chooses when its batches are disturbed, and how.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const HOME: usize = 0;
 const AWAY: usize = 1;
 const DB: usize = 0;
 
-/// The storage location gets twice this: enough for one part, but not for the whole log of 368 KiB.
+/// The storage location gets twice this: enough for one batch, but not for the whole log of 368 KiB.
 pub(super) const LOW_FREE_BYTES: u64 = 170 << 10;
 
 impl History {

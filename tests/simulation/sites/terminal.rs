@@ -1,4 +1,4 @@
-//! The real command line, typed at an agent of the simulation.
+//! Runs the real CLI against a simulated agent.
 
 use std::cell::RefCell;
 use std::io::{self, Write};
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::world::World;
 
-/// How long a person watches a command before pressing Ctrl-C.
+/// How long an operator watches a command before pressing Ctrl-C.
 const WATCHED: Duration = Duration::from_secs(70);
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl Write for Screen {
 }
 
 impl World {
-    /// Types `landfall` and `line` at a host whose agent runs. The world may change before the answer comes.
+    /// Runs `landfall` and `line` at a host whose agent runs. The world may change before the answer comes.
     pub fn call(&self, host: usize, line: &str) -> impl Future<Output = Answer> + use<> {
         self.call_with(host, line, |console| console)
     }

@@ -1,4 +1,4 @@
-//! The sites of a history: their hosts with the real agent, and the lines between them.
+//! The sites of a history: their hosts with the real agent, and the links between them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -30,7 +30,7 @@ use crate::world::{config, is_free};
 pub const SITES: [&str; 3] = ["Home", "Away", "Third"];
 /// How often a VM gets a recovery point.
 pub const INTERVAL: Duration = Duration::from_secs(10);
-/// A minute of the product: its patience is measured in these.
+/// The length of a minute for the agents, which scales their timeouts.
 pub const MINUTE: Duration = Duration::from_secs(12);
 
 pub fn cap(site: usize) -> String {
@@ -43,11 +43,11 @@ pub struct SiteShape {
     pub shares_storage: bool,
 }
 
-/// One life of an agent. Its tasks end with it.
+/// One run of an agent. Its tasks stop when it is dropped.
 pub struct Life {
     pub agent: Agent,
     pub client: Client,
-    /// Closes when the life ends.
+    /// Closes when the agent stops.
     pub alive: watch::Sender<()>,
     _tasks: JoinSet<()>,
 }
@@ -57,7 +57,7 @@ pub struct Node {
     pub site: usize,
     pub clock: Arc<SimClock>,
     pub life: Option<Life>,
-    /// Whether it has no line to any other host.
+    /// Whether it has no link to any other host.
     pub is_cut_off: bool,
     /// Whether its site has gone on without it, so that it must join again.
     pub is_removed: bool,
@@ -154,7 +154,7 @@ impl World {
         self.pairs.iter().filter(|pair| pair.contains(&site)).map(|[one, other]| one + other - site).collect()
     }
 
-    /// What the owner of `site` has committed, if the site has one.
+    /// What the leader of `site` has committed, if the site has one.
     pub fn state(&self, site: usize) -> Option<Arc<State>> {
         let lives = self.nodes.iter().filter(|node| node.site == site).filter_map(|node| node.life.as_ref());
         let mut nodes = lives.filter_map(|life| Some(life.agent.membership()?.control.node.clone()));
@@ -189,7 +189,7 @@ impl World {
         self.rewire();
     }
 
-    /// Nobody hears a goodbye, and its store loses a part of what was not durable. Its VMs run on.
+    /// Kills an agent. No connection closes cleanly, and its store loses some pending writes. Its VMs keep running.
     pub async fn kill_agent(&mut self, host: usize) {
         let Some(Life { agent, .. }) = self.nodes[host].life.take() else { return };
         self.rewire();
@@ -237,12 +237,12 @@ impl World {
         }
     }
 
-    /// Cuts the way between two hosts alone, until [`World::rewire`].
+    /// Cuts only the link between two hosts, until [`World::rewire`].
     pub fn sever(&self, one: usize, other: usize) {
         self.net.cut(self.nodes[one].address, self.nodes[other].address);
     }
 
-    /// Makes the network what the nodes and lines say.
+    /// Applies the state of the nodes and `cut_links` to the network.
     pub fn rewire(&self) {
         self.net.heal_all();
         let is_out = |node: &Node| node.is_cut_off || node.life.is_none();

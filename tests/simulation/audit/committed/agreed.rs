@@ -1,5 +1,4 @@
-//! Rule R2: whoever owns the CAP has everything that somebody was told of, and no two nodes have applied the same log to
-//! different states.
+//! Rule R2: the leader has every acknowledged entry, and the same log yields the same state on all nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

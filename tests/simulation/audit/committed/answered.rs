@@ -1,4 +1,4 @@
-//! Rule R6: a request is applied once, so its answer is one and the same, at every node and for as long as it is kept.
+//! Rule R6: a request is applied once, so its stored answer is identical on all nodes and never changes.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Rules R3 and R13: a replica has one receiver an epoch and a primary one sender, epochs never go back on a node, and a new
-//! holder has every acknowledged byte, or was filled.
+//! Rules R3 and R13: a replica has one receiver per epoch and a primary one sender, epochs never decrease on a node,
+//! and a new replica host has all acknowledged data or was seeded.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ impl Assigned {
         faults
     }
 
-    /// What is broken where `new` follows `old`; `next` is whether no other entry lies between them.
+    /// Returns the violation, if any, in the change from `old` to `new`. `next` is true if they are consecutive
+    /// entries.
     fn received(&mut self, old: Option<&Replica>, new: &Replica, next: bool) -> Option<String> {
         let (vm, epoch, receiver) = (new.vm.id, new.epoch, new.receiver());
         let first = *self.receivers.entry((vm, epoch)).or_insert(receiver);
@@ -53,8 +54,8 @@ impl Assigned {
     }
 }
 
-/// Whether `new` may hold what `old` held. Where further entries lie between them, its being in the set now is all that is
-/// known.
+/// Whether the host of `new` may take over the replica. If entries were skipped, only the current in-sync set can be
+/// checked.
 fn may_follow(old: &Replica, new: &Replica, next: bool) -> bool {
     let moved = old.acknowledged && new.acknowledged && old.holder != new.holder;
     let had = if next { &old.in_sync } else { &new.in_sync };

@@ -1,6 +1,7 @@
 //! Every `vm` and `point` command in every phase of a VM: it has its effect, or is refused with advice that works.
 //!
-//! One process types the `rows` in one of the `phases`. If a row ends that phase, a new process goes on with the next row.
+//! Each process runs the `rows` in one of the `phases`. If a row ends that phase, a new process continues with the next
+//! row.
 
 mod phases;
 mod rows;
@@ -19,11 +20,11 @@ use crate::seeds::{is_child, run};
 const DB: usize = 0;
 /// The situations of a failed-over VM.
 const OUTAGE: [&str; 3] = ["failed_over", "completed", "moved"];
-/// How many refusals may lie between a person and the effect.
+/// The maximum number of refusals before a command must take effect.
 const REFUSALS: usize = 5;
-/// How long a person takes to get to the other site.
+/// How long an operator takes to get to the other site.
 const LOGGING_IN: Duration = Duration::from_secs(2);
-/// These begin the steps that the test reads from its processes.
+/// Prefixes of the output lines that the test reads from its child processes.
 const WRONG: &str = "WRONG: ";
 const TYPED: &str = "ROW: ";
 
@@ -39,7 +40,7 @@ fn asks_to_repeat(remedy: &str, command: &str) -> bool {
 }
 
 impl History {
-    /// Types a row, and follows the advice of its refusals until it has its effect.
+    /// Runs a row, and follows the advice of its refusals until it has its effect.
     async fn try_row(&mut self, row: &Row, situation: &Situation) -> Result<(), String> {
         let fits =
             |word| word == "all" || word == situation.name || (word == "outage" && OUTAGE.contains(&situation.name));

@@ -1,4 +1,4 @@
-//! The phases in which each command is typed, and how the database gets into them.
+//! The phases in which each command is run, and how the database gets into them.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::sites::world::{INTERVAL, cap};
 pub struct Situation {
     /// Its word in [`super::rows::Row::works`].
     pub name: &'static str,
-    /// The site at which the commands are typed.
+    /// The site at which the commands are run.
     pub site: usize,
     /// What leads there: `SITE: COMMAND`, or an event of [`History::apply_step`].
     steps: &'static [&'static str],
@@ -65,7 +65,7 @@ impl History {
     }
 
     pub(super) async fn enter(&mut self, situation: &Situation) {
-        // Without a trail, only the options of a VM keep its points.
+        // Without a rewind journal, only the options of a VM keep its points.
         self.run_until_success(1, "settings set rewind=off").await;
         self.run_until_success(0, "vm disable web").await;
         self.run_until_success(0, &format!("vm seed export db {}", self.folder("CARRIED").display())).await;

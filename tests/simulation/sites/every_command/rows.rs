@@ -74,7 +74,7 @@ impl History {
         usize::from(self.world.state(0).is_none_or(|state| state.vm(self.id(DB)).replica.is_none()))
     }
 
-    /// Whether the version that counts runs at `site`.
+    /// Whether the authoritative version runs at `site`.
     fn runs_db(&self, site: usize) -> bool {
         self.runs_at(DB, site) > 0 && self.hypervisors().ledger.counts_at(DB).0 == site
     }
@@ -215,7 +215,7 @@ impl History {
         self.runs_at(DB, site) == 0
     }
 
-    /// The same of a command that changes neither the VM nor its points.
+    /// Checks the output of a command that changes neither the VM nor its points.
     fn output_is_correct(&self, command: &str, Typed { line, site, printed, points, at }: &Typed) -> bool {
         let point = |number: Option<&str>| points.get(&number?.parse().ok()?);
         let named = point(word_after(line, "--point"));

@@ -1,4 +1,4 @@
-//! A guest that changes more than its line carries and its host can spool.
+//! Batched transfers, for a guest that changes more than the link can carry and its host can spool.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ impl History {
     }
 }
 
-/// Goes on with `story` once both copies of the database have had nothing but parts for some `time`.
+/// Runs `story` once both copies of the database have received only batches for `time`.
 async fn with_backlog(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut History)) -> String {
     run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
         if !history.world.filesystems.is_mounted() {
@@ -87,8 +87,8 @@ fn planned_failover_does_not_stop_vm_during_batched_transfer() {
     });
 }
 
-/// Begins a first copy of the database that takes minutes, and cuts its host off from the holder alone: at once, or
-/// `after_a_part`. Returns whether the replica has moved by the time that it has a point.
+/// Starts a slow initial replication of the database, and cuts only the link to the replica host, at once or
+/// `after_a_part`. Returns true if the replica has moved by the time it has a point.
 async fn has_moved_in_initial_replication(history: &mut History, after_a_part: bool) -> bool {
     let replica = |history: &History| history.world.state(1).unwrap().replicas.get(&history.id(DB)).unwrap().clone();
     history.expect(1, "settings set rewind=off", 0).await;

@@ -1,4 +1,4 @@
-//! Fixed histories, for what a random one does not ask or seldom meets: which host, which images, which words.
+//! Scripted scenarios, for details that random histories do not check or rarely reach: hosts, images and messages.
 
 mod alerts;
 mod batched_transfers;
@@ -37,7 +37,7 @@ const UNSHARED: SiteShape = SiteShape { hosts: 3, shares_storage: false };
 /// Enough for hosts to notice each other, and for a recovery point.
 pub(super) const A_WHILE: Duration = Duration::from_secs(30);
 
-/// Runs the story of the calling test, whose thread has its name.
+/// Runs `story` under each seed. The calling test's name is taken from its thread.
 pub(super) fn run_scenario<F: Future<Output = String> + 'static>(seeds: u64, story: fn(u64) -> F) {
     each_seed(std::thread::current().name().unwrap(), seeds, story);
 }
@@ -54,7 +54,7 @@ impl History {
         self.world.agents_of(self.world.nodes[host].site).into_iter().find(|other| *other != host).unwrap()
     }
 
-    /// Types a command at `site` that must end with `code`, and returns what it prints.
+    /// Runs a command at `site` that must end with `code`, and returns what it prints.
     pub(super) async fn expect(&mut self, site: usize, line: &str, code: u8) -> String {
         let answer = self.run_command(self.world.agents_of(site)[0], line, false).await;
         assert_eq!(answer.code, Some(code), "{answer:?}");

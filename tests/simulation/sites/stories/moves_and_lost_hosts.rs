@@ -1,4 +1,5 @@
-//! A start that fails is given back, a move can be called off, and a run that was called lost never comes back.
+//! A failed start is rolled back, a move can be cancelled, and a copy on a host that was declared lost never runs
+//! again.
 
 use landfall_vm::service::VmRole;
 
@@ -10,7 +11,8 @@ use crate::sites::{History, run_history};
 const WEB: usize = 1;
 
 impl History {
-    /// Types a planned command at `site`, while the database passes every trial and starts on no other host.
+    /// Runs a planned command at `site` while the database passes every preflight check but fails to start on any other
+    /// host.
     async fn expect_rollback(&mut self, site: usize, line: &str) -> String {
         let host = self.host_of_db();
         let db = self.id(DB);

@@ -1,4 +1,4 @@
-//! What a VM leaves at a site that was lost.
+//! The old copies that remain at a site that was lost.
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;

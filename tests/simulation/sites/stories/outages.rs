@@ -1,4 +1,4 @@
-//! The weeks of an outage: a failed-over VM has points and a second copy, and outlives its host.
+//! Long outages: a failed-over VM has recovery points and a second copy, and survives the loss of its host.
 
 use std::time::Duration;
 

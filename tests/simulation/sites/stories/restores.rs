@@ -1,4 +1,4 @@
-//! `vm restore` wherever the VM runs, and what a VM keeps while it is away.
+//! `vm restore` at either site, and what a failed-over VM retains.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -46,7 +46,7 @@ fn failback_is_refused_if_production_kept_running_at_home() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, SHARED), async |history| {
             history.fail_over_without_link().await;
-            // The failback is typed before Home has heard of the failover.
+            // The failback is run before Home has heard of the failover.
             history.repair(1, true).await;
             let answer = history.run_command(3, "site failback --yes", false).await;
             assert!(answer.code != Some(0), "the failback replaces production: {answer:?}");

@@ -1,4 +1,4 @@
-//! Which site an old copy deals with, once its VM has moved on.
+//! Which site resolves an old copy after its VM has moved to a third site.
 
 use super::{A_WHILE, DB, ONE_HOST, SHARED, UNSHARED, run_scenario};
 use crate::sites::world::{SiteShape, cap};
@@ -27,7 +27,7 @@ impl History {
         assert!(self.is_protected(DB, since));
     }
 
-    /// Types the failover of the VMs of `from` at `site`, which is a move if that is the same.
+    /// Runs the failover of the VMs of `from` at `site`, which is a move if that is the same.
     async fn fail_over(&mut self, site: usize, from: usize) {
         self.expect(site, &format!("site failover {} --yes", cap(from)), 0).await;
         self.pass(A_WHILE).await;

@@ -1,4 +1,4 @@
-//! A VM that Landfall stops runs again, and one that cannot go on is not stopped.
+//! A VM that Landfall stops is started again, and a VM is not stopped for an operation that cannot proceed.
 
 use super::{A_WHILE, DB, ONE_HOST, SHARED, run_scenario};
 use crate::sites::commands::date;
