@@ -38,7 +38,7 @@ fn runs(host: &Host) -> bool {
 }
 
 #[test]
-fn a_move_needs_a_storage_that_qemu_can_enter_and_enough_memory() {
+fn planned_failover_requires_storage_that_qemu_can_access_and_enough_memory() {
     let Some(site) = site("a move is admitted", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);
@@ -72,7 +72,7 @@ fn a_move_needs_a_storage_that_qemu_can_enter_and_enough_memory() {
 }
 
 #[test]
-fn the_host_of_the_second_copy_is_asked_before_a_restart() {
+fn second_copy_host_is_checked_before_a_failed_over_vm_is_restarted_there() {
     let Some(site) = site("a restart is admitted", &["p1", "r1", "r2"]) else { return };
     let [home, first, second] = site.hosts() else { panic!("three hosts") };
     let add_bridge = |host: &Host| host.run("ip", &["link", "add", "office", "up", "type", "bridge"]);
@@ -111,7 +111,7 @@ fn the_host_of_the_second_copy_is_asked_before_a_restart() {
 }
 
 #[test]
-fn a_vm_comes_home_to_its_own_uefi_variables_and_without_a_device_that_is_gone() {
+fn failback_restores_uefi_variables_and_omits_a_missing_host_device() {
     let test = "a VM comes home to its own UEFI variables";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };

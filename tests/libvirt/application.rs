@@ -25,12 +25,12 @@ fn files(r: &Cluster, consistency: &str) -> (bool, String) {
 }
 
 #[test]
-fn a_frozen_guest_gives_a_clean_file_system_and_is_thawed_whoever_dies() {
+fn frozen_guest_gives_clean_file_system_and_is_thawed_if_a_process_is_killed() {
     freezes("a frozen guest gives a clean file system", false);
 }
 
 #[test]
-fn a_frozen_guest_is_thawed_also_if_its_freeze_came_too_late() {
+fn frozen_guest_is_thawed_if_the_freeze_completes_after_its_timeout() {
     freezes("a freeze that comes too late", true);
 }
 
@@ -100,7 +100,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
 }
 
 #[test]
-fn a_guest_without_an_agent_gets_crash_consistent_points_and_the_reason_is_shown() {
+fn guest_without_agent_gets_crash_consistent_points_and_status_shows_why() {
     let Some(site) = site("a guest without an agent", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let _vm = small_vm(&site, host);

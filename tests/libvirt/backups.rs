@@ -9,7 +9,7 @@ use crate::site;
 use crate::stage::{LONG, MAIL, clusters, paused, replicated};
 
 #[test]
-fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
+fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
     let test = "another program's backups go on and libvirt keeps no checkpoint of ours";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let host = &site.hosts()[0];
@@ -73,7 +73,7 @@ fn another_programs_backups_go_on_and_libvirt_keeps_no_checkpoint_of_ours() {
 }
 
 #[test]
-fn a_commit_into_the_points_below_a_failover_is_refused_or_else_noticed() {
+fn blockcommit_into_recovery_points_after_failover_is_refused_or_detected() {
     // Only a QEMU that runs as root can write to a recovery point, which is read-only.
     let test = "a commit into the points below a failover";
     let Some(site) = crate::site_with(test, &["p1", "r1"], site::Users::Root) else { return };

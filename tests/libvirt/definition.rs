@@ -72,7 +72,7 @@ fn define(machine: &Machine<'_>) {
 }
 
 #[test]
-fn a_vm_arrives_with_its_boot_files_and_comes_home_to_another_node_as_it_was() {
+fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition() {
     let test = "a VM arrives with its boot files and comes home as it was";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
     let [home, other, away] = site.hosts() else { panic!("three hosts") };

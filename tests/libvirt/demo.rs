@@ -22,7 +22,7 @@ impl Drop for Interrupt {
 }
 
 #[test]
-fn the_demo_holds_with_a_real_guest_and_leaves_nothing_behind() {
+fn demo_passes_with_a_real_guest_and_cleans_up() {
     let test = "the demo holds with a real guest";
     if System::made(test).is_none() || !crate::can_run(test) {
         return;
@@ -38,7 +38,7 @@ fn the_demo_holds_with_a_real_guest_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_pages_of_real_guests_have_a_proof_and_a_screenshot_and_their_site_dies_and_returns() {
+fn web_demo_with_real_guests_shows_boot_evidence_and_survives_a_site_outage() {
     let test = "the pages of real guests";
     if System::made(test).is_none() || !crate::can_run(test) {
         return;
@@ -76,7 +76,7 @@ fn the_pages_of_real_guests_have_a_proof_and_a_screenshot_and_their_site_dies_an
 }
 
 #[test]
-fn without_libvirt_the_packages_are_named() {
+fn missing_libvirt_error_names_the_packages_to_install() {
     let folder = tempfile::tempdir().unwrap();
     let node = "node='a'\ndata_dir='/none/data'\nlisten='127.0.0.1:7443'\nsocket='/none/socket'\n\
                 [vm_service]\nkind='libvirt'\npath='/none/vms'\n[[storage]]\nname='default'\npath='/none/replicas'";

@@ -23,7 +23,7 @@ fn has_no_job(host: &Host) {
 }
 
 #[test]
-fn after_any_history_during_a_direct_read_every_point_is_right() {
+fn points_match_disks_after_any_vm_operation_during_a_direct_read() {
     const STEPS: [Step; 5] = [Step::Discard, Step::Copy, Step::ColdStart, Step::Migrate, Step::Grow];
     let test = "any history during a direct read";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
@@ -52,7 +52,7 @@ fn after_any_history_during_a_direct_read_every_point_is_right() {
 }
 
 #[test]
-fn a_file_that_has_only_the_name_of_a_running_disk_is_not_read() {
+fn file_that_replaced_a_running_disk_at_the_same_path_is_not_read() {
     let test = "a file that has only the name of a disk";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(mut history) = History::begin(test, &site) else { return };
@@ -68,7 +68,7 @@ fn a_file_that_has_only_the_name_of_a_running_disk_is_not_read() {
 }
 
 #[test]
-fn a_large_volume_is_compared_after_a_start_without_a_job() {
+fn large_volume_is_resynced_after_vm_start_without_a_backup_job() {
     let test = "a large volume is compared after a start";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 520 << 20) else { return };

@@ -18,7 +18,7 @@ use crate::trap::Trap;
 const AWAY: &str = "10.77.0.60";
 
 #[test]
-fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
+fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta() {
     let test = "a guest is tried, failed over under a new address and comes home by delta";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -102,7 +102,7 @@ fn a_guest_is_tried_failed_over_under_a_new_address_and_comes_home_by_delta() {
 }
 
 #[test]
-fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
+fn guest_with_maximum_recovery_points_passes_test_failover_and_failover() {
     let test = "a guest with the most recovery points is tried and failed over";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -144,7 +144,7 @@ fn a_guest_with_the_most_recovery_points_is_tried_and_failed_over() {
 }
 
 #[test]
-fn the_uefi_variables_that_libvirt_has_made_arrive_at_the_other_site() {
+fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
     let test = "UEFI variables arrive at the other site";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };

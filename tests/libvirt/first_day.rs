@@ -29,7 +29,7 @@ fn within_a_fifth(predicted: u64, found: u64) {
 }
 
 #[test]
-fn an_estimate_before_any_pairing_is_within_a_fifth_of_what_follows() {
+fn estimate_before_pairing_is_within_20_percent_of_actual_use() {
     let Some(site) = site("an estimate is within a fifth", &["p1", "r1"]) else { return };
     let (r, p) = (cluster(&site, "Cluster-R", R_CAP, "r"), cluster(&site, "Cluster-P", P_CAP, "p"));
     let (r1, p1) = (r.first(), p.first());
@@ -60,7 +60,7 @@ fn an_estimate_before_any_pairing_is_within_a_fifth_of_what_follows() {
 }
 
 #[test]
-fn a_failing_list_of_networks_starts_no_vm_unplugged() {
+fn failover_does_not_start_vm_disconnected_if_listing_networks_fails() {
     let Some(site) = site("a failing list of networks", &["p1", "r1"]) else { return };
     let ([home, away], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);
@@ -80,7 +80,7 @@ fn a_failing_list_of_networks_starts_no_vm_unplugged() {
 }
 
 #[test]
-fn a_vm_with_a_long_chain_outlives_a_restart_of_libvirt() {
+fn vm_with_long_backing_chain_survives_a_libvirtd_restart() {
     let Some(site) = site("a long chain outlives a restart of libvirt", &["p1", "r1"]) else { return };
     let (home, (r, p)) = (&site.hosts()[0], clusters(&site));
     let machine = Machine::at(&site, home, MAIL);
@@ -124,7 +124,7 @@ fn is_at_least_10_8(host: &Host) -> bool {
 }
 
 #[test]
-fn a_replicas_domain_follows_its_vms_name() {
+fn replica_domain_is_renamed_when_the_vm_is_renamed() {
     let Some(site) = site("a replica's domain follows its VM's name", &["p1", "r1"]) else { return };
     let ([home, away], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("two hosts") };
     small_vm(&site, home);

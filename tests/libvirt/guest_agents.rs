@@ -43,12 +43,12 @@ fn doctor_says(node: &Node, words: &str) {
 }
 
 #[test]
-fn a_guest_with_an_agent_shuts_down_without_libvirts_wait_and_its_disks_are_not_read() {
+fn guest_with_agent_shuts_down_without_libvirt_delay_or_full_disk_read() {
     shut_down("the shutdown of a guest with an agent", 1);
 }
 
 #[test]
-fn twenty_guests_shut_down_in_less_time_than_libvirt_would_wait_for_one() {
+fn twenty_guests_shut_down_faster_than_one_libvirt_job_timeout() {
     shut_down("the shutdown of twenty guests", 20);
 }
 
@@ -81,7 +81,7 @@ fn shut_down(test: &str, count: usize) {
 }
 
 #[test]
-fn an_agent_that_starts_during_a_job_is_missed_and_the_remedy_brings_it_back() {
+fn guest_agent_started_during_a_backup_job_is_lost_until_the_advised_fix() {
     let test = "a guest agent that libvirt loses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -110,7 +110,7 @@ fn an_agent_that_starts_during_a_job_is_missed_and_the_remedy_brings_it_back() {
 }
 
 #[test]
-fn a_guest_is_left_alone_after_its_start_until_there_is_a_rule_and_an_empty_answer_replaces_nothing() {
+fn guest_addresses_are_polled_only_with_a_network_rule_and_empty_replies_are_ignored() {
     let test = "the script that reads addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -146,7 +146,7 @@ echo >>/tmp/asked
 }
 
 #[test]
-fn windows_keeps_its_lease_gets_a_fixed_address_with_name_servers_and_is_named_without_a_generation() {
+fn windows_guest_keeps_dhcp_gets_static_address_and_dns_and_is_flagged_without_genid() {
     let test = "a guest that answers like Windows";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };

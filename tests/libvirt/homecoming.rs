@@ -27,7 +27,7 @@ fn are_sent(node: &Node, count: usize) {
 }
 
 #[test]
-fn a_grown_a_changed_a_missing_and_an_undefined_image_all_come_home() {
+fn failback_restores_grown_changed_missing_and_undefined_images() {
     let Some(site) = site("images come home", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "minute_ms = 30000");
@@ -83,7 +83,7 @@ fn a_grown_a_changed_a_missing_and_an_undefined_image_all_come_home() {
 }
 
 #[test]
-fn no_bitmap_stays_in_a_vm_that_is_off_when_its_replication_ends_but_a_base_is_not_written() {
+fn disabling_a_stopped_vm_removes_bitmaps_without_writing_a_backing_file() {
     let Some(site) = site("bitmaps of a VM that is off", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     let db = Machine::running(&site, host, "db", &["vda", "vdb"]);
@@ -101,7 +101,7 @@ fn no_bitmap_stays_in_a_vm_that_is_off_when_its_replication_ends_but_a_base_is_n
 }
 
 #[test]
-fn vms_that_were_failed_over_to_their_home_move_into_their_images_with_all_that_they_wrote() {
+fn vms_failed_over_to_home_site_move_into_their_original_images_with_all_writes() {
     let Some(site) = site("VMs move in at home", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
@@ -154,7 +154,7 @@ fn vms_that_were_failed_over_to_their_home_move_into_their_images_with_all_that_
 }
 
 #[test]
-fn no_bitmap_stays_in_a_transient_vm_that_was_restarted() {
+fn restarted_transient_vm_keeps_no_bitmap_after_replication_ends() {
     let Some(site) = site("bitmaps of a transient VM", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     let db = Machine::running(&site, host, "db", &["vda"]);
@@ -189,7 +189,7 @@ fn no_bitmap_stays_in_a_transient_vm_that_was_restarted() {
 }
 
 #[test]
-fn a_vm_starts_at_home_while_its_network_is_down_and_its_definition_keeps_that() {
+fn failback_starts_vm_while_its_network_is_down_and_keeps_it_in_the_definition() {
     let Some(site) = site("a network that is down at home", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
@@ -253,7 +253,7 @@ fn waits_for_mount(node: &Node) -> bool {
 }
 
 #[test]
-fn a_mount_that_hangs_at_home_does_not_block_the_failback_of_another_vm() {
+fn hung_mount_at_home_site_does_not_block_failback_of_another_vm() {
     let Some(site) = site("a failback beside a mount that hangs", &["p1", "r1"]) else { return };
     let (home, (r, _p)) = (&site.hosts()[0], fail_db_over(&site));
     // Each of these paths costs ten seconds if it is probed after the others.
@@ -278,7 +278,7 @@ fn a_mount_that_hangs_at_home_does_not_block_the_failback_of_another_vm() {
 }
 
 #[test]
-fn a_mount_that_hangs_does_not_hide_a_clone_that_is_created_during_the_wait() {
+fn failback_detects_a_clone_created_while_it_waits_for_a_hung_mount() {
     let Some(site) = site("a clone that is created while a mount hangs", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = fail_db_over(&site);

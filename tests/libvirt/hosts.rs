@@ -18,7 +18,7 @@ use crate::site;
 const CLEARED_WITHIN: Duration = Duration::from_secs(30);
 
 #[test]
-fn nothing_stays_of_a_test_that_is_killed() {
+fn killed_test_leaves_no_processes_or_files() {
     if role().is_some() {
         let Some(site) = site("the killed test", &["h1"]) else { return };
         let machine = Machine::running(&site, &site.hosts()[0], "left", &["vda"]);
@@ -28,7 +28,7 @@ fn nothing_stays_of_a_test_that_is_killed() {
     if !crate::can_run("nothing stays of a test that is killed") {
         return;
     }
-    let mut test = rerun("hosts::nothing_stays_of_a_test_that_is_killed", "killed");
+    let mut test = rerun("hosts::killed_test_leaves_no_processes_or_files", "killed");
     let mut test = test.stdout(Stdio::piped()).spawn().expect("this test runs again");
     let told = BufReader::new(test.stdout.take().expect("a pipe"));
     // The harness may have begun the line.
@@ -52,7 +52,7 @@ fn nothing_stays_of_a_test_that_is_killed() {
 
 /// The kernel gives the numbers of namespaces that have ended to the next ones.
 #[test]
-fn what_others_start_after_a_host_has_ended_is_left_alone() {
+fn host_cleanup_does_not_kill_processes_that_reuse_its_namespace_id() {
     let Some(site) = site("what others start is left alone", &["h1"]) else { return };
     let host = &site.hosts()[0];
     host.kill_daemon();
@@ -88,7 +88,7 @@ pub fn processes_of(folder: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_instant_outlives_the_libvirtd_that_made_it() {
+fn backup_job_survives_a_libvirtd_crash() {
     let Some(site) = site("an instant outlives the libvirtd that made it", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "orphan", &["vda"]);

@@ -9,7 +9,7 @@ use crate::machine::{Disk, Machine, image, path, xml};
 use crate::site;
 
 #[test]
-fn a_raw_disk_is_tracked_behind_a_qcow2_file() {
+fn writes_to_a_raw_disk_are_tracked_as_the_data_file_of_a_qcow2_image() {
     let Some(site) = site("a raw disk is tracked behind a qcow2 file", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::at(&site, host, "raw");
@@ -56,7 +56,7 @@ fn a_raw_disk_is_tracked_behind_a_qcow2_file() {
 }
 
 #[test]
-fn qemus_own_user_needs_the_vms_folder_for_a_socket() {
+fn unprivileged_qemu_creates_backup_socket_in_the_domain_directory_only() {
     let test = "QEMU's own user needs the VM's folder for a socket";
     let Some(site) = site(test, &["h1"]) else { return };
     let host = &site.hosts()[0];
@@ -83,7 +83,7 @@ fn qemus_own_user_needs_the_vms_folder_for_a_socket() {
 }
 
 #[test]
-fn the_files_below_a_vms_disk_are_left_alone_where_its_definition_says_so() {
+fn libvirt_does_not_chown_backing_files_if_the_definition_disables_relabeling() {
     let test = "the files below a VM's disk are left alone where its definition says so";
     let Some(site) = site(test, &["h1"]) else { return };
     let host = &site.hosts()[0];

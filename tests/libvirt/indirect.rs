@@ -72,7 +72,7 @@ fn helpers(host: &Host) -> Vec<String> {
 }
 
 #[test]
-fn a_helper_that_libvirt_starts_too_late_is_ended() {
+fn helper_domain_that_starts_too_late_is_destroyed() {
     let Some(site) = site("a late helper", &["p1", "r1"]) else { return };
     let (host, (_r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     // Once a VM is listed, the VM service has ended what it found at its start.
@@ -102,7 +102,7 @@ enum Step {
 
 /// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
 #[test]
-fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays() {
+fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains() {
     let test = "any history of indirect disks";
     let Some(site) = site(test, &["p1", "r1"]).filter(|_| has(test, &Ceph::PACKAGES)) else {
         return;
@@ -175,7 +175,7 @@ fn after_any_history_of_ceph_and_luks_every_point_is_right_and_no_helper_stays()
 }
 
 #[test]
-fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
+fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     let test = "indirect disks come home";
     let Some(site) = site(test, &["p1", "p2", "r1"]).filter(|_| has(test, &Ceph::PACKAGES)) else {
         return;
@@ -233,7 +233,7 @@ fn a_vm_comes_home_to_ceph_and_encrypted_while_every_host_bars_its_volume() {
 }
 
 #[test]
-fn a_vm_comes_home_to_iscsi_and_is_tracked_there() {
+fn failback_writes_an_iscsi_disk_and_change_tracking_resumes() {
     let test = "iSCSI by URL";
     let is_possible = has(test, &["tgt", "qemu-block-extra"]);
     let Some(site) = is_possible.then(|| site(test, &["p1", "r1"])).flatten() else { return };

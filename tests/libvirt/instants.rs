@@ -11,7 +11,7 @@ use crate::machine::{Disk, Machine, path};
 use crate::site;
 
 #[test]
-fn a_job_reads_all_disks_as_they_were_until_it_ends() {
+fn backup_job_serves_all_disks_as_of_its_start_until_it_ends() {
     let Some(site) = site("a job reads all disks as they were until it ends", &["h1"]) else { return };
     let machine = Machine::running(&site, &site.hosts()[0], "instant", &["vda", "vdb"]);
     machine.mark(&["vda", "vdb"], "m1");
@@ -31,7 +31,7 @@ fn a_job_reads_all_disks_as_they_were_until_it_ends() {
 }
 
 #[test]
-fn a_job_is_known_by_its_socket_and_leaves_no_file() {
+fn backup_job_is_identified_by_its_socket_and_leaves_no_file() {
     let Some(site) = site("a job is known by its socket and leaves no file", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "known", &["vda"]);
@@ -46,7 +46,7 @@ fn a_job_is_known_by_its_socket_and_leaves_no_file() {
 }
 
 #[test]
-fn a_scratch_file_that_fills_up_tells_and_then_fails_the_guests_write() {
+fn full_scratch_file_raises_an_event_and_then_fails_the_guest_write() {
     let Some(site) = site("a scratch file that fills up tells and then fails the guest's write", &["h1"]) else {
         return;
     };
@@ -73,7 +73,7 @@ fn a_scratch_file_that_fills_up_tells_and_then_fails_the_guests_write() {
 
 /// libvirt has one thread for the events of all VMs. For each panic it waits 30 s for the job, and then drops the panic.
 #[test]
-fn a_guest_that_panics_during_a_job_is_only_paused_and_holds_up_the_others() {
+fn guest_panic_during_a_backup_job_only_pauses_it_and_delays_events_of_other_vms() {
     let test = "a guest that panics during a job is only paused, and holds up the others";
     let Some(site) = site(test, &["h1"]) else { return };
     let host = &site.hosts()[0];

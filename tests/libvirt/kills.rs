@@ -15,7 +15,7 @@ fn pairs(steps: [&str; 5], short: u64) -> impl Iterator<Item = (&str, Victim)> {
 }
 
 #[test]
-fn whatever_dies_in_a_cycle_every_point_is_right_and_nothing_stays_open() {
+fn process_killed_in_a_cycle_leaves_correct_points_and_no_open_job() {
     let Some(site) = site("whatever dies in a cycle", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -45,7 +45,7 @@ fn whatever_dies_in_a_cycle_every_point_is_right_and_nothing_stays_open() {
 }
 
 #[test]
-fn a_job_that_libvirt_had_half_begun_when_it_crashed_is_named_and_the_remedy_ends_it() {
+fn half_started_job_after_libvirtd_crash_is_reported_and_the_advised_fix_works() {
     let Some(site) = site("a half begun job", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -67,7 +67,7 @@ fn a_job_that_libvirt_had_half_begun_when_it_crashed_is_named_and_the_remedy_end
 }
 
 #[test]
-fn whatever_dies_in_a_failover_the_guest_runs_at_one_site_with_all_it_has_written() {
+fn process_killed_in_a_failover_leaves_guest_running_at_one_site_with_all_writes() {
     let test = "whatever dies in a failover";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };

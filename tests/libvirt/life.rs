@@ -21,7 +21,7 @@ pub fn small_vm<'a>(site: &Site, host: &'a Host) -> (Machine<'a>, Oracle) {
 }
 
 #[test]
-fn disks_come_grow_and_go_and_one_that_is_left_out_is_reported() {
+fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported() {
     let Some(site) = site("disks come, grow and go", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -80,7 +80,7 @@ fn disks_come_grow_and_go_and_one_that_is_left_out_is_reported() {
 }
 
 #[test]
-fn points_go_on_through_snapshots_backups_and_a_power_cut_and_tracking_ends_with_them() {
+fn replication_survives_snapshots_backups_and_power_loss_and_disable_ends_tracking() {
     let Some(site) = site("points go on through snapshots, backups and a power cut", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());

@@ -11,7 +11,7 @@ use crate::machine::{Machine, path};
 use crate::site;
 
 #[test]
-fn a_mark_outlives_a_stop_and_not_a_killed_qemu() {
+fn checkpoint_bitmap_survives_a_vm_stop_but_not_a_killed_qemu() {
     let Some(site) = site("a mark outlives a stop and not a killed QEMU", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "marked", &["vda"]);
@@ -66,7 +66,7 @@ impl Drop for Server {
 }
 
 #[test]
-fn the_image_of_a_vm_that_is_off_tells_its_changes_and_may_be_started() {
+fn changes_are_readable_from_a_stopped_vms_image_without_blocking_its_start() {
     let Some(site) = site("the image of a VM that is off tells its changes and may be started", &["h1"]) else {
         return;
     };
@@ -85,7 +85,7 @@ fn the_image_of_a_vm_that_is_off_tells_its_changes_and_may_be_started() {
 }
 
 #[test]
-fn a_disk_that_was_plugged_in_is_read_whole_beside_the_others() {
+fn hot_plugged_disk_is_read_in_full_while_other_disks_are_incremental() {
     let Some(site) = site("a disk that was plugged in is read whole beside the others", &["h1"]) else { return };
     let machine = Machine::running(&site, &site.hosts()[0], "plugged", &["vda"]);
     machine.mark(&["vda"], "m1");

@@ -9,7 +9,7 @@ use crate::site;
 const MARKS: &str = "urn:landfall:marks";
 
 #[test]
-fn a_mark_is_found_again_at_the_host_to_which_the_vm_moved() {
+fn checkpoint_can_be_redefined_on_the_destination_after_live_migration() {
     let Some(site) = site("a mark is found again at the host to which the VM moved", &["h1", "h2"]) else { return };
     let [from, to] = site.hosts() else { panic!("two hosts") };
     let machine = Machine::running(&site, from, "moved", &["vda"]);

@@ -8,7 +8,7 @@ use crate::site;
 use crate::stage::LONG;
 
 #[test]
-fn a_resize_and_the_snapshots_of_others_keep_the_changes() {
+fn tracked_changes_survive_resize_external_snapshot_and_blockcommit() {
     let Some(site) = site("a resize and the snapshots of others keep the changes", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "kept", &["vda"]);
@@ -31,7 +31,7 @@ fn a_resize_and_the_snapshots_of_others_keep_the_changes() {
 }
 
 #[test]
-fn an_internal_snapshot_is_reverted_to_only_without_our_marks() {
+fn revert_to_internal_snapshot_is_refused_while_a_checkpoint_exists() {
     let Some(site) = site("an internal snapshot is reverted to only without our marks", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "reverted", &["vda"]);
@@ -46,7 +46,7 @@ fn an_internal_snapshot_is_reverted_to_only_without_our_marks() {
 }
 
 #[test]
-fn joined_commands_all_run_and_the_last_one_decides_the_exit_code() {
+fn chained_virsh_commands_all_run_and_the_last_sets_the_exit_code() {
     let Some(site) = site("joined commands all run and the last one decides the exit code", &["h1"]) else { return };
     let host = &site.hosts()[0];
     host.refuses(&["domstate", "nobody"], "failed to get domain");

@@ -32,7 +32,7 @@ fn has_two_copies(node: &Node) -> String {
 }
 
 #[test]
-fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home_to_its_volume() {
+fn debian_database_survives_loss_of_recovery_host_and_fails_back_to_its_volume() {
     let Some(site) = site("a failed-over Debian outlives its host", &["p1", "r1", "r2", "rw"]) else { return };
     let host = |name: &str| site.hosts().iter().find(|host| host.name() == name).unwrap();
     let home = host("p1");
@@ -94,7 +94,7 @@ fn debians_database_outlives_the_host_that_it_failed_over_to_and_comes_home_to_i
 }
 
 #[test]
-fn a_failed_over_vm_is_tracked_from_its_start_and_keeps_its_autostart_through_a_restore() {
+fn failed_over_vm_is_tracked_from_its_start_and_keeps_autostart_after_a_restore() {
     let Some(site) = site("a failed-over VM's first cycle", &["p1", "r1"]) else { return };
     let (r, p) = clusters(&site);
     let [home, away] = site.hosts() else { panic!("two hosts") };

@@ -143,7 +143,7 @@ impl Story<'_> {
 }
 
 #[test]
-fn pacemakers_vms_are_protected_as_they_run_move_away_and_come_home_to_it() {
+fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
     let test = "Pacemaker's VMs";
     let is_possible = has(test, &[&Ceph::PACKAGES[..], &Pacemaker::PACKAGES, &["mmdebstrap"]].concat());
     let Some(site) = is_possible.then(|| site(test, &["p1", "p2", "r1"])).flatten() else { return };
@@ -169,7 +169,7 @@ fn pacemakers_vms_are_protected_as_they_run_move_away_and_come_home_to_it() {
 }
 
 #[test]
-fn the_plan_names_the_rest_of_a_group_and_a_volume_is_closed_before_pacemaker_stops_its_storage() {
+fn plan_lists_other_group_members_and_volume_is_closed_before_its_storage_stops() {
     let test = "a group of Pacemaker's";
     let Some(site) = has(test, &Pacemaker::PACKAGES).then(|| site(test, &["p1", "p2", "r1"])).flatten() else { return };
     let Some(volume) = Volume::new(test, blank().len() as u64) else { return };

@@ -20,7 +20,7 @@ fn nobody_reads(file: &Path) -> bool {
 }
 
 #[test]
-fn qemu_runs_a_replica_that_no_other_user_can_read() {
+fn qemu_runs_a_failed_over_vm_whose_files_no_other_user_can_read() {
     let Some(site) = site("private replicas", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);

@@ -210,7 +210,7 @@ impl<'a> History<'a> {
 
 /// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
 #[test]
-fn after_any_history_of_raw_disks_every_point_is_right_and_nothing_stays() {
+fn points_match_raw_disks_after_any_operations_and_no_bitmap_or_export_leaks() {
     let test = "any history of raw disks";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
     let Some(mut history) = History::begin(test, &site) else { return };
@@ -245,7 +245,7 @@ fn sectors_read(volume: &Volume) -> u64 {
 }
 
 #[test]
-fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order() {
+fn last_writes_before_shutdown_are_tracked_only_if_qemu_exits_cleanly() {
     let test = "the last writes before a shutdown";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 32 << 20) else { return };
@@ -299,7 +299,7 @@ fn the_last_writes_before_a_shutdown_are_known_only_if_qemu_has_ended_in_order()
 }
 
 #[test]
-fn a_planned_failover_loses_nothing_if_the_scratch_folder_fills_up_during_the_shutdown() {
+fn planned_failover_loses_nothing_if_scratch_space_fills_during_shutdown() {
     let test = "a full scratch folder in a planned failover";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 4 << 20) else { return };
@@ -327,7 +327,7 @@ fn a_planned_failover_loses_nothing_if_the_scratch_folder_fills_up_during_the_sh
 }
 
 #[test]
-fn a_planned_move_waits_for_a_guest_whose_shutdown_outlasts_cycles() {
+fn planned_failover_waits_for_a_guest_shutdown_that_spans_several_cycles() {
     let test = "a slow shutdown in a move";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 4 << 20) else { return };

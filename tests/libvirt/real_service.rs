@@ -117,7 +117,7 @@ impl Hosts for Real<'_> {
 }
 
 #[test]
-fn the_libvirt_service_keeps_the_contract() {
+fn libvirt_vm_service_passes_the_contract_tests() {
     if !crate::can_run("the libvirt service keeps the contract") {
         return;
     }

@@ -11,7 +11,7 @@ use crate::machine::{Disk, Machine, path, xml};
 use crate::site;
 
 #[test]
-fn a_domain_whose_disks_do_not_exist_is_listed_and_cannot_start() {
+fn domain_with_missing_disks_is_listed_but_cannot_start() {
     let Some(site) = site("a domain whose disks do not exist is listed and cannot start", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::at(&site, host, "replica");
@@ -24,7 +24,7 @@ fn a_domain_whose_disks_do_not_exist_is_listed_and_cannot_start() {
 }
 
 #[test]
-fn a_hook_refuses_a_start_once_libvirtd_has_read_it() {
+fn qemu_hook_blocks_a_start_only_after_libvirtd_has_loaded_it() {
     let Some(site) = site("a hook refuses a start once libvirtd has read it", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "locked", &["vda"]);
@@ -48,7 +48,7 @@ fn a_hook_refuses_a_start_once_libvirtd_has_read_it() {
 }
 
 #[test]
-fn an_adapter_without_a_cable_is_in_no_bridge() {
+fn disconnected_network_adapter_joins_no_bridge() {
     let Some(site) = site("an adapter without a cable is in no bridge", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::at(&site, host, "adapters");

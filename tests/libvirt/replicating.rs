@@ -8,7 +8,7 @@ use crate::stage::{DISK_BYTES, MAIL, clusters, exported, goes_on, mail, migrate,
 const CHANGES_MAX: u64 = DISK_BYTES / 2;
 
 #[test]
-fn a_running_guest_is_replicated_through_a_migration_and_a_crash() {
+fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
     let test = "a running guest is replicated through a migration and a crash";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };

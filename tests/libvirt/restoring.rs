@@ -29,7 +29,7 @@ pub fn restore(node: &Node, line: &str) -> String {
 }
 
 #[test]
-fn debians_dropped_table_comes_back_and_a_second_command_undoes_that() {
+fn restore_recovers_a_dropped_table_in_debian_and_can_be_undone() {
     let Some(site) = site("Debian's dropped table comes back", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (r1, p1) = (r.first(), p.first());
@@ -59,7 +59,7 @@ fn debians_dropped_table_comes_back_and_a_second_command_undoes_that() {
 }
 
 #[test]
-fn a_restore_needs_room_and_gives_the_vm_a_new_generation() {
+fn restore_requires_free_space_and_changes_the_vm_generation_id() {
     let Some(site) = site("a restore needs room, and changes the generation", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (p1, machine) = (p.first(), Machine::at(&site, host, MAIL));
@@ -88,7 +88,7 @@ fn a_restore_needs_room_and_gives_the_vm_a_new_generation() {
 }
 
 #[test]
-fn a_restore_without_undo_keeps_the_vm_running_if_the_index_of_its_volume_does_not_fit() {
+fn restore_without_undo_leaves_vm_running_if_the_volume_index_does_not_fit() {
     let test = "a restore without space for its index";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     // Its index takes 3.5 MiB.
@@ -116,7 +116,7 @@ fn a_restore_without_undo_keeps_the_vm_running_if_the_index_of_its_volume_does_n
 }
 
 #[test]
-fn a_mount_that_hangs_while_bitmaps_are_removed_does_not_keep_the_vm_locked() {
+fn hung_mount_during_bitmap_removal_does_not_keep_the_vm_locked() {
     let Some(site) = site("a mount that hangs while bitmaps are removed", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let shell = |script: &str| in_pool(host, script);
@@ -143,7 +143,7 @@ fn a_mount_that_hangs_while_bitmaps_are_removed_does_not_keep_the_vm_locked() {
 }
 
 #[test]
-fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_own() {
+fn hung_mount_blocks_restore_of_neither_the_affected_vm_nor_another_vm() {
     let Some(site) = site("a restore beside a mount that hangs", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let p1 = p.first();
@@ -176,7 +176,7 @@ fn a_mount_that_hangs_blocks_neither_the_restore_of_another_vm_nor_that_of_its_o
 }
 
 #[test]
-fn a_restore_puts_no_image_under_an_empty_mount_point() {
+fn restore_creates_no_image_under_an_unmounted_mount_point() {
     let Some(site) = site("a restore while a pool is not mounted", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let p1 = p.first();
@@ -198,7 +198,7 @@ fn a_restore_puts_no_image_under_an_empty_mount_point() {
 }
 
 #[test]
-fn the_definition_on_another_host_follows_a_restore_into_a_new_image() {
+fn restore_into_a_new_image_updates_the_definition_on_another_host() {
     let Some(site) = site("another host's definition follows a restore", &["p1", "p2", "r1"]) else { return };
     let ([home, other, _], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("three hosts") };
     let p1 = p.first();
@@ -221,7 +221,7 @@ fn the_definition_on_another_host_follows_a_restore_into_a_new_image() {
 }
 
 #[test]
-fn a_vm_that_starts_from_a_replaced_image_is_not_replicated() {
+fn vm_started_from_an_image_that_a_restore_replaced_is_not_replicated() {
     let Some(site) = site("a start from a replaced image", &["p1", "p2", "p3", "r1"]) else { return };
     let ([home, other, ..], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("four hosts") };
     let (p1, p2) = (p.first(), p.node("p2"));

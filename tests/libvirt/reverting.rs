@@ -28,7 +28,7 @@ fn delete(machine: &Machine<'_>, name: &str) {
 }
 
 #[test]
-fn bitmaps_give_way_to_the_first_snapshot_and_return_after_the_last() {
+fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_deleted() {
     let Some(site) = site("bitmaps give way to the first snapshot", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -87,7 +87,7 @@ fn bitmaps_give_way_to_the_first_snapshot_and_return_after_the_last() {
 }
 
 #[test]
-fn without_the_monitor_doctors_command_allows_a_revert_and_keeps_the_points() {
+fn without_qemu_monitor_doctors_advice_allows_a_revert_and_keeps_the_points() {
     let Some(site) = site("doctor's command allows a revert", &["p1", "r1"]) else { return };
     let host = &site.hosts()[0];
     let mut spec = node(&site, host);
@@ -121,7 +121,7 @@ fn without_the_monitor_doctors_command_allows_a_revert_and_keeps_the_points() {
 }
 
 #[test]
-fn a_bitmap_that_no_mark_names_is_dropped_for_a_revert_on_a_volume() {
+fn drop_bitmaps_removes_an_orphaned_bitmap_so_a_volume_can_be_reverted() {
     let test = "a bitmap that no mark names";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 256 << 20) else { return };
@@ -152,7 +152,7 @@ fn a_bitmap_that_no_mark_names_is_dropped_for_a_revert_on_a_volume() {
 }
 
 #[test]
-fn after_a_revert_to_a_smaller_disk_the_advised_command_lets_the_points_go_on() {
+fn replication_resumes_with_the_advised_command_after_revert_to_a_smaller_disk() {
     let Some(site) = site("a revert to a smaller disk", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -173,7 +173,7 @@ fn after_a_revert_to_a_smaller_disk_the_advised_command_lets_the_points_go_on() 
 }
 
 #[test]
-fn a_definition_that_a_migration_has_left_behind_says_nothing_of_snapshots() {
+fn snapshot_note_is_not_shown_for_a_stale_definition_left_by_migration() {
     let Some(site) = site("a definition left behind", &["p1", "p2", "r1"]) else { return };
     let [former, present, _] = site.hosts() else { panic!("three hosts") };
     let (r, p) = clusters(&site);
@@ -195,7 +195,7 @@ fn a_definition_that_a_migration_has_left_behind_says_nothing_of_snapshots() {
 }
 
 #[test]
-fn a_pause_that_ends_before_the_vm_is_free_says_so() {
+fn pause_that_expires_before_the_backup_job_ends_reports_an_error() {
     let Some(site) = site("a pause that ends too early", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -213,7 +213,7 @@ fn a_pause_that_ends_before_the_vm_is_free_says_so() {
 }
 
 #[test]
-fn a_vm_is_not_free_while_its_job_outlives_libvirt() {
+fn pause_keeps_waiting_while_libvirtd_is_down_and_the_backup_job_is_open() {
     let Some(site) = site("a job outlives libvirt", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -235,7 +235,7 @@ fn a_vm_is_not_free_while_its_job_outlives_libvirt() {
 }
 
 #[test]
-fn a_transient_vm_that_was_restarted_twice_keeps_no_bitmap_after_vm_disable() {
+fn transient_vm_restarted_twice_keeps_no_bitmap_after_vm_disable() {
     let Some(site) = site("a transient VM keeps no bitmap", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);

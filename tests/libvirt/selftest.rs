@@ -154,7 +154,7 @@ fn bystander<'a>(site: &Site, host: &'a Host) -> Machine<'a> {
 }
 
 #[test]
-fn a_self_test_passes_on_qcow2_without_a_pool_and_leaves_nothing() {
+fn selftest_passes_on_qcow2_without_a_pool_and_cleans_up() {
     let Some(site) = site("a self-test", &["p1", "r1"]) else { return };
     let pair = Pair::new(&site);
     let report = pair.passes(pair.command(&[]));
@@ -173,7 +173,7 @@ fn a_self_test_passes_on_qcow2_without_a_pool_and_leaves_nothing() {
 }
 
 #[test]
-fn a_self_test_borrows_the_machine_type_and_storage_of_another_vm() {
+fn selftest_uses_the_machine_type_and_storage_of_the_vm_named_by_like() {
     let test = "a self-test in a directory pool";
     let Some(site) = site(test, &["p1", "r1"]).filter(|_| has(test, &[POOL_DRIVER])) else { return };
     let pair = Pair::new(&site);
@@ -190,7 +190,7 @@ fn a_self_test_borrows_the_machine_type_and_storage_of_another_vm() {
 }
 
 #[test]
-fn a_self_test_passes_on_ceph_with_both_machine_types() {
+fn selftest_passes_on_ceph_with_both_machine_types() {
     let test = "a self-test on Ceph";
     let has_packages = |_: &Site| has(test, &Ceph::PACKAGES) && has(test, &[POOL_DRIVER]);
     let Some(site) = site(test, &["p1", "r1"]).filter(has_packages) else { return };
@@ -230,7 +230,7 @@ fn a_self_test_passes_on_ceph_with_both_machine_types() {
 }
 
 #[test]
-fn a_broken_pool_scratch_directory_or_hook_fails_its_own_step() {
+fn broken_pool_scratch_directory_or_hook_fails_the_matching_step() {
     const HOOKS: &str = "/etc/libvirt/hooks/qemu.d";
     let Some(site) = site("a self-test on a broken host", &["p1", "r1"]) else { return };
     let pair = Pair::new(&site);
@@ -273,17 +273,17 @@ fn kill_and_clean(steps: &[&str]) {
 }
 
 #[test]
-fn clean_removes_a_self_test_that_was_killed_before_its_failover() {
+fn clean_removes_a_selftest_killed_before_its_failover() {
     kill_and_clean(&STEPS[1..5]);
 }
 
 #[test]
-fn clean_removes_a_self_test_that_was_killed_in_its_failover_or_later() {
+fn clean_removes_a_selftest_killed_during_or_after_its_failover() {
     kill_and_clean(&STEPS[5..]);
 }
 
 #[test]
-fn a_second_self_test_is_refused_and_ctrl_c_removes_the_first() {
+fn concurrent_selftest_is_refused_and_ctrl_c_cleans_up_the_first() {
     let Some(site) = site("an interrupted self-test", &["p1", "r1"]) else { return };
     let pair = Pair::new(&site);
     let before = pair.inventory();

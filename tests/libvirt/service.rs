@@ -195,7 +195,7 @@ fn only_qemus_user_gets_the_cable(site: &Site) {
 }
 
 #[test]
-fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_another_subnet() {
+fn guest_without_cloud_init_gets_http_drill_check_and_dns_update_in_a_new_subnet() {
     let test = "the service is back";
     let Some(system) = System::made(test).filter(|system| system.has_agent() && can_run(test)) else { return };
     let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };
@@ -230,7 +230,7 @@ fn a_guest_without_cloud_init_is_drilled_by_its_page_and_reached_by_its_name_in_
 }
 
 #[test]
-fn a_guest_that_boots_between_its_cycles_keeps_its_agent() {
+fn guest_that_boots_between_cycles_keeps_its_guest_agent() {
     let test = "a guest that boots keeps its agent";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -244,7 +244,7 @@ fn a_guest_that_boots_between_its_cycles_keeps_its_agent() {
 }
 
 #[test]
-fn guests_that_cannot_be_given_their_addresses_are_named_on_a_quiet_day() {
+fn guests_that_cannot_be_readdressed_are_reported_before_any_failover() {
     let test = "guests that cannot be given their addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -276,7 +276,7 @@ fn guests_that_cannot_be_given_their_addresses_are_named_on_a_quiet_day() {
 }
 
 #[test]
-fn debian_gets_its_addresses_under_each_manager_and_its_disk_stays_as_it_is() {
+fn debian_is_readdressed_under_each_network_manager_without_changing_its_disk() {
     let test = "Debian gets its addresses under each manager";
     let Some(site) = site(test, &["p1", "r1"]).filter(|_| can_run(test)) else { return };
     let story = Story::new(&site, "minute_ms = 30000");

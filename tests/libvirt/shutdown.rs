@@ -21,7 +21,7 @@ fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster, devices: &
 }
 
 #[test]
-fn the_wait_for_a_shutdown_is_no_fault() {
+fn waiting_for_guest_shutdown_is_not_reported_as_an_error() {
     let Some(site) = site("the wait for a shutdown", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let ((_machine, _), p1) = (deaf_vm(&site, host, &r, &p, ""), p.first());
@@ -37,7 +37,7 @@ fn the_wait_for_a_shutdown_is_no_fault() {
 }
 
 #[test]
-fn no_cycle_meets_a_guest_that_shuts_down_and_a_failed_try_is_forgotten_once_it_is_off() {
+fn no_cycle_runs_during_guest_shutdown_and_the_timeout_error_clears_once_it_is_off() {
     let Some(site) = site("a shutdown beside cycles", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let ((machine, mut oracle), p1) = (deaf_vm(&site, host, &r, &p, AGENT), p.first());

@@ -17,7 +17,7 @@ fn typed(node: &Node, line: &str) -> String {
 }
 
 #[test]
-fn snapshots_and_checkpoints_return_with_their_images_or_are_named() {
+fn failback_restores_snapshots_and_checkpoints_or_the_plan_warns_of_their_loss() {
     let Some(site) = site("snapshots and checkpoints return with their images", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 40000");
@@ -71,7 +71,7 @@ fn snapshots_and_checkpoints_return_with_their_images_or_are_named() {
 }
 
 #[test]
-fn plans_name_the_snapshots_of_a_failed_over_vm() {
+fn plans_list_the_snapshots_of_a_failed_over_vm() {
     let Some(site) = site("plans name the snapshots of a failed-over VM", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000");

@@ -232,7 +232,7 @@ fn every_verb(home: Place<'_>, away: Place<'_>) {
 }
 
 #[test]
-fn every_verb_works_in_every_state_or_is_refused_beforehand() {
+fn every_command_in_every_vm_state_succeeds_or_is_refused_up_front() {
     let Some(site) = site("every verb works in every state or is refused beforehand", &["p1", "r1"]) else { return };
     let [here, there] = site.hosts() else { panic!("two hosts") };
     let (r, p) = (cluster(&site, there, "Cluster-R", R_CAP), cluster(&site, here, "Cluster-P", P_CAP));

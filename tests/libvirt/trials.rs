@@ -12,7 +12,7 @@ use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, replicated};
 const DEFINITIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/virt-install");
 
 #[test]
-fn a_definition_that_the_other_host_cannot_start_is_named_by_day_and_refuses_a_move() {
+fn definition_failing_preflight_is_reported_early_and_blocks_planned_failover() {
     let Some(site) = site("a definition that does not start", &["p1", "r1"]) else { return };
     let (r, p) = clusters(&site);
     let machine = Machine::at(&site, &site.hosts()[0], MAIL);
@@ -41,7 +41,7 @@ fn a_definition_that_the_other_host_cannot_start_is_named_by_day_and_refuses_a_m
 }
 
 #[test]
-fn what_virt_install_writes_passes_its_trial_and_starts() {
+fn virt_install_definitions_pass_preflight_and_start_after_failover() {
     let Some(site) = site("the definitions of virt-install", &["p1", "r1"]) else { return };
     let (r, p) = clusters(&site);
     allow_return(&p);

@@ -40,7 +40,7 @@ fn front_of(volume: &Volume, machine: &Machine<'_>) -> PathBuf {
 }
 
 #[test]
-fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
+fn volumes_with_and_without_a_qcow2_wrapper_are_tracked_and_failed_back() {
     let test = "volumes are replicated";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some((plain, wrapped)) = Volume::new(test, 4 << 20).zip(Volume::new(test, 4 << 20)) else { return };
@@ -66,7 +66,7 @@ fn volumes_are_tracked_with_and_without_an_image_in_front_and_come_home() {
 }
 
 #[test]
-fn writes_through_another_hosts_front_reach_the_replica() {
+fn writes_through_another_hosts_qcow2_wrapper_reach_the_replica() {
     const LOCAL: &str = "/var/lib/libvirt/front.qcow2";
     let test = "a front on each host";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
@@ -91,7 +91,7 @@ fn writes_through_another_hosts_front_reach_the_replica() {
 }
 
 #[test]
-fn a_failback_writes_the_volumes_that_two_hosts_share_while_no_other_vm_can_have_them() {
+fn failback_writes_shared_volumes_while_other_vms_are_blocked_from_them() {
     const LINK: &str = "/var/lib/libvirt/volume";
     let test = "shared volumes come home";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
@@ -140,7 +140,7 @@ fn a_failback_writes_the_volumes_that_two_hosts_share_while_no_other_vm_can_have
 
 /// libvirt does so by default. The other tests turn it off, because not every machine allows it.
 #[test]
-fn a_paused_vm_keeps_its_volume_tracked_where_libvirt_gives_each_qemu_its_own_devices() {
+fn paused_vms_volume_stays_tracked_when_qemu_has_a_private_mount_namespace() {
     let test = "a paused VM on a volume";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 4 << 20) else { return };
@@ -171,7 +171,7 @@ fn a_paused_vm_keeps_its_volume_tracked_where_libvirt_gives_each_qemu_its_own_de
 }
 
 #[test]
-fn a_volume_that_another_host_has_written_is_not_read_from_this_hosts_cache() {
+fn volume_written_by_another_host_is_not_read_from_the_stale_page_cache() {
     let test = "a volume behind a stale cache";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 4 << 20) else { return };
@@ -188,7 +188,7 @@ fn a_volume_that_another_host_has_written_is_not_read_from_this_hosts_cache() {
 }
 
 #[test]
-fn a_host_where_the_vm_is_off_does_not_write_its_qcow2_volume_when_replication_ends() {
+fn disabling_a_stopped_vm_does_not_write_its_qcow2_volume() {
     let test = "bitmaps on a volume";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 16 << 20) else { return };
@@ -214,7 +214,7 @@ fn a_host_where_the_vm_is_off_does_not_write_its_qcow2_volume_when_replication_e
 }
 
 #[test]
-fn an_encrypted_vm_that_is_restored_while_paused_gets_points_and_can_be_resumed() {
+fn encrypted_vm_restored_from_managedsave_while_paused_gets_points_and_resumes() {
     let Some(site) = site("a paused encrypted VM", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = encrypted(&site, &site.hosts()[..1], &r, &p);
@@ -234,7 +234,7 @@ fn an_encrypted_vm_that_is_restored_while_paused_gets_points_and_can_be_resumed(
 }
 
 #[test]
-fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it() {
+fn encrypted_vm_can_start_on_another_host_while_a_helper_domain_reads_its_disks() {
     let Some(site) = site("a start beside a helper", &["p1", "p2", "r1"]) else { return };
     let [home, other, _] = site.hosts() else { panic!("three hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\npoint_interval_ms = 0");
@@ -257,7 +257,7 @@ fn an_encrypted_vm_starts_on_another_host_at_each_step_of_a_helper_that_reads_it
 }
 
 #[test]
-fn an_encrypted_disk_comes_home_in_plain_text_only_with_consent() {
+fn encrypted_disk_fails_back_unencrypted_only_with_consent() {
     let Some(site) = site("consent to plain text", &["p1", "r1"]) else { return };
     let ([home, away], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
     let (machine, _) = encrypted(&site, &site.hosts()[..1], &r, &p);
@@ -277,7 +277,7 @@ fn an_encrypted_disk_comes_home_in_plain_text_only_with_consent() {
 }
 
 #[test]
-fn a_failback_plan_asks_to_wait_for_an_encrypted_disk_that_has_not_been_opened_yet() {
+fn failback_plan_asks_to_wait_until_an_encrypted_disk_has_been_opened() {
     let Some(site) = site("a plan before a measurement", &["p1", "r1"]) else { return };
     let ([home, _], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
     encrypted(&site, &site.hosts()[..1], &r, &p);
@@ -315,7 +315,7 @@ fn encrypted<'a>(site: &Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> (M
 }
 
 #[test]
-fn without_the_monitor_a_large_raw_disk_is_refused_with_its_remedies_and_taken_on_request() {
+fn without_qemu_monitor_a_large_raw_disk_is_refused_unless_explicitly_accepted() {
     let Some(site) = site("a large raw disk", &["p1", "r1"]) else { return };
     let host = &site.hosts()[0];
     let mut spec = node(&site, host);

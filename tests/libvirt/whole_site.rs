@@ -115,7 +115,7 @@ fn traces(host: &Host) -> String {
 }
 
 #[test]
-fn a_scheduled_drill_on_two_nodes_tells_booted_guests_from_one_that_cannot_boot() {
+fn scheduled_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
     let test = "a scheduled drill on two hosts";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };
@@ -203,7 +203,7 @@ fn each_branch_is_named_once(home: &Node, vms: &[&str]) {
 }
 
 #[test]
-fn a_lost_site_comes_up_elsewhere_and_home_to_its_own_definitions() {
+fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
     let test = "a lost site of libvirt VMs comes home";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };

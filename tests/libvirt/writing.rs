@@ -18,7 +18,7 @@ const ADAPTER: &str =
 const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
 
 #[test]
-fn what_was_written_since_a_mark_makes_the_next_instant_of_the_last() {
+fn changes_since_a_checkpoint_bring_a_copy_of_a_writing_guest_up_to_date() {
     let test = "what was written since a mark makes the next instant of the last";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["h1"]) else { return };
@@ -69,7 +69,7 @@ fn bring_up(machine: &Machine<'_>, disk: &str, copy: &Path) {
 }
 
 #[test]
-fn a_record_that_is_missing_torn_or_early_is_noticed() {
+fn record_checker_detects_missing_torn_and_out_of_order_records() {
     let mut disk = vec![0; 8 << 20];
     let write = |disk: &mut Vec<u8>, number: u64| {
         let mut block = [0; records::BLOCK];
@@ -98,7 +98,7 @@ fn a_record_that_is_missing_torn_or_early_is_noticed() {
 }
 
 #[test]
-fn a_full_scratch_file_stops_the_guest_and_costs_it_nothing() {
+fn full_scratch_file_pauses_the_guest_without_losing_writes() {
     let test = "a full scratch file stops the guest and costs it nothing";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["h1"]) else { return };

@@ -87,12 +87,12 @@ fn costs_as_a_small_one(bytes: u64) {
 }
 
 #[test]
-fn a_disk_of_eight_tebibytes_costs_as_a_small_one() {
+fn cycle_of_an_8_tib_thin_disk_costs_the_same_as_a_small_disk() {
     costs_as_a_small_one(std::env::var("LANDFALL_THIN_GIB").map_or(8192, |gib| gib.parse().unwrap()) * GIB);
 }
 
 #[test]
-fn a_disk_past_the_limit_is_refused_and_the_wait_for_a_huge_one_is_shown() {
+fn disk_over_the_size_limit_is_refused_and_huge_disk_preparation_is_shown() {
     let Some(site) = crate::site(TEST, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let r = one_host(&site, away, R_CAP, [GIB, 64 * GIB]);

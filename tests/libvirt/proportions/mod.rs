@@ -265,17 +265,17 @@ fn holds_r20(data: u64) {
 }
 
 #[test]
-fn cost_follows_the_change() {
+fn io_and_disk_space_are_proportional_to_the_changed_data() {
     holds_r20(DATA);
 }
 
 #[test]
-fn four_times_the_data_costs_no_more() {
+fn same_changes_cost_no_more_on_disks_with_four_times_the_data() {
     holds_r20(4 * DATA);
 }
 
 #[test]
-fn a_disk_that_grows_amid_parts_can_be_restored_to_an_earlier_point() {
+fn disk_grown_during_a_batched_transfer_can_be_restored_to_an_earlier_point() {
     costs_of(DATA, |story| {
         let home = story.home.node;
         story.type_for_each(&format!("vm enable VM --to {R_CAP} --recovery-points 1"));

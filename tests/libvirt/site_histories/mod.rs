@@ -278,11 +278,11 @@ fn histories(test: &str, hosts: &[&str], short: u64, long: u64) {
 }
 
 #[test]
-fn no_write_is_lost_with_one_host_a_site() {
+fn random_operations_lose_no_write_with_one_host_per_site() {
     histories("random histories with one host a site", &["p1", "r1"], 1, 75);
 }
 
 #[test]
-fn no_write_is_lost_with_two_hosts_a_site() {
+fn random_operations_lose_no_write_with_two_hosts_per_site() {
     histories("random histories with two hosts a site", &["p1", "p2", "r1", "r2"], 12, 25);
 }
