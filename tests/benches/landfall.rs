@@ -1,7 +1,7 @@
-//! Every figure of the product beside the floor of the same run: `cargo bench`.
+//! `cargo bench`: measures the product next to a baseline (floor) from the same run.
 //!
-//! The product is the release binary, run as real agents on loopback; the floors are plain programs that do the least
-//! that the same promise costs. An aim that is missed is shown as missed and fails nothing: this is no test.
+//! The product is the release binary, run as real agents on loopback. A floor is a plain program that does the minimum
+//! work for the same guarantee. A missed target is reported, but does not fail the run.
 //!
 //! `cargo bench -- WORD...` measures only the parts whose names contain one of the words; `--help` names them.
 //! docs/benchmark.md lists the environment variables that change sizes and rounds.

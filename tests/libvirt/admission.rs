@@ -1,4 +1,4 @@
-//! No VM is stopped for a host that would not start it (R19), and home keeps what its guest has written (R15).
+//! A VM is not stopped for a host that cannot start it (R19), and the home site keeps the guest's writes (R15).
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Application-consistent points of a guest with a file system, which never stays frozen.
+//! Application-consistent points of a guest with a file system. The guest must never stay frozen.
 
 use std::process::Command;
 
@@ -12,7 +12,7 @@ use crate::site::outcome;
 use crate::stage::{LONG, MAIL, clusters, mail, replicated, shows};
 use crate::trap::{Trap, Victim};
 
-/// In the newest point of a kind: whether the file system needs its journal, and what the guest never synced.
+/// Inspects the newest point of a kind: whether the file system needs journal recovery, and the guest's unsynced data.
 fn files(r: &Cluster, consistency: &str) -> (bool, String) {
     let point = eventually(LONG, consistency, || {
         let points = r.first().cli(["point", "list", MAIL]);
@@ -54,7 +54,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
         assert!(is("frozen"));
         p1.cli(["settings", "set", "application_points=0"]);
         if victim == Victim::Service {
-            // Nobody starts another service: the guard alone has to do it.
+            // No new VM service is started, so the guard must thaw the guest by itself.
             p1.stop_agent();
         }
         victim.kill(trap, p1, host);
@@ -78,7 +78,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
         eventually(LONG, "the guest to be thawed", || host.try_virsh(&["qemu-agent-command", MAIL, &run.to_string()]));
     };
     if with_late_freeze {
-        // Versions of libvirt differ in their words.
+        // The message differs between libvirt versions.
         let is_unanswered = |said: &str| said.contains("not respond") || said.contains("didn't respond");
         in_guest("/bin/touch");
         p1.cli(["settings", "set", "application_points=1"]);

@@ -1,4 +1,4 @@
-//! Landfall is in nobody's way between its cycles, and leaves alone what is another program's.
+//! Landfall does not obstruct other backup tools between cycles, and does not touch their checkpoints.
 
 use landfall_kit::process::eventually;
 
@@ -19,7 +19,7 @@ fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
     let (machine, mut oracle) = small_vm(&site, host);
     let (disk, checkpoints) = (machine.folder.join("vda.qcow2"), || host.virsh(&["checkpoint-list", MAIL, "--name"]));
 
-    // What version 0.1.0 leaves: checkpoints, and a mark without layers.
+    // The state that version 0.1.0 leaves: checkpoints, and a mark without layers.
     ["landfall-p1-1", "landfall-p1-2"].iter().for_each(|name| machine.mark(&["vda"], name));
     let marks = format!("<marks><mark content='{}' checkpoint='landfall-p1-2' disks='vda'/></marks>", "01".repeat(32));
     host.virsh(&["metadata", MAIL, "urn:landfall:marks", "--key", "landfall-marks", "--set", &marks, "--config"]);
@@ -93,7 +93,7 @@ fn blockcommit_into_recovery_points_after_failover_is_refused_or_detected() {
     // libvirt also refuses it while a point of the failed-over VM is read.
     eventually(LONG, "QEMU's refusal", || away.try_virsh(&commit).unwrap_err().replace("block", "").contains("lock"));
 
-    // The lock ends with the agent.
+    // The lock is released when the agent exits.
     r1.kill_agent();
     eventually(LONG, "the commit", || away.try_virsh(&commit));
     r1.start();

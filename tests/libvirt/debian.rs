@@ -1,4 +1,5 @@
-//! A real Debian guest, as `guest/debian.sh` makes it: with a guest agent, a page, and a database that commits numbered rows.
+//! A real Debian guest, built by `guest/debian.sh`, with a guest agent, a web page, and a database that commits
+//! numbered rows.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest/d
 /// What the guest is booted for.
 #[derive(Clone, Copy)]
 pub enum Purpose {
-    /// All its network managers, and its page.
+    /// Starts all network managers and the web server.
     Web,
     /// Only the database and the agent, without a network to wait for.
     Database,
@@ -44,7 +45,7 @@ pub fn disk(machine: &Machine<'_>, format: &str) -> PathBuf {
     file
 }
 
-/// Its domain. The system disk must be `vda`, among `disks` or `devices`.
+/// Returns the domain XML. The system disk must be `vda`, in `disks` or `devices`.
 pub fn described(machine: &Machine<'_>, purpose: Purpose, disks: &[Disk<'_>], devices: &str) -> String {
     let [kernel, initrd] = ["kernel", "initrd"].map(|name| {
         fs::copy(made().join(name), machine.folder.join(name)).unwrap();
@@ -66,13 +67,13 @@ pub fn start(machine: &Machine<'_>, purpose: Purpose, devices: &str) {
     machine.host.virsh(&["start", &machine.name]);
 }
 
-/// Starts it, and waits for its agent. libvirt would miss an agent that starts during the first copy.
+/// Starts the guest and waits for its agent. libvirt would miss an agent that starts during initial replication.
 pub fn boot(machine: &Machine<'_>, purpose: Purpose) {
     start(machine, purpose, "");
     run(machine.host, &machine.name, "true");
 }
 
-/// What a script prints in the guest of `vm`, once its agent answers.
+/// Runs a script in the guest of `vm` once its agent answers, and returns the output.
 pub fn run(host: &Host, vm: &str, script: &str) -> String {
     let ask = |command: &str, arguments: Value| {
         let question = json!({"execute": command, "arguments": arguments}).to_string();
@@ -92,7 +93,7 @@ pub fn run(host: &Host, vm: &str, script: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     pub number: usize,
-    /// The boot that has committed it. A lost row's number is given again, but by another boot.
+    /// The boot that committed the row. A lost row's number is reused, but by a later boot.
     pub boot: String,
     /// Whether it was committed during a shutdown, as the last one of its boot.
     pub is_last: bool,

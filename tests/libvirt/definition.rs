@@ -1,4 +1,4 @@
-//! A VM's one definition: what the other site makes of it, what it lacks there, and that it comes home as it was.
+//! A VM's definition: how the recovery site adapts it, what is reported missing there, and that failback restores it.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use crate::site;
 use crate::site::Host;
 use crate::stage::{LONG, MAC, MAIL, P_CAP, allow_return, clusters, goes_on, is, replicated, shows};
 
-/// The VM's definition at `host`, without what Landfall notes in it and without the files of its disks and TPM.
+/// The VM's definition at `host`, without Landfall's metadata and without the paths of its disks and TPM.
 fn definition(host: &Host) -> String {
     let mut domain = Element::domain(&host.virsh(&["dumpxml", "--inactive", "--security-info", MAIL])).unwrap();
     domain.remove(&["metadata"]);
@@ -29,7 +29,7 @@ fn doctor(node: &Node, words: &str, has: bool) {
     });
 }
 
-/// Hands the VM over, and stops it where it arrives: it has no guest, and would only use the processor.
+/// Fails the VM over and stops it at the destination: it has no guest OS, and would only waste CPU time.
 fn hand_over(from: &Node, here: &Host, there: &Host) {
     drop(here.try_virsh(&["destroy", MAIL]));
     eventually(LONG, "the planned failover", || {
@@ -38,7 +38,7 @@ fn hand_over(from: &Node, here: &Host, there: &Host) {
     there.virsh(&["suspend", MAIL]);
 }
 
-/// A VM whose definition has grown over the years, on a bridge that only its own site has and on two that both have.
+/// Defines a VM with many devices, on one bridge that only the home site has and two that both sites have.
 fn define(machine: &Machine<'_>) {
     let file = |name: &str, bytes: usize| path(&machine.file(name, &"\u{1}".repeat(bytes))).to_owned();
     let (kernel, seed, ignition) = (file("kernel", 20_000), file("seed.iso", 65_536), file("ignition", 9 << 20));
@@ -95,7 +95,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     let (r1, p1) = (r.first(), p.first());
     replicated(&r, &p);
 
-    // A file that is too large to travel is a finding at both sites, and the VM is not stopped for nothing.
+    // A file that is too large to replicate is reported at both sites, and the VM is not stopped needlessly.
     for node in [r1, p1] {
         doctor(node, "fwcfg 'opt/a/b' is not in the recovery point", true);
     }
@@ -105,7 +105,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     doctor(p1, "opt/a/b", false);
     doctor(r1, &format!("landfall authorization add {P_CAP} --trusted"), true);
     for (node, verb) in [(p1, "planned"), (r1, "unplanned")] {
-        // They are left out while the holder's VM service is slow.
+        // The warnings are omitted while the replica host's VM service is slow.
         eventually(LONG, "the rehearsal's warnings", || {
             let warnings = node.call(["failover", verb, MAIL, "--dry-run"]).stdout;
             let has_both = warnings.contains("no network 'office'") && warnings.contains("devices/channel");
@@ -113,7 +113,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
         });
     }
 
-    // A test has a disk that only the running VM has, and says why it does not start.
+    // A test failover includes a disk that was only hot-plugged, and reports why it does not start.
     home.virsh(&["attach-disk", MAIL, path(&machine.image("vdb", "4M")), "vdb", "--subdriver", "qcow2"]);
     shows(r1, "the new disk", |shown| shown["disks"].to_string().contains("vdb"));
     goes_on(r1);
@@ -139,7 +139,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     assert_eq!(copies.map(|copy| fs::read(copy).unwrap().len()), [20_000, 2]);
     assert!(away.virsh(&["domblklist", MAIL]).contains("machine.medium-"));
 
-    // The owner changes it there, and the node that it left is no longer the one that starts it.
+    // The operator edits the VM at the recovery site, and it fails back to a different host than it left.
     away.virsh(&["setmaxmem", MAIL, "96M", "--config"]);
     allow_return(&p);
     eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--timeout", "2m"]));

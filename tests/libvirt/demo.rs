@@ -1,4 +1,4 @@
-//! `landfall demo --libvirt`, which checks its own steps, and what a host without libvirt is told.
+//! `landfall demo --libvirt`, which checks its own steps, and the error on a host without libvirt.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};

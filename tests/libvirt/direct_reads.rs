@@ -1,4 +1,5 @@
-//! Raw disks are compared without a job. Whatever happens to the VM meanwhile, every point is a state that they have had.
+//! Raw disks are resynced without a backup job. Whatever happens to the VM meanwhile, every point is a state that the
+//! disks had.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! What `virsh event` tells while it runs.
+//! Collects the output of `virsh event`.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -10,7 +10,7 @@ use landfall_kit::process::eventually;
 
 use crate::site::Host;
 
-/// A `virsh event` that tells everything until libvirtd ends.
+/// A `virsh event` process that reports all events until libvirtd exits.
 pub struct Events {
     virsh: Child,
     lines: Arc<Mutex<Vec<String>>>,
@@ -32,7 +32,7 @@ impl Events {
             }
         });
         let events = Self { virsh, lines, listener: Some(listener) };
-        // Nothing says that it listens: so something is made to happen until it is told.
+        // `virsh` does not signal that it is subscribed, so trigger events until one is reported.
         eventually(Duration::from_secs(20), "the first event", || {
             let xml = host.folder().join("greeting.xml");
             std::fs::write(&xml, crate::machine::xml("greeting", &[], "")).expect("a folder of this test");

@@ -1,4 +1,4 @@
-//! A VM of libvirt at the other site: tried, brought up under a new address, and home again.
+//! Test failover, failover to a new address, and failback of a libvirt VM.
 
 use std::fs;
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     });
     r1.cli(["network", "set", MAIL, "--adapter", MAC, "--ipv4", &format!("{AWAY}/24")]);
 
-    // A test: beside the replica, on no network, while replication goes on.
+    // A test failover runs beside the replica, without a network, while replication continues.
     let known = exported(&r, "before");
     r1.cli(["failover", "test", MAIL, "--timeout", "2m"]);
     let told = console_says(away, &format!("{MAIL} - Test"), "RECORDS begun");
@@ -57,7 +57,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     p1.cli(["vm", "start", MAIL]);
     eventually(LONG, "the guest to answer", || system.ping(home, HOME));
 
-    // A disk comes and goes while the guest runs.
+    // A disk is attached and detached while the guest runs.
     let is_read = |shown: &serde_json::Value| reading(shown, "vdc").is_some();
     home.virsh(&["attach-disk", MAIL, path(&machine.image("vdc", "4M")), "vdc", "--subdriver", "qcow2"]);
     shows(p1, "the new disk to be read", is_read);
@@ -75,7 +75,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     let told = console_says(away, MAIL, "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
 
-    // Home by delta.
+    // Failback sends only the changes.
     p1.start();
     p1.wait_ready();
     r1.cli(["failover", "complete", MAIL]);
@@ -91,7 +91,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     p1.cli(["network", "set", MAIL, "--adapter", MAC, "--ipv4", &format!("{HOME}/24")]);
     r1.cli(["failover", "planned", MAIL, "--yes", "--timeout", "3m"]);
     eventually(LONG, "the guest to answer at home", || system.ping(home, HOME));
-    // At home its console is the file that it was.
+    // At the home site, the console is the original file again.
     eventually(LONG, "the guest to go on from the other site's records", || {
         let told = String::from_utf8_lossy(&fs::read(machine.console()).unwrap()).into_owned();
         let last = told.split_inclusive('\n').rfind(|line| line.contains("RECORDS begun") && line.ends_with('\n'));

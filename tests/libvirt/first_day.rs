@@ -1,4 +1,4 @@
-//! What a new user is told beforehand comes true, and hosts that differ from ours do no harm.
+//! First use: estimates are accurate, and unusual host configurations do no harm.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -1,5 +1,4 @@
-//! The guest that really runs: a kernel of the distribution and a first process of our own, which writes numbered records
-//! and answers pings.
+//! A real guest: a distribution kernel and a custom init process, which writes numbered records and answers pings.
 
 pub mod records;
 
@@ -30,7 +29,7 @@ pub struct System {
 }
 
 impl System {
-    /// Those in the target folder, made anew where they are older than what they are made of; none, said loudly, where
+    /// Returns the files in the target directory, rebuilding outdated ones. Reports a skip and returns `None` if
     /// `./test --all` could not fetch a kernel.
     pub fn made(test: &str) -> Option<Self> {
         let complete = Path::new(PACKAGES).join("complete");
@@ -74,7 +73,7 @@ fn found(below: &str, prefix: &str) -> BTreeMap<String, PathBuf> {
     files.into_iter().map(|path| (name(&path), path)).collect()
 }
 
-/// Makes the guest's file system, in a folder of its own, so that tests beside this one see all of it or nothing.
+/// Builds the guest's file system in a private directory, so that concurrent tests never see a partial one.
 fn make(initrd: &Path) {
     let work = tempfile::tempdir_in(initrd.parent().expect("a folder")).expect("the target folder can be written");
     let root = work.path().join("root");
@@ -91,14 +90,14 @@ fn make(initrd: &Path) {
 }
 
 impl Machine<'_> {
-    /// Defines and starts it with a guest; `words` go to the guest's first process.
+    /// Defines and starts the VM with a guest; `words` are passed to the guest's init process.
     pub fn boot(&self, system: &System, disks: &[Disk<'_>], devices: &str, words: &str) {
         // QEMU gets this file already open. A migration's destination would find it in use if libvirt changed its owner.
         let serial = format!(
             "<serial type='file'><source path='{}'><seclabel model='dac' relabel='no'/></source></serial>",
             self.console().display()
         );
-        // Beside its disks, where QEMU's own user gets to them.
+        // Next to the disks, where QEMU's user can read them.
         let [kernel, initrd] = [(&system.kernel, "kernel"), (&system.initrd, "initrd")].map(|(file, name)| {
             fs::copy(file, self.folder.join(name)).map(|_| self.folder.join(name)).expect("a folder of this test")
         });
@@ -113,7 +112,7 @@ impl Machine<'_> {
         self.host.virsh(&["start", &self.name]);
     }
 
-    /// Waits until the guest writes records after `number`; the one that it has told last.
+    /// Waits until the guest writes records after `number`, and returns the last one that it reported.
     #[track_caller]
     pub fn writes_past(&self, number: u64) -> u64 {
         eventually(BOOT_MAX, &format!("the guest {} to write past record {number}", self.name), || {
@@ -125,7 +124,7 @@ impl Machine<'_> {
         })
     }
 
-    /// The file with what its guest has said.
+    /// The file with the guest's console output.
     pub fn console(&self) -> PathBuf {
         self.folder.join("console")
     }

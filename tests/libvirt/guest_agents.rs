@@ -1,4 +1,4 @@
-//! Landfall leaves a guest and its agent alone, and says so if it cannot get what it needs of them.
+//! Landfall does not disturb a guest or its agent, and reports when it cannot get what it needs from them.
 //!
 //! Neither Windows nor Red Hat's policy runs here. The small Linux guest answers as their documents say that they would.
 
@@ -88,7 +88,7 @@ fn guest_agent_started_during_a_backup_job_is_lost_until_the_advised_fix() {
     let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     idle_guest(&site, host, &system, "web", "");
     protect(&r, &p, 1);
-    // It ends now, and starts again once it gets an adapter. Its writes give each cycle a job.
+    // The agent exits now, and restarts once the guest gets an adapter. The writes make each cycle start a job.
     let script = "killall qemu-ga; until [ -e /sys/class/net/eth0 ]; do date >/files/now; sync; sleep 1; done; \
                   exec qemu-ga -m virtio-serial -p /dev/vport* -f /run/qemu-ga.pid";
     typed(p.first(), "vm pause web");
@@ -131,7 +131,7 @@ echo >>/tmp/asked
         eventually(LONG, "more cycles", || cycles() >= first + count);
     };
     eventually(LONG, "six answers", || asked() >= 6);
-    // Until the other site has said that it has no rule, a guest is asked as if there were one.
+    // Until the recovery site reports that it has no rule, the guest is queried as if there were one.
     after_cycles(5);
     let settled = asked();
     after_cycles(8);
@@ -173,7 +173,7 @@ fn windows_guest_keeps_dhcp_gets_static_address_and_dns_and_is_flagged_without_g
     doctor_says(p.first(), "uses DHCP");
     assert_eq!(run(host, "web", "cat /tmp/calls; : >/tmp/leasing"), "");
 
-    // A service that starts takes each guest for one that has just booted.
+    // A newly started VM service treats every guest as just booted.
     assert!(p.first().kill_with_argument("vm-service") > 0);
     let expected = "$servers = '192.168.90.53'\n\
                     interface ipv4 set address eth0 source=static address=192.168.90.14/24 gateway=none store=active";

@@ -1,5 +1,5 @@
 //! Whatever is done to a VM and its images between two cycles, the next recovery point equals its disks. The disks are
-//! read by `qemu-img`, which knows nothing of bitmaps.
+//! read by `qemu-img`, which ignores bitmaps.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::site;
 use crate::site::outcome;
 use crate::stage::{LONG, MAIL, clusters, number_after, paused, replicated};
 
-/// What is done, to the VM or to one of its disks. A step starts or stops the VM if it needs that.
+/// An operation on the VM or one of its disks. A step starts or stops the VM if necessary.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Write,
@@ -147,7 +147,7 @@ impl History<'_> {
         self.machine.folder.join(format!("{}.qcow2", self.files))
     }
 
-    /// Has the VM run. One that was restored takes its images back only when it is resumed.
+    /// Makes sure that the VM runs. A restored VM reactivates its images only when it is resumed.
     fn up(&self) {
         if !self.runs() {
             self.machine.start();
@@ -157,7 +157,7 @@ impl History<'_> {
         }
     }
 
-    /// Has the VM off, so that its images can be changed.
+    /// Makes sure that the VM is off, so that its images can be changed.
     fn down(&self) {
         if self.runs() {
             self.virsh("destroy", &["--graceful"]).unwrap();
@@ -358,11 +358,11 @@ impl History<'_> {
         self.disks().into_iter().map(|(target, file)| (target, size(&file))).collect()
     }
 
-    /// Goes back to any earlier point: most are ticks by now. Returns whether it was done; a refusal changes nothing.
+    /// Restores any earlier point; most are rewind points by now. Returns true if it did. A refusal changes nothing.
     fn rewind(&mut self, (r, p): (&Cluster, &Cluster)) -> bool {
         let Past { point, content: then, sizes, is_swapped } =
             self.past[self.below(self.past.len() as u64) as usize].clone();
-        // Each added disk begins a leg, and their number has a bound.
+        // Each added disk starts a journal segment, and the number of segments is limited.
         let Ok(found) = exported(r, point).inspect_err(|why| assert!(why.contains("not_found"), "{why}")) else {
             return false;
         };

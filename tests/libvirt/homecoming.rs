@@ -1,4 +1,4 @@
-//! Whatever has become of a VM's images at home, it does not run from Landfall's folder afterwards.
+//! Failback: whatever has happened to a VM's original images, it does not run from Landfall's directory afterwards.
 
 use std::fs;
 use std::path::Path;

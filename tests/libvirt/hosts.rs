@@ -1,4 +1,4 @@
-//! The hosts themselves: whatever ends a test, nothing of them stays. And what the death of a libvirtd leaves.
+//! The test hosts: nothing remains however a test ends. Also covers what survives a libvirtd crash.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -50,7 +50,7 @@ fn killed_test_leaves_no_processes_or_files() {
     eventually(CLEARED_WITHIN, "its folder to be gone", || !Path::new(&folder).exists());
 }
 
-/// The kernel gives the numbers of namespaces that have ended to the next ones.
+/// The kernel reuses the IDs of destroyed namespaces.
 #[test]
 fn host_cleanup_does_not_kill_processes_that_reuse_its_namespace_id() {
     let Some(site) = site("what others start is left alone", &["h1"]) else { return };

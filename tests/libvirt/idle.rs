@@ -32,7 +32,7 @@ fn idle_cycles_start_no_backup_job_and_lose_no_write() {
     assert_eq!(newest_mark(host, "checkpoint"), bitmap, "an idle cycle has started a job");
     assert_eq!(paused(p1, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
 
-    // A sender begins with a job, so the bitmap is another one after the pause.
+    // A sender starts with a job, so the bitmap changes after the pause.
     goes_on(r.first());
     let bitmap = newest_mark(host, "checkpoint");
     host.virsh(&["desc", MAIL, "--config", "--title", "renamed while idle"]);

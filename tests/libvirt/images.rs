@@ -1,4 +1,4 @@
-//! Images that libvirt cannot track by themselves, and who owns what QEMU opens.
+//! Images that libvirt cannot track directly, and the ownership of the files that QEMU opens.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};

@@ -1,5 +1,5 @@
-//! Disks that only QEMU can open: on Ceph, and encrypted. They are protected as they run, read by a helper while their VM
-//! is off, and written by one on the way home.
+//! Disks that only QEMU can open: Ceph volumes and encrypted images. They are replicated in place. A helper domain
+//! reads them while their VM is off, and writes them during failback.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -75,7 +75,7 @@ fn helpers(host: &Host) -> Vec<String> {
 fn helper_domain_that_starts_too_late_is_destroyed() {
     let Some(site) = site("a late helper", &["p1", "r1"]) else { return };
     let (host, (_r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
-    // Once a VM is listed, the VM service has ended what it found at its start.
+    // Once a VM is listed, the VM service has destroyed the helpers that it found at startup.
     let machine = Machine::running(&site, host, MAIL, &["vda"]);
     listed(p.first());
     let name = "landfall-helper-1";
@@ -96,11 +96,11 @@ enum Step {
     StartBesideHelper,
     /// A process dies while a helper is being set up.
     Kill(Victim),
-    /// It goes back before its last writes.
+    /// The VM is restored to a point before its last writes.
     Restore,
 }
 
-/// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
+/// Runs each step once, then random steps chosen by `LANDFALL_SEED`.
 #[test]
 fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains() {
     let test = "any history of indirect disks";
@@ -154,7 +154,7 @@ fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains()
                 match step {
                     Step::Kill(victim) => victim.kill(trap, p1, host),
                     _ => {
-                        // So that the instant stays open.
+                        // Keeps the point-in-time view open.
                         p1.stop_agent();
                         drop(trap);
                         eventually(LONG, "a helper for each disk", || helpers(host).len() == DISKS.len());
@@ -218,7 +218,7 @@ fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     });
     shows(p1, "it to be protected again", |shown| shown["state"] == "replicating" && shown["role"] == "primary");
 
-    // A volume that somebody has written meanwhile stays as it is.
+    // A volume that was modified in the meantime is not overwritten.
     p1.cli(["failover", "planned", MAIL, "--yes", "--wait"]);
     eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--wait"]));
     there.write("vda", 0x33, "1M 1M");

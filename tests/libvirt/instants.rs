@@ -1,4 +1,4 @@
-//! An instant of all disks: a backup job that QEMU serves while the guest writes on.
+//! Backup jobs: QEMU serves a point-in-time view of all disks while the guest keeps writing.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ fn backup_job_serves_all_disks_as_of_its_start_until_it_ends() {
     machine.begin(&Job::of(&["vda", "vdb"]).since("m1").mark("m2"));
     let mut reader = Reader::of(&machine, "vda");
     machine.write("vda", 9, "1M 64k");
-    // In clusters of the image, of 64 KiB each, however little was written.
+    // Changes are reported in 64 KiB image clusters, however little was written.
     assert_eq!((machine.changed("vda"), machine.changed("vdb")), (vec![(1024, 64)], vec![(2048, 64)]));
     machine.reads("vda", 1, "1M 64k").expect("what was there at the instant");
     machine.reads("vda", 9, "1M 64k").expect_err("what was written since");

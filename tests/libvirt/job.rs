@@ -1,4 +1,4 @@
-//! A backup job of libvirt: one instant of a VM's disks, read from a server.
+//! A libvirt backup job: a point-in-time view of a VM's disks, served over NBD.
 
 use std::fmt::Write;
 use std::fs;
@@ -16,7 +16,7 @@ use crate::site::{Host, outcome};
 /// The folder beside a VM's images in which QEMU may create a job's socket.
 const SOCKET_FOLDER: &str = "job";
 
-/// What a job is to be.
+/// The parameters of a job.
 #[derive(Clone, Debug)]
 pub struct Job<'a> {
     disks: &'a [&'a str],
@@ -27,7 +27,7 @@ pub struct Job<'a> {
     scratch: Option<PathBuf>,
 }
 
-/// Where a part of a disk begins and how long it is, in KiB.
+/// An offset and a length on a disk, in KiB.
 pub type Extent = (u64, u64);
 
 impl<'a> Job<'a> {
@@ -36,22 +36,22 @@ impl<'a> Job<'a> {
         Self { disks, whole: &[], since: None, mark: None, socket: None, scratch: None }
     }
 
-    /// Tells what was written since the checkpoint `mark`.
+    /// Reports the changes since the checkpoint `mark`.
     pub fn since(self, mark: &'a str) -> Self {
         Self { since: Some(mark), ..self }
     }
 
-    /// Tells nothing of that for these of its disks.
+    /// Reports no changes for these disks, which are read in full.
     pub fn whole(self, disks: &'a [&'a str]) -> Self {
         Self { whole: disks, ..self }
     }
 
-    /// Makes a checkpoint of the same instant.
+    /// Creates a checkpoint at the start of the job.
     pub fn mark(self, mark: &'a str) -> Self {
         Self { mark: Some(mark), ..self }
     }
 
-    /// Has its server at another socket than [`Machine::socket`].
+    /// Serves on a socket other than [`Machine::socket`].
     pub fn socket(self, socket: PathBuf) -> Self {
         Self { socket: Some(socket), ..self }
     }
@@ -99,7 +99,7 @@ impl Machine<'_> {
         self.try_begin(job).unwrap_or_else(|said| panic!("no job of {}: {said}", self.name));
     }
 
-    /// Begins a job, or says why libvirt does not.
+    /// Starts a job, or returns libvirt's error.
     pub fn try_begin(&self, job: &Job<'_>) -> Result<String, String> {
         self.begin_at(self.host, job)
     }
@@ -135,7 +135,7 @@ impl Machine<'_> {
         });
     }
 
-    /// What was written to a disk since the checkpoint `since`, as a job of its own tells.
+    /// Returns the changes to a disk since the checkpoint `since`, using a temporary job.
     #[track_caller]
     pub fn changed_since(&self, since: &str, disk: &str) -> Vec<Extent> {
         self.begin(&Job::of(&[disk]).since(since));
@@ -151,7 +151,7 @@ impl Machine<'_> {
         self.end();
     }
 
-    /// What the job that runs tells of the writes to a disk.
+    /// Returns the changes to a disk that the running job reports.
     #[track_caller]
     pub fn changed(&self, disk: &str) -> Vec<Extent> {
         changed(&self.socket(), disk, "changed")
@@ -169,7 +169,7 @@ impl Machine<'_> {
     }
 }
 
-/// The parts of an export that a bitmap has.
+/// Returns the extents of an export that are dirty in a bitmap.
 #[track_caller]
 pub fn changed(socket: &Path, export: &str, bitmap: &str) -> Vec<Extent> {
     let source = format!(
@@ -178,7 +178,7 @@ pub fn changed(socket: &Path, export: &str, bitmap: &str) -> Vec<Extent> {
     );
     let told = image(&["map", "--output=json", "--image-opts", &source]);
     let told: Vec<Value> = serde_json::from_str(&told).expect("what qemu-img prints is JSON");
-    // With this option what is set in the bitmap is called a hole.
+    // With this option, dirty extents are reported as holes.
     let set = told.iter().filter(|extent| extent["data"] == false);
     set.map(|extent| (extent["start"].as_u64().unwrap() >> 10, extent["length"].as_u64().unwrap() >> 10)).collect()
 }
@@ -226,7 +226,7 @@ impl Drop for Reader {
     }
 }
 
-/// An export as QEMU's programs call it.
+/// The name of an export in the syntax of QEMU's tools.
 pub fn server(socket: &Path, export: &str) -> String {
     format!("nbd+unix:///{export}?socket={}", socket.display())
 }

@@ -22,7 +22,7 @@ fn process_killed_in_a_cycle_leaves_correct_points_and_no_open_job() {
     replicated(&r, &p);
     for (step, victim) in pairs(["backup-begin", "backup-dumpxml", "metadata", "domjobabort", "domjobinfo"], 6) {
         println!("{victim:?} after {step}");
-        // So that the very cycle that is cut has a change to carry.
+        // Ensures that the interrupted cycle has a change to send.
         let before = Trap::set(host, "domjobinfo").sprung();
         oracle.write(&machine, "vda");
         let trap = Trap::set(host, step);
@@ -84,7 +84,7 @@ fn process_killed_in_a_failover_leaves_guest_running_at_one_site_with_all_writes
         eventually(LONG, "the failover to begin", || from.0.first().try_cli(["failover", "planned", MAIL, "--yes"]));
         kill(trap.take_if(|_| !matches!(step, "undefine" | "--remove")));
         let runs = || {
-            // An operator's part: nobody restarts a VM that has crashed.
+            // Acts as the operator: nothing restarts a crashed VM automatically.
             if victim == Victim::Qemu {
                 to.1.try_virsh(&["start", MAIL]).ok();
             }

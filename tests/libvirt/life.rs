@@ -1,4 +1,4 @@
-//! What operators, other programs and power cuts do to a VM that is replicated.
+//! Replication through disk changes, other programs' snapshots and backups, and power loss.
 
 use landfall_kit::process::eventually;
 
@@ -46,7 +46,7 @@ fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported()
     oracle.write(&machine, "vda");
     oracle.arrives(&r, "a larger disk");
 
-    // No bitmap tells of it, and no write follows that would make the next cycle read the disk.
+    // No bitmap records the shrink, and no later write makes the next cycle read the disk.
     goes_on(r.first());
     let asking = Trap::set(host, "checkpoint-dumpxml").sprung();
     ["1M", "12M"].into_iter().for_each(|size| _ = host.virsh(&["blockresize", MAIL, "vda", size]));

@@ -1,4 +1,5 @@
-//! A VM without a system: started paused, its disks written through their devices as a guest would.
+//! A VM without an operating system. It starts paused, and its disks are written through their devices, as a guest
+//! would.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ pub struct Machine<'a> {
     pub folder: PathBuf,
 }
 
-/// What a disk is, as libvirt is told.
+/// A disk in the domain XML.
 pub struct Disk<'a> {
     pub target: &'a str,
     pub format: &'a str,
@@ -75,7 +76,7 @@ impl<'a> Machine<'a> {
         assert_eq!(self.failed_writes(), before, "a write to {target} failed");
     }
 
-    /// As [`Machine::write`], whatever comes of it.
+    /// As [`Machine::write`], but the write may fail.
     pub fn try_write(&self, target: &str, pattern: u8, place: &str) {
         self.io(target, &format!("write -P {pattern} {place}"));
     }
@@ -100,7 +101,7 @@ impl<'a> Machine<'a> {
         bitmaps.any(|bitmap| bitmap["persistent"] == true && bitmap["name"].to_string().contains("landfall-"))
     }
 
-    /// How many such writes have failed: QEMU tells it in its log.
+    /// Counts the failed writes in QEMU's log.
     pub fn failed_writes(&self) -> usize {
         let log = fs::read(self.host.folder().join(format!("log/qemu/{}.log", self.name))).unwrap_or_default();
         String::from_utf8_lossy(&log).matches("write failed").count()
@@ -140,7 +141,7 @@ pub fn uuid(name: &str) -> String {
     format!("6f1c2a52-0b0f-4c6e-9f2e-{:012x}", number & 0xffff_ffff_ffff)
 }
 
-/// Runs `qemu-img`; what it printed.
+/// Runs `qemu-img` and returns its output.
 #[track_caller]
 pub fn image(arguments: &[&str]) -> String {
     outcome(Command::new("qemu-img").args(arguments))

@@ -1,9 +1,9 @@
-//! The `libvirt` VM service, and what it stands on, asked of the libvirt and QEMU that are installed: hosts with a libvirtd of their
-//! own, and VMs without KVM. Most VMs are started paused and written through their devices, which costs no time of the
-//! processor; one guest really runs, writes and checks what it has written.
+//! Tests of the `libvirt` VM service, and of the libvirt and QEMU behavior that it relies on. Each host has its own
+//! libvirtd, and VMs run without KVM. Most VMs start paused and are written through their devices, which uses no CPU
+//! time. One guest really runs, and verifies its own writes.
 //!
-//! Needs root, namespaces, libvirt and QEMU; elsewhere each test says loudly that it is skipped (`LANDFALL_NEED_LIBVIRT`
-//! makes that a failure).
+//! Needs root, namespaces, libvirt and QEMU. Without them each test reports that it is skipped, or fails if
+//! `LANDFALL_NEED_LIBVIRT` is set.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod admission;
@@ -69,11 +69,11 @@ use std::process::{Command, Stdio};
 
 use site::{Site, Users};
 
-/// The programs that the hosts are made of.
+/// The programs that the hosts need.
 const PROGRAMS: [&str; 9] =
     ["libvirtd", "virsh", "qemu-system-x86_64", "qemu-img", "qemu-io", "qemu-nbd", "ip", "nsenter", "awk"];
 
-/// Whether `test` can run; says so where it cannot.
+/// Returns true if `test` can run; otherwise reports it as skipped.
 fn can_run(test: &str) -> bool {
     let works = |program: &str, arguments: &[&str]| {
         let run = Command::new(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -90,7 +90,7 @@ fn can_run(test: &str) -> bool {
     false
 }
 
-/// Hosts for `test`, on which QEMU runs as its own user; none where it cannot run.
+/// Starts hosts for `test`, on which QEMU runs as its own user. Returns `None` if the test cannot run.
 fn site(test: &str, hosts: &[&str]) -> Option<Site> {
     site_with(test, hosts, Users::Qemu)
 }

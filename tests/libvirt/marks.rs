@@ -1,4 +1,4 @@
-//! What was written since a checkpoint: what keeps it, what loses it, and how it is known again.
+//! Checkpoints and their dirty bitmaps: which events preserve them, which lose them, and how they are read.
 
 use std::path::Path;
 use std::process::{Child, Command};
@@ -28,18 +28,18 @@ fn checkpoint_bitmap_survives_a_vm_stop_but_not_a_killed_qemu() {
     assert!(said.contains("checkpoint inconsistent"), "{said}");
     host.virsh(&["checkpoint-delete", "marked", "m1"]);
     machine.mark(&["vda"], "m1");
-    // Without its bitmap: the name is taken from then on.
+    // This leaves the bitmap, so the name cannot be reused.
     host.virsh(&["checkpoint-delete", "marked", "m1", "--metadata"]);
     let said = machine.try_begin(&Job::of(&["vda"]).mark("m1")).unwrap_err();
     assert!(said.contains("Bitmap already exists"), "{said}");
 }
 
-/// A server of an image whose VM is off.
+/// An NBD server for the image of a stopped VM.
 struct Server(Child);
 
 impl Server {
     fn of(image: &Path, socket: &Path, bitmap: &str) -> Self {
-        // Whoever starts the VM meanwhile must be able to.
+        // The server must not prevent the VM from starting.
         let image = format!("driver=qcow2,force-share=on,file.driver=file,file.filename={}", image.display());
         let mut command = Command::new("qemu-nbd");
         command.args([

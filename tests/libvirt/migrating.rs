@@ -1,4 +1,4 @@
-//! Live migration: the bitmaps go with the images, the names of the checkpoints do not.
+//! Live migration preserves the bitmaps in the images, but not libvirt's checkpoint metadata.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -17,7 +17,7 @@ fn checkpoint_can_be_redefined_on_the_destination_after_live_migration() {
     machine.write("vda", 1, "1M 64k");
     let marks = "<marks><mark checkpoint='m1'/></marks>";
     from.virsh(&["metadata", "moved", MARKS, "--key", "landfall", "--set", marks, "--live", "--config"]);
-    // QEMU 7.2 loads the bitmaps of a VM that moved while it was paused only when it goes on.
+    // QEMU 7.2 loads the bitmaps of a VM that was migrated while paused only when it resumes.
     from.virsh(&["resume", "moved"]);
     from.virsh(&["migrate", "--live", "--persistent", "--undefinesource", "--unsafe", "moved", &to.uri()]);
     from.refuses(&["domstate", "moved"], "failed to get domain");

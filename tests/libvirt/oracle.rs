@@ -1,4 +1,4 @@
-//! Knows every content that the disks of a VM have had, and holds recovery points against them byte for byte.
+//! Records every state of a VM's disks, and compares recovery points with those states byte for byte.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use crate::stage::{LONG, MAIL};
 
 pub const MIB: usize = 1 << 20;
 
-/// The disks as they are now, and the hashes of what they were since the point that was checked last.
+/// The current disk contents, and the hashes of their states since the last checked point.
 #[derive(Default)]
 pub struct Oracle {
     disks: BTreeMap<String, Vec<u8>>,
@@ -34,7 +34,7 @@ impl Oracle {
         self.record();
     }
 
-    /// Writes a block of `disk` durably, each time another one, from the end.
+    /// Durably writes the next block of `disk`, working backwards from the end.
     pub fn write(&mut self, machine: &Machine<'_>, disk: &str) {
         self.writes = self.writes % 255 + 1;
         let content = self.disks.get_mut(disk).expect("a disk");
@@ -44,7 +44,7 @@ impl Oracle {
         self.record();
     }
 
-    /// Gives back the last quarter of `disk`, which then reads as zeroes.
+    /// Discards the last quarter of `disk`, which then reads as zeroes.
     pub fn discard(&mut self, machine: &Machine<'_>, disk: &str) {
         let content = self.disks.get_mut(disk).expect("a disk");
         let from = content.len() / 4 * 3;
@@ -53,7 +53,7 @@ impl Oracle {
         self.record();
     }
 
-    /// Writes the first block of `disk` in its raw `image`, past QEMU.
+    /// Writes the first block of `disk` in its raw `image`, bypassing QEMU.
     pub fn write_image(&mut self, image: &str, disk: &str) {
         self.writes = self.writes % 255 + 1;
         let block = &mut self.disks.get_mut(disk).expect("a disk")[..4096];

@@ -1,4 +1,5 @@
-//! The weeks of an outage on real hosts: a failed-over VM has points, outlives its host, and comes home with all of it.
+//! A long outage on real hosts: a failed-over VM gets recovery points, survives the loss of its host, and fails back
+//! with all writes.
 
 use std::os::unix::fs::MetadataExt;
 

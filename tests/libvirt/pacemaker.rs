@@ -48,7 +48,7 @@ struct Story<'a> {
 }
 
 impl Story<'_> {
-    /// The database goes on at `host` with every row, also with those of its `stops` shutdowns.
+    /// Checks that the database continues at `host` with every row, including those of its `stops` shutdowns.
     #[track_caller]
     fn has_every_row(&mut self, host: &Host, stops: usize) {
         self.rows = debian::rows_after(host, "db", &self.rows);
@@ -106,7 +106,7 @@ impl Story<'_> {
         self.has_every_row(away, 2);
         self.write(away, 2);
         away.virsh(&["setmaxmem", "db", "640M", "--config"]);
-        // Somebody has not heard of it.
+        // An operator who is unaware of the failover.
         self.pacemaker.enable("files");
         VMS.into_iter().for_each(|vm| self.pacemaker.runs(vm, None));
         assert!([first, second].iter().all(|host| host.domains(&["--name"]).is_empty()));
@@ -117,7 +117,7 @@ impl Story<'_> {
         self.has_every_row(first, 3);
     }
 
-    /// The line is cut, and both sites run the VMs. Then Pacemaker loses an old copy, and does not start it again.
+    /// The link is cut, and both sites run the VMs. Then Pacemaker loses an old copy, and does not start it again.
     fn run_twice_and_come_home(&self) {
         let [first, second, away] = self.site.hosts() else { panic!("three hosts") };
         let p1 = self.p.first();
@@ -157,7 +157,7 @@ fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
     let block = format!("<disk type='block'><source dev='{}'/><target dev='vda' bus='virtio'/></disk>", volume.device);
     let domains = [debian::described(&db, Purpose::Database, &[], &on_ceph), xml("files", &[], &block)];
     for (vm, described) in [db, files].iter().zip(domains) {
-        // Its agent finds the name only on a line of its own.
+        // The resource agent finds the name only on a line of its own.
         let described = described.replace("<name>", "\n<name>").replace("</name>", "</name>\n");
         pacemaker.add(&vm.name, &vm.file("domain.xml", &described), 110);
     }
@@ -177,7 +177,7 @@ fn plan_lists_other_group_members_and_volume_is_closed_before_its_storage_stops(
     let block = format!("<disk type='block'><source dev='{}'/><target dev='vda' bus='virtio'/></disk>", volume.device);
     let described = xml("files", &[], &block).replace("<name>", "\n<name>").replace("</name>", "</name>\n");
     pacemaker.add("files", &Machine::at(&site, host, "files").file("domain.xml", &described), 5);
-    // The storage never ends to stop.
+    // The storage resource never finishes stopping.
     let member = |name: &str| {
         format!(
             "<primitive id='{name}' class='ocf' provider='heartbeat' type='Delay'><instance_attributes id='{name}-all'>\

@@ -37,7 +37,7 @@ fn mixed<'a>(site: &Site, host: &'a Host, volume: &Volume, mib: usize) -> (Machi
     (machine, oracle)
 }
 
-/// When disks were last compared for want of a bitmap, and why.
+/// When and why disks were last resynced because a bitmap was missing.
 fn read_whole(node: &Node) -> Value {
     node.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone()
 }
@@ -65,7 +65,7 @@ fn left(host: &Host) -> (usize, bool) {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
     Discard,
-    /// The other site takes nothing for some cycles, so they are tried again.
+    /// The recovery site accepts nothing for some cycles, so they are retried.
     LoseLine,
     /// A process dies just after a call that has this word.
     Kill(Victim, &'static str),
@@ -83,7 +83,7 @@ pub enum Step {
     StayElsewhere,
 }
 
-/// Each step, and whether the writes are known across it.
+/// Each step, and whether change tracking survives it.
 const STEPS: [(Step, bool); 16] = [
     (Step::Discard, true),
     (Step::LoseLine, true),
@@ -129,7 +129,7 @@ impl<'a> History<'a> {
         DISKS.into_iter().for_each(|disk| self.oracle.write(&self.machine, disk));
     }
 
-    /// libvirt refuses much while a cycle has its job.
+    /// Retries, because libvirt refuses many commands while a cycle's job is open.
     fn virsh(&self, verb: &str, more: &[&str]) {
         eventually(LONG, verb, || self.machine.host.try_virsh(&[&[verb, MAIL], more].concat()));
     }
@@ -208,7 +208,7 @@ impl<'a> History<'a> {
     }
 }
 
-/// Each step once, then drawn ones: `LANDFALL_SEED` chooses others.
+/// Runs each step once, then random steps chosen by `LANDFALL_SEED`.
 #[test]
 fn points_match_raw_disks_after_any_operations_and_no_bitmap_or_export_leaks() {
     let test = "any history of raw disks";
@@ -235,7 +235,7 @@ fn points_match_raw_disks_after_any_operations_and_no_bitmap_or_export_leaks() {
     eventually(LONG, "no bitmap", || left(history.machine.host) == (0, false));
 }
 
-/// How a VM that was asked to shut down comes to be off.
+/// How a VM stops after it was asked to shut down.
 type Ending<'a> = &'a dyn Fn(&mut Oracle);
 
 fn sectors_read(volume: &Volume) -> u64 {
@@ -254,7 +254,7 @@ fn last_writes_before_shutdown_are_tracked_only_if_qemu_exits_cleanly() {
     replicated(&r, &p);
     allow_return(&p);
     let p1 = p.first();
-    // There is no guest, so its part is played here.
+    // There is no guest, so the test performs the shutdown.
     let shut_down = |oracle: &mut Oracle, command: &[&str], end: Ending<'_>| {
         oracle.write(&machine, "vdb");
         oracle.arrives(&r, "a start");

@@ -1,4 +1,4 @@
-//! The `libvirt` VM service keeps the contract by which the simulated one is measured. It runs without an agent.
+//! Runs the `libvirt` VM service, without an agent, against the same contract tests as the simulated one.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::site::{Host, Site, Users};
 use crate::site_histories::files::{BLOCK, blank};
 use crate::stage::{LANDFALL, LONG, P_CAP, node};
 
-/// The process of a VM service, and the way to it.
+/// A VM service process and its client.
 struct Service {
     process: Child,
     remote: Remote,

@@ -1,4 +1,4 @@
-//! What keeps a replica's domain from running, and what a failover's domain may and may not have.
+//! The libvirt behavior that keeps a replica's domain from starting, and that limits a failed-over domain's definition.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -1,10 +1,10 @@
-//! A VM of libvirt is protected while it runs, moves and crashes.
+//! A libvirt VM stays replicated while it runs, migrates and crashes.
 
 use crate::guest::System;
 use crate::site;
 use crate::stage::{DISK_BYTES, MAIL, clusters, exported, goes_on, mail, migrate, replicated, sent, sent_by, shows};
 
-/// What may be sent where only changes are: the guest rewrites 4 MiB of each disk again and again.
+/// The limit for an incremental transfer: the guest keeps rewriting 4 MiB of each disk.
 const CHANGES_MAX: u64 = DISK_BYTES / 2;
 
 #[test]
@@ -22,7 +22,7 @@ fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
     assert!(now > last, "the guest stood still at record {last}");
     last = now;
 
-    // Within the cluster: the delta goes on at the other host.
+    // After a migration within the site, replication continues incrementally from the new host.
     let before = sent(p.first());
     migrate(first, second);
     sent_by(p.first(), "p2");
@@ -35,7 +35,7 @@ fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
     let shown = p.first().cli(["vm", "show", MAIL]);
     assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
 
-    // What was written since the last mark is lost with QEMU: the disks are compared, and not sent again.
+    // The bitmap is lost with QEMU, so the disks are resynced, but not sent again in full.
     let before = sent(p.first());
     second.kill_qemu(MAIL);
     second.virsh(&["start", MAIL]);

@@ -14,7 +14,7 @@ use crate::stage::{LONG, MAIL, P_CAP, R_CAP, clusters, goes_on, listed, now, pau
 use crate::trap::Trap;
 use crate::volumes::block;
 
-/// Types a restore, and returns the command that undoes it.
+/// Runs a restore, and returns the command that undoes it.
 #[track_caller]
 pub fn restore(node: &Node, line: &str) -> String {
     let answer = node.call_within(LONG, line.split(' ').chain(["--yes"]));

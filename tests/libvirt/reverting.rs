@@ -1,4 +1,4 @@
-//! Internal snapshots are taken and reverted to as without Landfall, and the points follow.
+//! Internal snapshots can be created and reverted to as without Landfall, and recovery points follow the disks.
 
 use landfall_kit::process::{Cluster, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
@@ -37,7 +37,7 @@ fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_dele
     replicated(&r, &p);
     let before = read_whole();
 
-    // Each write is in no point yet when the bitmaps change over.
+    // Each write is still unreplicated when the kind of bitmap changes.
     let at_snapshot = paused(p1, || {
         oracle.write(&machine, "vda");
         snapshot(&machine, "first");
@@ -50,7 +50,7 @@ fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_dele
         let above = format!("vda,file={}", path(&machine.folder.join("above.qcow2")));
         host.virsh(&["snapshot-create-as", MAIL, "backup", "--disk-only", "--no-metadata", "--diskspec", &above]);
         oracle.write(&machine, "vda");
-        // The service looks for the bitmaps, and must not take them for lost.
+        // The service looks for the bitmaps, and must not consider them lost.
         drop(Trap::set(host, "qemu-monitor-command").sprung());
         host.virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]);
         // Landfall leaves the base of another image alone.
@@ -73,7 +73,7 @@ fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_dele
     oracle.arrives(&r, "the last snapshot has gone");
     assert_eq!(read_whole(), before);
 
-    // A QEMU that is ended amid a job may not store its bitmaps, and nobody but QEMU removes those.
+    // A QEMU that is stopped during a job may not store its bitmaps, and only QEMU can remove those.
     paused(p1, || host.virsh(&["destroy", MAIL, "--graceful"]));
     snapshot(&machine, "off");
     let at_snapshot = oracle.present().1;
@@ -140,7 +140,7 @@ fn drop_bitmaps_removes_an_orphaned_bitmap_so_a_volume_can_be_reverted() {
     oracle.write(&machine, "vda");
     oracle.arrives(&r, "a write");
     p.first().cli(["vm", "pause", MAIL, "--wait"]);
-    // What a cycle leaves if it is cut short between its marks and its deletions.
+    // The state left by a cycle that is interrupted between writing its marks and deleting old bitmaps.
     host.virsh(&["checkpoint-create-as", MAIL, "landfall-p1-0"]);
     host.virsh(&["checkpoint-delete", MAIL, "landfall-p1-0", "--metadata"]);
 

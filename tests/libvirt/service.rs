@@ -1,5 +1,5 @@
-//! The service is back, not only the VM: a guest without cloud-init gets another subnet by one rule, and the examples of
-//! steps check its page in a drill and move its name in BIND.
+//! Recovery of the service, not only the VM: one rule moves a guest without cloud-init to another subnet, and the
+//! example hook scripts check its web page in a drill and update its name in BIND.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -99,7 +99,7 @@ impl<'a> Story<'a> {
         assert_eq!(json!(planned), json!([["192.168.90.14/29"], ["192.168.90.9"], ["10.77.0.1"]]));
     }
 
-    /// It fails, because the page is wrong although the port is open. Its copies stay.
+    /// The drill fails, because the page is wrong although the port is open. Its test VMs remain.
     fn drill(&self) {
         let r1 = self.r.first();
         assert_eq!(r1.try_cli(["site", "connect", "web", "80"]).unwrap_err().code, "no_drill");
@@ -164,7 +164,7 @@ fn connect(host: &Host, node: &Node) {
     command.env("LANDFALL_SOCKET", node.socket()).args(["site", "connect", "web", "80"]).stdout(Stdio::piped());
     let mut offering = command.spawn().unwrap();
     let address = BufReader::new(offering.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    // More at a time than the agent takes.
+    // More concurrent connections than the agent accepts.
     let fetch =
         format!("for n in $(seq 12); do curl -fsS http://{address}/bin/busybox | md5sum & done | uniq -c; wait");
     let expected = host.run(
@@ -215,7 +215,7 @@ fn guest_without_cloud_init_gets_http_drill_check_and_dns_update_in_a_new_subnet
     only_qemus_user_gets_the_cable(&site);
     story.go_away_and_home(|host| assert!(in_guest(host, "ip route").contains("default via 192.168.90.9")));
 
-    // A guest that hangs is given up in time, and then libvirt answers others again.
+    // The request to a hung guest times out, and libvirt then answers other requests again.
     let home = &site.hosts()[0];
     home.virsh(&[
         "qemu-agent-command",

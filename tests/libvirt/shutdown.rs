@@ -1,4 +1,4 @@
-//! The shutdown that Landfall asks of a guest before its VM moves.
+//! The guest shutdown that Landfall requests before a planned failover or a stop.
 
 use landfall_kit::process::{Cluster, eventually};
 

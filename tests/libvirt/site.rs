@@ -1,7 +1,7 @@
-//! Hypervisor hosts on this machine, each a libvirtd of its own in mount, UTS and network namespaces of its own.
+//! Hypervisor hosts on this machine. Each runs its own libvirtd in separate mount, UTS and network namespaces.
 //!
-//! What libvirt keeps lies in the host's folder, and the installed libvirtd is neither asked nor touched. Everything ends
-//! with the test, also where that is killed: `site.sh` sees to it.
+//! libvirt's state is stored in the host's directory, and the system's libvirtd is never used. `site.sh` cleans up when
+//! the test ends, even if it is killed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader};
@@ -19,12 +19,12 @@ const HOST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libv
 /// How long a daemon may take until it answers: the first one asks QEMU what it can do.
 const START_MAX: Duration = Duration::from_secs(90);
 
-/// Whose QEMU processes are.
+/// The user that QEMU runs as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Users {
-    /// Those of `libvirt-qemu`, to whom libvirt gives the files of each running VM, as on a stock installation.
+    /// `libvirt-qemu`, which libvirt makes the owner of each running VM's files, as on a stock installation.
     Qemu,
-    /// Root's, and no file changes its owner. This hides every fault in owners and modes.
+    /// Root, and no file changes its owner. This hides all ownership and permission bugs.
     Root,
 }
 
@@ -48,11 +48,11 @@ impl Site {
     /// Starts a host for each of `names` and waits until its libvirtd answers.
     pub fn of(names: &[&str], users: Users) -> Self {
         let folder = tempfile::Builder::new().prefix("lf-").tempdir().expect("a temporary folder");
-        // QEMU's user must get through, and need not see what is there.
+        // QEMU's user must be able to traverse the directory, but not to list it.
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).expect("a folder of this test");
         let mut command = Command::new("unshare");
         command.args(["--net", "/bin/sh", SITE]).arg(folder.path());
-        // A group of its own, so that an interrupt at the terminal does not end it before its work begins.
+        // A separate process group, so that Ctrl-C does not kill the script before it cleans up.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
         let mut warden = command.spawn().expect("unshare");
         let mut ready = String::new();
@@ -74,7 +74,7 @@ impl Site {
         &self.hosts
     }
 
-    /// A new folder that every host sees, and through which QEMU's user gets.
+    /// Creates a directory that all hosts share and that QEMU's user can traverse.
     pub fn shared(&self, name: &str) -> PathBuf {
         let folder = self.folder.path().join(name);
         fs::create_dir_all(&folder).expect("a folder of this test");
@@ -111,7 +111,7 @@ impl Host {
     fn start(site: &Path, name: &str, number: u8, lan: u32, users: Users) -> Self {
         let folder = site.join(name);
         fs::create_dir_all(&folder).expect("a folder of this test");
-        // What QEMU can do is kept over runs; it is not the same for each user.
+        // QEMU's capabilities are cached between runs, separately for each user.
         let capabilities = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("libvirt/capabilities-{users:?}"));
 
         let mut command = Command::new("unshare");
@@ -201,26 +201,26 @@ impl Host {
         ["--target", &holder, "--mount", "--root", "--uts", "--net"].map(str::to_owned)
     }
 
-    /// Runs a program in this host's namespaces; what it printed.
+    /// Runs a program in this host's namespaces, and returns its output.
     #[track_caller]
     pub fn run(&self, program: &str, arguments: &[&str]) -> String {
         outcome(self.command(program).args(arguments))
             .unwrap_or_else(|said| panic!("at {}: {program} {}: {said}", self.name, arguments.join(" ")))
     }
 
-    /// `virsh` at this host's daemon; what it printed, or what it said where it failed.
+    /// Runs `virsh` on this host, and returns its output or its error message.
     pub fn try_virsh(&self, arguments: &[&str]) -> Result<String, String> {
         outcome(self.command("virsh").args(["-q", "-c", "qemu:///system"]).args(arguments))
     }
 
-    /// `virsh` at this host's daemon; what it printed.
+    /// Runs `virsh` on this host, and returns its output.
     #[track_caller]
     pub fn virsh(&self, arguments: &[&str]) -> String {
         self.try_virsh(arguments)
             .unwrap_or_else(|said| panic!("at {}: virsh {}: {said}", self.name, arguments.join(" ")))
     }
 
-    /// The lines of `virsh list`, without the domains that Landfall creates for a moment: its trial, and the proof of its hook.
+    /// The lines of `virsh list`, without Landfall's temporary domains for the preflight check and the hook check.
     pub fn try_domains(&self, options: &[&str]) -> Result<Vec<String>, String> {
         let passing = ["landfall-trial", "landfall-hook-proof", "1a9dfa11-000"];
         let listed = self.try_virsh(&[&["list"], options].concat())?;
@@ -234,7 +234,7 @@ impl Host {
         self.try_domains(options).unwrap()
     }
 
-    /// `virsh` with what libvirt must refuse in these words.
+    /// Runs `virsh`, and asserts that it fails with this message.
     #[track_caller]
     pub fn refuses(&self, arguments: &[&str], words: &str) {
         match self.try_virsh(arguments) {
@@ -263,7 +263,7 @@ impl Host {
         eventually(START_MAX, &format!("the libvirtd of {} to answer", self.name), || self.try_virsh(&["uri"]));
     }
 
-    /// Kills libvirtd; what it has started goes on.
+    /// Kills libvirtd. Its VMs keep running.
     pub fn kill_daemon(&self) {
         let mut daemon = self.daemon().take().expect("a libvirtd");
         daemon.kill().expect("a child of this test");
@@ -279,7 +279,7 @@ impl Host {
         self.wait_ready();
     }
 
-    /// Has libvirtd read its hooks again.
+    /// Makes libvirtd reload its hooks.
     pub fn reload_daemon(&self) {
         let daemon = self.daemon().as_ref().map(Child::id).expect("a libvirtd");
         self.signal("HUP", &daemon.to_string());
@@ -291,13 +291,14 @@ impl Host {
         if let Ok(process) = fs::read_to_string(file) {
             outcome(Command::new("/bin/sh").args(["-c", "kill -s KILL \"$0\"", process.trim()])).ok();
         }
-        // Not until it is off: a failover starts its VM again. libvirt may first wait 30 s for a job that has the VM.
+        // Do not wait until the VM is off: a failover restarts it. libvirt may first wait 30 s for a job that locks the
+        // VM.
         eventually(START_MAX, &format!("the run {run} of {vm} to end"), || {
             run == "-" || self.try_virsh(&["domid", vm]).as_ref() != Ok(&run)
         });
     }
 
-    /// By the shell, which has `kill` on every machine.
+    /// Uses the shell's builtin `kill`, which every machine has.
     #[track_caller]
     fn signal(&self, signal: &str, process: &str) {
         self.run("/bin/sh", &["-c", "kill -s \"$0\" \"$1\"", signal, process]);
@@ -322,7 +323,7 @@ impl Host {
     }
 }
 
-/// Runs a command; what it printed, or what it said where it failed.
+/// Runs a command, and returns its output or its error message.
 pub fn outcome(command: &mut Command) -> Result<String, String> {
     let done = command.output().map_err(|fault| fault.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();

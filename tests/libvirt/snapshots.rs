@@ -1,4 +1,4 @@
-//! libvirt's snapshots and other programs' checkpoints come home with the images that they lie in.
+//! Failback restores libvirt's snapshots and other programs' checkpoints with the images that contain them.
 
 use landfall_kit::process::{Node, eventually};
 
@@ -51,7 +51,7 @@ fn failback_restores_snapshots_and_checkpoints_or_the_plan_warns_of_their_loss()
     });
     home.virsh(&["resume", MAIL]);
 
-    // One step at a time, the VM comes home to its replica's folder.
+    // With the single-step commands, the VM fails back into its replica's directory.
     typed(p1, "failover planned mail --yes --wait");
     typed(r1, "failover reverse mail --wait");
     eventually(LONG, "the plan to name them", || {

@@ -1,4 +1,4 @@
-//! Two clusters whose nodes are hosts with a libvirtd of their own, and a guest that writes on one of them.
+//! Two sites whose hosts each run their own libvirtd, and a guest that writes on one of them.
 
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,9 +13,9 @@ use crate::machine::{Disk, Machine, image, path};
 use crate::site::{Host, Site};
 
 pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
-/// For what includes a first copy or a guest's start on a machine with other work.
+/// The timeout for steps that include initial replication or a guest boot on a busy machine.
 pub const LONG: Duration = BOOT_MAX.saturating_mul(2);
-/// The VM.
+/// The name of the test VM.
 pub const MAIL: &str = "mail";
 /// Its adapter, which cloud-init would match by the address.
 pub const MAC: &str = "52:54:00:aa:bb:01";
@@ -23,7 +23,7 @@ pub const MAC: &str = "52:54:00:aa:bb:01";
 pub const HOME: &str = "10.77.0.50";
 pub const P_CAP: &str = "p-broker-cap.contoso.test";
 pub const R_CAP: &str = "r-broker-cap.contoso.test";
-/// Its disks, and how much of each is random: what is sent again would be seen.
+/// The VM's disks and their size. They hold random data, so that resending them would be noticed.
 pub const DISKS: [&str; 2] = ["vda", "vdb"];
 pub const DISK_BYTES: u64 = 64 << 20;
 const PORT: u16 = 7443;
@@ -58,7 +58,7 @@ pub fn cluster(site: &Site, name: &str, cap: &str, prefix: &str) -> Cluster {
     hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(site, host))).start()
 }
 
-/// The replica's cluster and the primary's, paired.
+/// Starts and pairs the replica site and the primary site, and returns them in that order.
 pub fn clusters(site: &Site) -> (Cluster, Cluster) {
     let r = cluster(site, "Cluster-R", R_CAP, "r");
     let p = cluster(site, "Cluster-P", P_CAP, "p");
@@ -67,7 +67,7 @@ pub fn clusters(site: &Site) -> (Cluster, Cluster) {
     (r, p)
 }
 
-/// The guest, writing at `host`. It mounts `files.raw` of its folder, if that is there.
+/// Boots the writing guest at `host`. It mounts `files.raw` from its directory, if that exists.
 pub fn mail<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
     let machine = Machine::at(site, host, MAIL);
     let images = DISKS.map(|disk| random_image(&machine, disk));
@@ -89,7 +89,7 @@ pub fn mail<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
     machine
 }
 
-/// A disk of random bytes, but for where the guest keeps its records.
+/// Creates a disk of random bytes, except where the guest keeps its records.
 pub fn random_image(machine: &Machine<'_>, disk: &str) -> PathBuf {
     let raw = machine.folder.join(format!("{disk}.raw"));
     let mut bytes = vec![0; DISK_BYTES as usize];
@@ -125,7 +125,7 @@ pub fn sent_by(node: &Node, host: &str) {
     });
 }
 
-/// Waits for a point that is newer than every one that is listed now, twice over: the first may have been on its way.
+/// Waits for two new points, since the first may already have been in transit.
 #[track_caller]
 pub fn goes_on(node: &Node) -> u64 {
     node.wait_for_new_points(LONG, MAIL)
@@ -143,7 +143,7 @@ pub fn sent(node: &Node) -> u64 {
     node.cli(["vm", "show", MAIL])["sent_bytes"].as_u64().expect("a number")
 }
 
-/// Waits until the VM has this part at a node's cluster.
+/// Waits until the VM has `role` at the site of `node`.
 #[track_caller]
 pub fn is(node: &Node, role: &str) {
     node.wait_for(LONG, &format!("{MAIL} to be a {role} at {}", node.name()), ["vm", "show", MAIL], |shown| {
@@ -151,7 +151,7 @@ pub fn is(node: &Node, role: &str) {
     });
 }
 
-/// What the console of a domain that a failover has defined says: it is a pseudoterminal, which keeps nothing.
+/// Waits for a line with `words` on a failed-over domain's console, which is a pseudoterminal and keeps no history.
 pub fn console_says(host: &Host, vm: &str, words: &str) -> String {
     let console = host.virsh(&["ttyconsole", vm]);
     let mut reader = host.command("timeout");
@@ -159,20 +159,20 @@ pub fn console_says(host: &Host, vm: &str, words: &str) -> String {
     crate::site::outcome(&mut reader).unwrap_or_else(|said| panic!("{vm} does not say {words:?}: {said}"))
 }
 
-/// The number after `words` in what a guest has said.
+/// Parses the number after `words` in a guest's output.
 pub fn number_after(told: &str, words: &str) -> u64 {
     let rest = told.split_once(words).unwrap_or_else(|| panic!("no {words:?} in {told:?}")).1;
     let digits: String = rest.trim_start().chars().take_while(char::is_ascii_digit).collect();
     digits.parse().unwrap_or_else(|_| panic!("no number after {words:?} in {told:?}"))
 }
 
-/// Waits until `vm show` at `node` gives what `is_so` accepts.
+/// Waits until the output of `vm show` at `node` satisfies `is_so`.
 #[track_caller]
 pub fn shows(node: &Node, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     node.wait_for(LONG, what, ["vm", "show", MAIL], is_so)
 }
 
-/// How `disk` was read in the last cycle: whether by its changes, and how many bytes.
+/// How `disk` was read in the last cycle: whether incrementally, and how many bytes.
 pub fn reading(shown: &Value, disk: &str) -> Option<(bool, u64)> {
     let found = shown["reading"]["disks"].as_array()?.iter().find(|found| found["target"] == disk)?;
     found["tracked"].as_bool().zip(found["read_bytes"].as_u64())

@@ -1,5 +1,5 @@
-//! Each state of a VM against each verb: it works, or is refused beforehand with a remedy that helps. Meanwhile libvirt's
-//! daemons word their errors in another language.
+//! Each command in each VM state either works, or is refused up front with a remedy that works. libvirtd runs with
+//! translated error messages throughout.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ struct Row {
     state: &'static str,
     /// The code with which `planned` is refused; the first command of its remedy then helps.
     refused: Option<&'static str>,
-    /// Whether a failed-over VM is tried in the state too, for `cancel` and `reverse`.
+    /// Whether `cancel` and `reverse` are also tested on a failed-over VM in this state.
     away: bool,
 }
 
@@ -57,7 +57,7 @@ const GUEST: &[&[u8]] = &[
     &[0xeb, 0xf1],
 ];
 
-/// Restarts the daemon with a catalogue that translates the errors which a decision might hang on.
+/// Restarts the daemon with a message catalog that translates the errors on which a decision might depend.
 fn translate(host: &Host) {
     let mut words = [
         "",
@@ -119,7 +119,7 @@ impl Place<'_> {
         });
     }
 
-    /// Has the guest run and listen to its button, writes to its disk, and brings it into the row's state.
+    /// Boots the guest until it handles the power button, writes to its disk, and puts it into the row's state.
     fn enter(self, pattern: u8) {
         let vm = self.row.vm;
         self.host.try_virsh(&["start", vm]).ok();
@@ -224,7 +224,7 @@ fn every_verb(home: Place<'_>, away: Place<'_>) {
     away.failover("reverse", &[]);
     home.receives(if row.away { 4 } else { 3 });
     if row.vm == "saved" {
-        // What it was saved with says that it is failed over.
+        // The saved state records that the VM is failed over.
         away.host.virsh(&["start", row.vm]);
         away.enter(5);
         home.receives(5);

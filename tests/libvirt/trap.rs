@@ -1,4 +1,4 @@
-//! Holds a VM service just after one of its calls of `virsh`, so that something is killed at exactly that step.
+//! Blocks a VM service right after a chosen `virsh` call, so that a process can be killed at exactly that step.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -46,7 +46,7 @@ exit $code
 pub struct Trap(PathBuf);
 
 impl Trap {
-    /// Before the host's node starts, because its `virsh` processes stay.
+    /// Must be called before the host's agent starts, because its `virsh` processes are long-lived.
     pub fn install(host: &Host) {
         let folder = host.folder().join("trap");
         fs::create_dir(&folder).unwrap();
@@ -61,7 +61,7 @@ impl Trap {
         Self(folder.join("sprung"))
     }
 
-    /// Waits until libvirt has carried the call out.
+    /// Waits until libvirt has executed the call.
     pub fn sprung(self) -> Self {
         eventually(LONG, "the VM service to reach the step", || self.0.exists());
         self

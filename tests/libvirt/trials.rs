@@ -1,4 +1,4 @@
-//! The other host judges a definition on a quiet day (R19).
+//! The preflight check: the recovery host checks a definition during normal operation (R19).
 
 use std::fs;
 

@@ -204,7 +204,7 @@ fn disabling_a_stopped_vm_does_not_write_its_qcow2_volume() {
     assert!(has_bitmaps(&volume.device) && has_bitmaps(path(&file)));
     let before = fs::read(&volume.device).unwrap();
     p.first().cli(["vm", "disable", MAIL]);
-    // The marks go last.
+    // The marks are removed last.
     eventually(LONG, "the marks to go", || {
         !has_bitmaps(path(&file)) && !host.virsh(&["dumpxml", MAIL]).contains("landfall-")
     });

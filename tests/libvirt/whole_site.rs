@@ -1,4 +1,4 @@
-//! A site of libvirt VMs: drilled on two nodes, lost, brought up, and home again as it was.
+//! A site of libvirt VMs: a drill on two hosts, the loss of the site, failover and failback.
 //!
 //! `LANDFALL_DEBIAN` names a folder with Debian's cloud image and a guest agent as `debian.qcow2`, and a `seed.iso` that
 //! gives it the address 192.168.10.5. That guest then takes the place of the first one.
@@ -26,7 +26,7 @@ pub fn adapter(mac: &str) -> String {
     )
 }
 
-/// The replica's cluster and the primary's, paired both ways, with `testing` in the file of each node.
+/// Starts the replica site and the primary site, paired both ways, with `testing` in each configuration file.
 pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
     let [r, p] = [("Away", R_CAP, "r"), ("Home", P_CAP, "p")].map(|(name, cap, prefix)| {
         let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
@@ -38,7 +38,7 @@ pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
     (r, p)
 }
 
-/// Runs a command as a person's pipe gets it, and prints both.
+/// Runs a command with piped text output, and prints the command and its output.
 pub fn typed(node: &Node, line: &str) {
     let answer = node.call_within(5 * LONG, line.split(' '));
     println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
@@ -132,14 +132,14 @@ fn scheduled_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
     protect(&r, &p, 3);
     typed(p1, "vm set web --port 80");
     typed(p1, "vm set broken --port 443 --order 1");
-    // These only take processor time from here on; and nothing of them may be taken for a frame of the drill.
+    // From here on these VMs only use CPU time, and their frames must not be mistaken for the drill's.
     ["dns", "web", "broken"].into_iter().for_each(|vm| home.kill_qemu(vm));
     for (vm, node) in [("dns", "r1"), ("web", "r2")] {
         until(r1, &format!("vm show {vm}"), |shown| shown["in_sync"] == json!(["r1", "r2"]));
         r1.cli(["vm", "move", vm, "--to", node, "--wait"]);
     }
     for host in [first, second] {
-        // Its bridge forgets the dead guests, and then remembers whatever it sees.
+        // The bridge drops the entries of the dead guests, and then keeps every address that it sees.
         let forgets_after =
             |time| host.run("/bin/sh", &["-c", &format!("ip link set br0 type bridge ageing_time {time}")]);
         forgets_after(100);

@@ -1,4 +1,4 @@
-//! Instants of a guest that writes all the while.
+//! Backup jobs of a guest that writes continuously.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -52,7 +52,7 @@ fn changes_since_a_checkpoint_bring_a_copy_of_a_writing_guest_up_to_date() {
     }
 }
 
-/// Writes to a copy what the job that runs tells as changed.
+/// Applies to a copy the changes that the running job reports.
 fn bring_up(machine: &Machine<'_>, disk: &str, copy: &Path) {
     let copy = OpenOptions::new().write(true).open(copy).unwrap();
     let part = machine.folder.join("part");

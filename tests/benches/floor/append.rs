@@ -11,7 +11,7 @@ use landfall_kit::table::quantile;
 /// How many write at once: the voters of a small cluster.
 pub const PROCESSES: usize = 3;
 const ENTRY: [u8; 300] = [7; 300];
-/// Holds the file and the time in a process that only appends.
+/// Environment variables that pass the file and the duration to a child process.
 const FILE: &str = "LANDFALL_FLOOR_FILE";
 const MILLIS: &str = "LANDFALL_FLOOR_MILLIS";
 
@@ -19,7 +19,7 @@ const MILLIS: &str = "LANDFALL_FLOOR_MILLIS";
 pub struct Synced {
     /// The median time of one append with its sync, in microseconds.
     pub p50_micros: f64,
-    /// The time that one in a hundred exceeds.
+    /// The 99th percentile.
     pub p99_micros: f64,
     /// Appends a second, of all processes together.
     pub per_second: f64,
@@ -48,7 +48,7 @@ pub fn measure(processes: usize, long: Duration) -> Synced {
     }
 }
 
-/// Appends, prints each time and ends the process, where this process is one of the three.
+/// In a child process, appends, prints each duration and exits. Otherwise does nothing.
 pub fn play_child() {
     let (Ok(file), Ok(millis)) = (std::env::var(FILE), std::env::var(MILLIS)) else { return };
     let long = Duration::from_millis(millis.parse().expect("a number"));

@@ -1,5 +1,5 @@
-//! Request and answer over open mTLS connections: 64 bytes there, 64 bytes back, a stream each. The server is a process
-//! of its own, as whoever is asked always is.
+//! A 64-byte request and response over open mTLS connections, one stream each. The server is a separate process, as an
+//! agent is.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
@@ -11,7 +11,7 @@ use quinn::{Connection, Endpoint};
 use super::link::{Client, Papers, server};
 
 const REQUEST: [u8; 64] = [7; 64];
-/// Makes a process serve: its certificates come over its standard input, which ends when it is to end.
+/// Makes a process the server. It reads its certificates from standard input, and exits when that closes.
 const SERVE: &str = "LANDFALL_FLOOR_ECHO";
 
 /// What was measured.
@@ -22,7 +22,7 @@ pub struct Echoed {
     pub per_second: f64,
 }
 
-/// A server in a process of its own, and who may ask it.
+/// A server process, and the credentials of its client.
 struct Served {
     process: Child,
     client: Papers,
@@ -76,7 +76,7 @@ pub fn measure(connections: usize, streams: usize, long: Duration) -> Echoed {
     })
 }
 
-/// Serves and ends the process, where this process is the server.
+/// In the server process, serves and exits. Otherwise does nothing.
 pub fn play_child() {
     if std::env::var_os(SERVE).is_none() {
         return;
@@ -84,13 +84,13 @@ pub fn play_child() {
     let mut input = BufReader::new(std::io::stdin());
     let mut papers = String::new();
     input.read_line(&mut papers).expect("certificates");
-    // One more than an agent has: the floor is as fast as it gets with a client beside it.
+    // One more than an agent has, so that the floor is as fast as possible next to a client.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     let endpoint = runtime.block_on(async { server(&Papers::from_text(papers.trim())) });
     println!("{}", endpoint.local_addr().expect("a bound socket"));
     runtime.spawn(serve(endpoint));
-    // Until whoever measures lets go, or is gone.
+    // Until the parent closes the pipe or exits.
     input.read_to_end(&mut Vec::new()).ok();
     std::process::exit(0);
 }

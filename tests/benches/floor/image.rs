@@ -31,13 +31,13 @@ impl Image {
         self.folder.path().join(name)
     }
 
-    /// MiB a second, where all of it took since `begun`.
+    /// The rate in MiB/s, if the whole image was processed since `begun`.
     pub fn rate(&self, begun: Instant) -> f64 {
         self.bytes as f64 / f64::from(1 << 20) / begun.elapsed().as_secs_f64()
     }
 }
 
-/// Makes an image of bytes that do not compress. It stays in the page cache: floors and figures read it alike.
+/// Creates an incompressible image. It stays in the page cache, for both the floor and the product.
 pub fn make(bytes: u64) -> Image {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder on disk");
     let image = Image { folder, bytes };

@@ -11,11 +11,11 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 
-/// What a burst of full windows needs.
+/// Large enough for a burst of full windows.
 const SOCKET_BUFFER: usize = 8 << 20;
 const NAME: &str = "floor.test";
 
-/// What one end needs to prove itself and to believe the other: DER.
+/// One endpoint's certificate, key and trusted CA, in DER.
 pub struct Papers {
     root: Vec<u8>,
     certificate: Vec<u8>,
@@ -23,7 +23,7 @@ pub struct Papers {
 }
 
 impl Papers {
-    /// A server's papers and a client's, of one CA that is forgotten.
+    /// Creates server and client credentials from a temporary CA.
     pub fn pair() -> (Self, Self) {
         let ca_key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
@@ -40,13 +40,13 @@ impl Papers {
         Self { root: root.to_vec(), certificate, key: key.serialize_der() }
     }
 
-    /// One line, for a process that serves.
+    /// Encodes the credentials as one line, for the server process.
     pub fn to_text(&self) -> String {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         [&self.root, &self.certificate, &self.key].map(|part| hex(part)).join(" ")
     }
 
-    /// The papers of [`Papers::to_text`].
+    /// Decodes the output of [`Papers::to_text`].
     pub fn from_text(text: &str) -> Self {
         let byte = |at: &[u8]| u8::from_str_radix(&String::from_utf8_lossy(at), 16).expect("hex");
         let mut parts = text.split(' ').map(|part| part.as_bytes().chunks(2).map(byte).collect::<Vec<u8>>());

@@ -1,7 +1,7 @@
-//! Floors: plain programs that do the least that the product could do, with the same crates and no more.
+//! Floors (baselines): plain programs that do the minimum work that the product must do, using the same crates.
 //!
-//! A bench that shows a figure beside its floor declares `mod floor;`, calls [`play_child`] first in `main`, and measures
-//! both in turns, so that whatever else the machine does weighs on both.
+//! A benchmark declares `mod floor;`, calls [`play_child`] first in `main`, and alternates between floor and product,
+//! so that background load affects both.
 
 #![allow(clippy::expect_used, reason = "a bench that cannot measure ends with what was missing")]
 
@@ -20,7 +20,7 @@ pub const MEASURED: Duration = Duration::from_secs(2);
 /// The size of the images that are copied and sent.
 pub const IMAGE_BYTES: u64 = 512 << 20;
 
-/// Does a part that needs a process of its own, and ends the process; returns at once in the bench itself.
+/// In a child process, runs its role and exits. Returns immediately in the benchmark itself.
 pub fn play_child() {
     append::play_child();
     echo::play_child();

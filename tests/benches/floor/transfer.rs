@@ -1,5 +1,5 @@
-//! An image read, sent over one bare quinn stream, written at the other end, synced and answered: what sending a whole
-//! replica costs with nothing around it.
+//! The minimum cost of sending a replica: an image is read, sent over one quinn stream, written, synced and
+//! acknowledged.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -26,7 +26,7 @@ pub fn measure(image: &Image) -> f64 {
         let mut source = File::open(image.path()).expect("an image");
         let mut piece = vec![0; PIECE];
         loop {
-            // The page cache has it: a read is a copy, not a wait.
+            // The image is in the page cache, so the read does not block.
             match source.read(&mut piece).expect("an image") {
                 0 => break,
                 len => send.write_all(&piece[..len]).await.expect("a receiver"),

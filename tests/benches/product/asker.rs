@@ -1,7 +1,7 @@
-//! A cluster of clients: nodes with certificates of their own CA, paired with R as any cluster is, that only ask.
+//! A cluster of load-generating clients, with their own CA, paired with R like any other cluster.
 //!
-//! An agent keeps few connections of one identity, so many connections come from many nodes. The nodes are no agents:
-//! each is a pair of endpoints and the product's broker client, so that nothing but the questions costs time here.
+//! An agent accepts few connections per identity, so many connections need many nodes. Each node is only a pair of
+//! endpoints and the product's broker client, so that only the requests take time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 
 /// The most connections that a row asks over.
 pub const CONNECTIONS: usize = 64;
-/// How long a question may take: longer than an owner's death and its successor's claim.
+/// The request timeout, which covers the leader's death and its successor's claim.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The clients' cluster.
@@ -129,7 +129,7 @@ fn node(outside: &Outside, authority: &Authority, trust: &Trust, number: u64) ->
     (member, (control, data))
 }
 
-/// Answers R's owner, which tells its list to every peer and wants the peer's own.
+/// Answers R's leader, which exchanges lists with every peer.
 async fn serve(endpoint: Endpoint, news: News) {
     while let Ok(link) = endpoint.accept().await {
         let news = news.clone();

@@ -1,4 +1,4 @@
-//! How large the program is that a node gets.
+//! The size of the binary.
 
 use landfall_kit::table::{Row, Unit};
 

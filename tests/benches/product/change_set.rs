@@ -18,13 +18,13 @@ use crate::floor::image::{self, PIECE};
 const TURNS: u64 = 5;
 /// The image.
 const BYTES: u64 = 1 << 30;
-/// What changes: runs of this size, so many that they are one percent.
+/// The size and number of the changed extents, which total one percent.
 const RUN: usize = 64 << 10;
 const RUNS: u64 = BYTES / 100 / RUN as u64;
 /// At most this many times the floor.
 const TIMES: f64 = 2.0;
 
-/// A stopped VM; from the beginning of the sender's cycle to the acknowledgement, as the sender tells it.
+/// Times a stopped VM's cycle from its start to the acknowledgement, as logged by the sender.
 pub fn rows(stage: &Stage) -> Vec<Row> {
     let source = image::make(BYTES);
     let node = stage.p.node("p2");

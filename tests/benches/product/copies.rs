@@ -1,4 +1,4 @@
-//! What a second copy costs: the acknowledgement of a change set that is on two nodes, whose disks are one here.
+//! The cost of a second copy: the time to acknowledge a change set on two nodes, which share one disk here.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -23,7 +23,7 @@ const CHANGED: u64 = 16 << 20;
 /// At most this many times the acknowledgement with one copy.
 const TIMES: f64 = 2.2;
 
-/// A stopped VM; from the beginning of the sender's cycle to the acknowledgement, as the sender tells it.
+/// Times a stopped VM's cycle from its start to the acknowledgement, as logged by the sender.
 pub fn rows(stage: &Stage) -> Vec<Row> {
     let node = stage.p.node("p2");
     let vm = stage.put_image("copied-twice", &image::make(BYTES));

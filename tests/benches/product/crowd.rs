@@ -14,13 +14,13 @@ use super::Sample;
 use super::idle::{cpu_seconds, mib};
 use super::stage::{LANDFALL, found, put};
 
-/// VMs where the environment says nothing.
+/// The default number of VMs.
 const VMS: usize = 100;
 /// The disk of each, all of it content.
 const BYTES: usize = 1 << 20;
 /// The interval of each, and how long they are watched.
 const INTERVAL: Duration = Duration::from_secs(300);
-/// How long all first copies together may take on a machine with other work.
+/// The timeout for all initial replications on a busy machine.
 const COPIED: Duration = Duration::from_secs(1800);
 /// How often `vm list` is timed.
 const LISTED: usize = 11;

@@ -1,4 +1,4 @@
-//! What three agents cost that have nothing to do.
+//! The resource use of three idle agents.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! One image all the way: its first copy, a scattered change set, and a comparison of equal disks.
+//! One image: initial replication, a scattered change set, and a resync of identical disks.
 //!
 //! `LANDFALL_IMAGE_MIB=4096` is the full form; 1024 where nothing is set. Every name says which was run.
 
@@ -17,7 +17,7 @@ use super::stage::{Placed, Stage};
 use crate::floor::image::{self, Image, PIECE};
 use crate::floor::transfer;
 
-/// The image where the environment says nothing, in MiB.
+/// The default image size, in MiB.
 const MIB: u64 = 1024;
 /// Turns of change set and comparison, each beside its floor.
 const TURNS: u64 = 3;
@@ -80,7 +80,7 @@ fn changes(stage: &Stage, source: &Image, vm: &Placed, first: Cycle) -> Vec<Row>
     ]
 }
 
-/// Both sides compared by wish, where they are equal.
+/// A requested resync of identical disks.
 fn comparisons(stage: &Stage, source: &Image, vm: &Placed) -> Vec<Row> {
     let node = stage.p.node("p2");
     let (mut own, mut bare, mut wire) = (Sample::default(), Sample::default(), Sample::default());

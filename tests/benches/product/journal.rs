@@ -1,4 +1,4 @@
-//! What agents tell of themselves: the cycles in a sender's log, the events of a node.
+//! Reads the cycles in a sender's log, and the events of a node.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use landfall_kit::process::{Node, as_soon_as};
 
 use super::stage::LONG;
 
-/// A cycle of a sender, as its log tells it.
+/// A cycle from a sender's log.
 #[derive(Clone, Copy, Debug)]
 pub struct Cycle {
     /// The point.

@@ -1,4 +1,4 @@
-//! How close the line comes to what replication may take of it.
+//! How closely the traffic matches the bandwidth limit.
 
 use std::fs;
 use std::thread::sleep;
@@ -10,19 +10,19 @@ use landfall_kit::table::{Aim, Row, Unit};
 use super::stage::{LONG, R_CAP, Stage, found, put};
 use crate::floor::image::{self, Image};
 
-/// What may be taken, in Mbit/s and in bytes a second.
+/// The limit, in Mbit/s and in bytes per second.
 const LIMIT: (&str, f64) = ("40", 5e6);
-/// A disk, all noise: more than the limit lets through while it is measured.
+/// The size of a disk of random data: more than the limit lets through during the measurement.
 const BYTES: u64 = 192 << 20;
 /// What is measured, and how often: the worst counts.
 const WINDOW: Duration = Duration::from_secs(10);
 const WINDOWS: usize = 3;
-/// The first copy is on its way by then, and has caught up what it may.
+/// By then, initial replication has reached its steady rate.
 const BEGUN: u64 = 4 << 20;
 /// Per cent.
 const AIM: f64 = 5.0;
 
-/// First copies under the limit of their VM, and under that of a cluster of which two nodes send.
+/// Initial replication under a VM's limit, and under the limit of a site with two sending hosts.
 pub fn rows(stage: &Stage) -> Vec<Row> {
     let source = image::make(BYTES);
     let [p1, p2] = ["p1", "p2"].map(|name| stage.p.node(name));
@@ -37,7 +37,7 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
     vec![row("for a VM", own), row("for a cluster, 2 nodes send", shared)]
 }
 
-/// By how much the line differs from the limit while each of `nodes` makes the first copy of a VM, in per cent.
+/// The deviation from the limit, in percent, while each of `nodes` runs the initial replication of a VM.
 fn off_by(stage: &Stage, source: &Image, nodes: &[&Node], limit: &[&str]) -> f64 {
     let vm = |node: &Node| format!("limited-{}-{}", nodes.len(), node.name());
     for node in nodes {
@@ -57,7 +57,7 @@ fn off_by(stage: &Stage, source: &Image, nodes: &[&Node], limit: &[&str]) -> f64
     off
 }
 
-/// What loopback carries, in bytes a second: packets with all their headers, and whatever else is said meanwhile.
+/// The loopback traffic in bytes per second, including headers and unrelated packets.
 fn rate() -> f64 {
     let (begun, before) = (Instant::now(), carried());
     sleep(WINDOW);

@@ -1,4 +1,4 @@
-//! A first copy over lines between two sites, as people have them: far away, narrow, and not without loss.
+//! Initial replication over realistic WAN links, with latency, limited bandwidth and packet loss.
 
 use std::fs;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use crate::floor::image::{self, Image};
 
 /// 100 Mbit/s.
 const RATE: f64 = 1e8;
-/// The way there and back in milliseconds, and how many of a thousand packets are lost.
+/// The round-trip time in milliseconds, and the lost packets per thousand.
 const LINES: [(u64, f64); 6] = [(10, 0.0), (40, 0.0), (40, 1.0), (40, 10.0), (150, 0.0), (150, 5.0)];
-/// The image: random bytes, five seconds of the line.
+/// The size of the random image: five seconds at the link's rate.
 const BYTES: u64 = 64 << 20;
-/// At least 80 % of what the line carries.
+/// At least 80 % of the link's capacity.
 const TIMES: f64 = 1.25;
 const R_CAP: &str = "r-lines-cap.contoso.test";
 
-/// The sender's own cycle, against the line without any protocol.
+/// The sender's cycle, against the link's raw capacity.
 pub fn rows() -> Vec<Row> {
     let source = image::make(BYTES);
     let bare = RATE / 8.0 / f64::from(1 << 20);
@@ -33,7 +33,7 @@ pub fn rows() -> Vec<Row> {
     LINES.into_iter().map(row).collect()
 }
 
-/// MiB a second of a first copy between two clusters of their own whose data goes over `line`.
+/// The rate in MiB/s of an initial replication between two new clusters over `line`.
 fn copied_over(line: Line, source: &Image) -> f64 {
     let mut spec = NodeSpec::new("r1");
     let relay = Relay::before(Port::Data, &mut spec).over(line);

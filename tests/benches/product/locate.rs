@@ -54,8 +54,8 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
     rows
 }
 
-/// Every client asks one question after the other for `long`, each in a task of its own as the floor's do; the times, and
-/// the questions a second of all.
+/// Each client sends requests back to back for `long`, in its own task. Returns the latencies and the total request
+/// rate.
 async fn ask_all(clients: &[Arc<BrokerClient>], vm: VmId, long: Duration) -> (Sample, f64) {
     let begun = Instant::now();
     let asking = clients.iter().cloned().map(|client| {

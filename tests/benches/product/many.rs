@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::idle::mib;
 use super::stage::{LANDFALL, found, put};
 
-/// VMs where the environment says nothing; the full form has 50 and takes 13 GB of disk.
+/// The default number of VMs. The full form has 50 and takes 13 GB of disk.
 const VMS: usize = 10;
 /// The disk of each, all of it content.
 const BYTES: u64 = 128 << 20;
@@ -25,7 +25,7 @@ const BLOCK: u64 = 4096;
 /// The shortest interval that there is, and how many of them are watched.
 const INTERVAL: Duration = Duration::from_secs(30);
 const INTERVALS: u64 = 4;
-/// How long all first copies together may take on a machine with other work.
+/// The timeout for all initial replications on a busy machine.
 const COPIED: Duration = Duration::from_secs(600);
 const R_CAP: &str = "r-many-cap.contoso.test";
 
@@ -48,7 +48,7 @@ pub fn rows() -> Vec<Row> {
         None => Ok(()),
         Some(vm) => Err(vm.name.clone()),
     });
-    // The instant after a first copy is late by as long as that took.
+    // The first cycle after initial replication is delayed by its duration.
     sleep(INTERVAL);
     let missed = || vms.iter().map(|vm| vm.missed()).sum::<u64>();
     let before = missed();

@@ -30,13 +30,13 @@ use self::libvirt::disks::Data;
 use self::libvirt::guest_writes::Load;
 use self::stage::Stage;
 
-/// How often a row that kills nodes is measured where the environment says nothing.
+/// The default number of rounds for a row that kills nodes.
 const ROUNDS: usize = 5;
 
 /// A part of the bench: its name, and what it adds to the table.
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
-/// Every part, in the order of measuring: the idle cluster before anything was asked of it, the deaths after it.
+/// All parts in order: the idle cluster comes before any request, and the parts that kill nodes come after it.
 const PARTS: [Part; 31] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),

@@ -14,7 +14,7 @@ use crate::floor::{append, echo};
 const TURNS: usize = 5;
 const MEASURED: Duration = Duration::from_millis(400);
 const PLACED: usize = 12;
-/// Placings before anything is measured: they open the connections between the agents.
+/// Warm-up requests, which open the connections between the agents.
 const WARM: usize = 3;
 
 /// The floor of one committed answer: a round trip to ask, `trips` in all, and three synced appends at once.

@@ -1,4 +1,4 @@
-//! The node that receives a replica dies, and no other has a copy: how long until a new one takes in data.
+//! The host with the only copy of a replica dies. Measures the time until a new host receives data.
 
 use std::time::{Duration, SystemTime};
 
@@ -36,7 +36,7 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
     vec![Row::figure(name, Unit::Micros, times.quantile(1.0)).aim(Aim::Value(bound))]
 }
 
-/// Kills the holder, which is made not to be the owner: an election is another row's matter.
+/// Kills the replica host, after making sure that it is not the leader: another row measures elections.
 fn lost(stage: &Stage, vm: &VmFolder) -> Duration {
     let (p1, owner) = (stage.p.node("p1"), stage.owner());
     let holder = || owner.cli(["vm", "locate", VM])["node"].as_str().expect("a holder").to_owned();

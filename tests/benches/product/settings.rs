@@ -1,4 +1,4 @@
-//! A setting until every VM service has it on disk, against one committed write.
+//! The time until every VM service has stored a setting, against one committed write.
 
 use std::time::Instant;
 
@@ -36,7 +36,7 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
             let asked = Instant::now();
             set(stage, owner, next(), false);
             committed.time(asked.elapsed());
-            // Not to be measured with the next one: the VM services take this one in.
+            // Lets the VM services apply this setting, so that it does not affect the next measurement.
             set(stage, owner, next(), true);
             let asked = Instant::now();
             set(stage, owner, next(), true);

@@ -1,4 +1,4 @@
-//! What the rows are measured on: a cluster of three that keeps replicas, one that keeps primaries, and a client.
+//! The benchmark environment: a three-node cluster for replicas, a cluster for primaries, and a client.
 
 use std::cell::OnceCell;
 use std::fs;
@@ -26,7 +26,7 @@ const WAIT_SECONDS: u64 = 60;
 /// Change sets of p1 are due this often, and of p2, whose images take longer to scan.
 const QUICK_MS: i64 = 300;
 const IMAGES_MS: i64 = 1500;
-/// What senders tell of each cycle.
+/// The log filter that makes senders log each cycle.
 const SENDER_LOG: &str = "info,openraft=off,chitchat=warn,quinn=warn,quinn_proto=warn,rustls=warn,\
                           landfall_agent::send=debug";
 
@@ -42,7 +42,7 @@ pub struct Stage {
     pub runtime: Runtime,
 }
 
-/// The stage, set at the first call.
+/// Returns the environment, which the first call creates.
 pub fn of(stage: &OnceCell<Stage>) -> &Stage {
     stage.get_or_init(Stage::set)
 }
@@ -69,7 +69,7 @@ impl Stage {
         self.r.node(&owner)
     }
 
-    /// Starts what does not run of R, and waits until every node is up and has a running VM service.
+    /// Starts R's stopped nodes, and waits until every node is up and has a running VM service.
     pub fn whole(&self) {
         self.r.start_agents();
         self.r.wait_formed();
@@ -103,7 +103,7 @@ impl Stage {
         self.ask(node, Method::PUT, &path, Some(&body)).unwrap_or_else(|refusal| panic!("{vm}: {refusal}"));
     }
 
-    /// Ends it on both sides, and removes the VM.
+    /// Disables replication at both sites, and removes the VM.
     pub fn disable(&self, node: &Node, vm: &str) {
         node.cli(["vm", "disable", vm, "--wait"]);
         fs::remove_dir_all(node.vm_path().join(vm)).expect("the VM's folder");
@@ -145,7 +145,7 @@ pub fn found(node: &Node, vm: &str) {
     });
 }
 
-/// A node whose senders are due every `millis` and tell of their cycles.
+/// A node whose senders run and log a cycle every `millis`.
 pub fn primaries(name: &str, millis: i64) -> NodeSpec {
     let mut spec = NodeSpec::new(name);
     spec.config.insert("testing".to_owned(), toml::toml! { interval_ms = millis }.into());

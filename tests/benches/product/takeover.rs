@@ -1,4 +1,4 @@
-//! The owner's node dies: how long until the CAP places a replica again.
+//! The leader dies. Measures the time until the CAP places a replica again.
 
 use std::time::{Instant, SystemTime};
 

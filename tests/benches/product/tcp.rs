@@ -1,4 +1,4 @@
-//! A first copy over TCP, beside the same over UDP.
+//! Initial replication over TCP, compared with UDP.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -24,7 +24,7 @@ pub fn rows() -> Vec<Row> {
     ]
 }
 
-/// MiB a second of a first copy between two clusters of their own.
+/// The rate in MiB/s of an initial replication between two new clusters.
 fn copied(over_tcp: bool, source: &Image) -> f64 {
     let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a free UDP port"));
     let (mut r1, mut p1) = (NodeSpec::new("r1"), primaries("p1", 1000));

@@ -1,4 +1,4 @@
-//! What clusters have beside libvirt: a real Ceph, an iSCSI target, encrypted images, and a real Pacemaker.
+//! Fixtures for cluster software: a real Ceph, an iSCSI target, encrypted images, and a real Pacemaker.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::stage::LONG;
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/clustering");
 const PHRASE: &str = "secret,id=phrase,data=open";
 
-/// Whether these Debian packages are installed; says so if not.
+/// Returns true if these Debian packages are installed; otherwise reports the test as skipped.
 pub fn has(test: &str, packages: &[&str]) -> bool {
     let is_there = |package: &&&str| {
         outcome(Command::new("dpkg-query").args(["-W", "-f", "${Status}", package]))
@@ -60,7 +60,7 @@ impl<'a> Ceph<'a> {
         Self { host, settings: folder.join("ceph.conf"), secret }
     }
 
-    /// Makes the volume `name` out of a raw file. Gives it as the disk `target`.
+    /// Creates the volume `name` from a raw file, and returns its XML as the disk `target`.
     pub fn volume(&self, name: &str, content: &Path, target: &str) -> String {
         self.host.run("rbd", &["-c", path(&self.settings), "import", path(content), &format!("vms/{name}")]);
         self.disk(name, target)
@@ -76,7 +76,7 @@ impl<'a> Ceph<'a> {
         disk("network", "raw", &source, target)
     }
 
-    /// Runs a command of `qemu-io` on a volume, past libvirt.
+    /// Runs a `qemu-io` command on a volume, bypassing libvirt.
     #[track_caller]
     pub fn io(&self, name: &str, command: &str) {
         let volume = format!("rbd:vms/{name}:conf={}", self.settings.display());
@@ -85,7 +85,7 @@ impl<'a> Ceph<'a> {
     }
 }
 
-/// Serves a raw file by iSCSI at `host`, until that ends. Gives it as the disk `target`.
+/// Serves a raw file over iSCSI for the lifetime of `host`, and returns its XML as the disk `target`.
 pub fn iscsi(host: &Host, file: &Path, target: &str) -> String {
     const NAME: &str = "iqn.2026-01.com.example:vms";
     host.run("/bin/sh", &["-c", "tgtd --foreground >\"$0/tgtd.log\" 2>&1 &", path(host.folder())]);
@@ -101,20 +101,20 @@ pub fn iscsi(host: &Host, file: &Path, target: &str) -> String {
 /// An image that QEMU encrypts.
 pub struct Encrypted {
     pub file: PathBuf,
-    /// As a disk of a VM.
+    /// The disk's XML element.
     pub disk: String,
     options: String,
 }
 
 impl Encrypted {
-    /// One of 4 MiB of zeroes, `raw` or `qcow2`, whose secret `hosts` have.
+    /// Creates a `raw` or `qcow2` image of 4 MiB of zeroes, and defines its secret on `hosts`.
     pub fn new(hosts: &[Host], folder: &Path, format: &str, target: &str) -> Self {
         let made = Self::unwritten(hosts, folder, format, target);
         made.io("write -P 0 0 4M");
         made
     }
 
-    /// The same before its first write.
+    /// As [`Encrypted::new`], but nothing has been written to the image.
     pub fn unwritten(hosts: &[Host], folder: &Path, format: &str, target: &str) -> Self {
         let file = folder.join(format!("{target}.luks"));
         let (driver, made, prefix) = match format {
@@ -122,7 +122,7 @@ impl Encrypted {
             _ => ("qcow2", "encrypt.format=luks,", "encrypt."),
         };
         let made = format!("{made}{prefix}key-secret=phrase,{prefix}iter-time=10");
-        // QEMU gives up if its measurement of the processor took no time that it could see.
+        // QEMU fails if its CPU benchmark finishes too quickly to be timed.
         eventually(LONG, "an encrypted image", || {
             outcome(Command::new("qemu-img").args([
                 "create",
@@ -151,7 +151,7 @@ impl Encrypted {
         self.disk.replace("</source>", &format!("</source><backingStore type='file'>{backing}</backingStore>"))
     }
 
-    /// Runs a command of `qemu-io` on what it holds.
+    /// Runs a `qemu-io` command on the decrypted content.
     #[track_caller]
     pub fn io(&self, command: &str) {
         let only_reads: &[&str] = if command.starts_with("read") { &["-U", "-r"] } else { &[] };
@@ -176,12 +176,13 @@ impl<'a> Pacemaker<'a> {
         let this = Self(hosts);
         let set = |name, value| outcome(hosts[0].command("crm_attribute").args(["-n", name, "-v", value]));
         eventually(LONG, "its hosts", || this.status().matches(r#" online="true""#).count() == hosts.len());
-        // Not earlier: a host that is just joining may miss it for good.
+        // Not earlier: a host that is still joining may never receive the change.
         eventually(LONG, "Pacemaker to take a setting", || set("stonith-enabled", "false"));
         this
     }
 
-    /// Has it run the VM that `file` describes, first on its first host. A guest gets `seconds` to shut down.
+    /// Adds the VM that `file` describes as a resource that starts on the first host. A guest gets `seconds` to shut
+    /// down.
     pub fn add(&self, name: &str, file: &Path, seconds: u32) {
         let site = self.0[0].folder().parent().unwrap().display();
         let there = format!("qemu+unix:///system?socket={site}/%n/run/libvirt/libvirt-sock");
@@ -225,7 +226,7 @@ impl<'a> Pacemaker<'a> {
             .unwrap_or_default()
     }
 
-    /// Waits until it manages the VM `name`, has no failure, and runs it on `host`, or is to keep it off.
+    /// Waits until Pacemaker manages the VM `name` without failures, and either runs it on `host` or keeps it stopped.
     #[track_caller]
     pub fn runs(&self, name: &str, host: Option<&str>) {
         eventually(LONG, &format!("Pacemaker to have {name} on {host:?}"), || {

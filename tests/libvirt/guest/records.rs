@@ -1,5 +1,5 @@
-//! Numbered records on a guest's disks: written to each disk in turn, so that any copy of all disks tells whether it is one
-//! instant, and whether it lacks a write.
+//! Numbered records on a guest's disks. They are written to each disk in turn, so a copy of all disks shows whether it
+//! is crash-consistent, and whether it lacks a write.
 //!
 //! Record N is a block that holds nothing but N, in slot N modulo [`SLOTS`]. The guest's program and the tests share this.
 
@@ -12,7 +12,7 @@ pub const BLOCK: usize = 4096;
 /// Where the first slot begins.
 const START: u64 = 1 << 20;
 
-/// Where record `number` lies.
+/// The offset of record `number`.
 pub fn place(number: u64) -> u64 {
     START + number % SLOTS * BLOCK as u64
 }
@@ -48,7 +48,8 @@ pub fn newest(mut read: impl FnMut(&mut [u8; BLOCK], u64) -> io::Result<()>) -> 
     Ok(newest)
 }
 
-/// The record that was being written when all disks had these newest ones, or why that was at no one instant.
+/// Returns the record that was being written when the disks had these newest records, or an error if they are
+/// inconsistent.
 pub fn instant(newest: &[u64]) -> Result<u64, String> {
     let first = newest.first().copied().unwrap_or_default();
     let in_turn = newest.windows(2).all(|pair| pair[0] >= pair[1]);

@@ -1,5 +1,5 @@
-//! The guest's program: `writer DISK...` checks the records of its disks and then writes one after the other to each disk in
-//! turn, past every cache. Once a second it tells how far it is.
+//! The guest's program: `writer DISK...` checks the records on its disks, and then writes new ones to each disk in
+//! turn, bypassing all caches. It prints its progress once a second.
 
 mod records;
 
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 /// `O_DIRECT` and `O_DSYNC`: a write is on the disk when it returns.
 const PAST_CACHES: i32 = 0o40000 | 0o10000;
-/// Between two records: the processor that runs the guest has other work.
+/// The pause between records, which leaves CPU time for other work.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Direct access needs memory that begins where a block does.
+/// Direct I/O needs block-aligned memory.
 #[repr(align(4096))]
 struct Aligned([u8; records::BLOCK]);
 

@@ -1,4 +1,4 @@
-//! What a flow costs two hosts, as their kernels count it.
+//! Measures the resources that an operation uses on two hosts, as counted by the kernel.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -75,7 +75,7 @@ impl Metered<'_> {
         super::VMS.into_iter().filter_map(process).map(|process| counted(&process, "rchar:")).sum()
     }
 
-    /// Does `flow`. No agent may be ended during it, since its counts would go with it.
+    /// Runs `flow`. No agent may exit meanwhile, because its counters would be lost.
     pub fn spend(&self, flow: impl FnOnce()) -> Spent {
         let folders = self.folders();
         let before = folders.each_ref().map(used);

@@ -1,4 +1,4 @@
-//! VMs that write noise, and know what their disks must hold.
+//! VMs that write random data and know the expected content of their disks.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,7 +34,7 @@ impl<'a> Guest<'a> {
         guest
     }
 
-    /// New noise, which is also in the file `noise`.
+    /// Returns new random data, which is also written to the file `noise`.
     fn noise(&mut self, mibs: u64) -> Vec<u8> {
         self.writes += 1;
         let mut noise = vec![0; (mibs << 20) as usize];

@@ -74,7 +74,7 @@ fn protect_and_fail_over(bytes: u64) -> Option<CycleCost> {
     assert_eq!(away.virsh(&["domstate", VM]), "running");
     let disks = away.virsh(&["domblklist", VM]);
     let overlay = disks.split_whitespace().skip_while(|word| *word != "vda").nth(1).unwrap();
-    // qemu-img is the judge, and fails if a byte differs.
+    // `qemu-img` fails if any byte differs.
     image(&["compare", "-U", path(&file), path(&away.root().join(&overlay[1..]))]);
     Some(cost)
 }

@@ -1,7 +1,8 @@
-//! R20, cost follows the change. A real site in small: two VMs, each several times larger than the room that Landfall may
-//! use at home, and a limited line. The story runs again with four times the data and the same changes.
+//! R20: cost is proportional to the change. The site has two VMs, each several times larger than the disk space that
+//! Landfall may use there, and limited bandwidth. The scenario is repeated with four times the data and the same
+//! changes.
 //!
-//! It prints what each flow has cost. `LANDFALL_MEASURED=PATH` measures another program.
+//! Prints the cost of each operation. `LANDFALL_MEASURED=PATH` measures another binary.
 
 mod costs;
 mod guests;
@@ -21,7 +22,7 @@ use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, allow_return, node};
 const TEST: &str = "cost follows the change";
 const VMS: [&str; 2] = ["volume", "image"];
 
-/// In MiB: what home has beside the room of its state, the data of each VM, and what each writes in a busy night.
+/// In MiB: the home site's disk space beyond that for its state, the data of each VM, and each VM's burst of writes.
 const ROOM: u64 = 20;
 const DATA: u64 = 60;
 const NIGHT: u64 = 32;
@@ -181,7 +182,7 @@ impl Story<'_> {
         });
     }
 
-    /// The log of the image fits beside that. The volume's fits nowhere, and is written in place.
+    /// The image's log fits into the remaining space. The volume's log fits nowhere, so the volume is written in place.
     fn come_home(&mut self, data: u64) {
         let (home, away) = (self.home.node, self.away.node);
         self.count(FIRST_ROUND, 2 * NIGHT, 2 * data + NIGHT, |_| {
@@ -192,7 +193,7 @@ impl Story<'_> {
                 if is_ready { Ok(()) } else { Err(run.to_string()) }
             });
         });
-        // These guests do not heed the request to shut down.
+        // These guests ignore the shutdown request.
         self.guests.iter_mut().for_each(|guest| guest.write(1));
         self.measure(LAST_ROUND, 2, 0, |story| {
             for vm in VMS {
@@ -232,7 +233,7 @@ fn costs_of(data: u64, flows: impl FnOnce(&mut Story<'_>)) -> Option<Vec<Cost>> 
     Some(story.costs)
 }
 
-/// The bounds do not name the size of a VM, unless the flow has to read all of it.
+/// The bounds do not depend on the VM's size, unless the operation must read the whole VM.
 fn holds_r20(data: u64) {
     let costs = costs_of(data, |story| {
         story.at_home(data);
@@ -246,7 +247,8 @@ fn holds_r20(data: u64) {
         within("a root holds", home.root.max(away.root), ROOM * 3 / 4);
         if [FIRST_ROUND, LAST_ROUND].contains(&flow) {
             within("home's storage holds", home.storage, ROOM / 2);
-            // Each disk once. What differs is read to check it, to count its room, to write it, and to read it back.
+            // Each disk is read once. Differing blocks are also read to check them, to size them, to write them and to
+            // verify them.
             within("home reads", home.read, (8 * changed + compared) * 9 / 8 + NOISE);
             // The log and the disk.
             within("home writes", home.written, 2 * changed * 9 / 8 + compared / 32 + NOISE);

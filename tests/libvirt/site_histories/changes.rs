@@ -1,4 +1,4 @@
-//! What guests, operators and accidents do to the sites beside Landfall's commands.
+//! Changes that guests, operators and failures make outside of Landfall's commands.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,8 @@ impl History<'_> {
                 let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == SECOND));
                 let command = format!("qemu-io -d {device} \"write -f -P {} {at} {BLOCK}\"", pattern(number));
                 let begun_at = self.now();
-                // By the number of the run, so it fails if that has ended meanwhile. The image tells.
+                // Addresses the domain by ID, so the write fails if that run has ended. The image shows whether it
+                // happened.
                 _ = self.world.host(copy.host).try_virsh(&["qemu-monitor-command", &copy.run, "--hmp", &command]);
                 let image = eventually(LONG, "the disk to be readable", || self.world.read(copy.host, &image.file));
                 if image.content.contains(&number) {
@@ -67,7 +68,7 @@ impl History<'_> {
         }
     }
 
-    /// Draws a change and makes it; false if it makes no sense now.
+    /// Applies a random change. Returns false if it is not applicable now.
     pub(super) fn change(&mut self) -> bool {
         let side = self.random.below(2);
         let kind = self.random.below(14);
@@ -89,7 +90,7 @@ impl History<'_> {
         }
     }
 
-    /// The VMs that run where their version counts, and that nothing is about to stop.
+    /// The VMs that run at their authoritative site and are not about to be stopped.
     fn undisturbed(&self) -> Vec<(usize, Running)> {
         let stays = |vm: &Vm| {
             let phase = self.phases.of(vm.keeper, &vm.name);
@@ -126,7 +127,7 @@ impl History<'_> {
         true
     }
 
-    /// The power is back. Mostly libvirt starts what ran, before any agent does.
+    /// Restores power. Usually libvirt restarts the VMs before any agent starts.
     pub(super) fn revive(&mut self, side: usize) -> bool {
         let Some(mut ran) = self.lost[side].take() else { return false };
         ran.retain(|(host, name)| !self.random.one_in(4) && self.world.host(*host).try_virsh(&["start", name]).is_ok());
@@ -215,7 +216,7 @@ impl History<'_> {
         true
     }
 
-    /// A VM that is still protected may rise again at the other site.
+    /// A VM that is still protected may later be started at the other site.
     pub(super) fn undefine(&mut self, vm: usize, copy: &Running) {
         self.switch_off(vm, copy);
         self.world.host(copy.host).virsh(&["undefine", &copy.uuid, "--checkpoints-metadata"]);

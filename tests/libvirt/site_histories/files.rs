@@ -56,7 +56,7 @@ pub fn decode(raw: &Path) -> Result<Content, String> {
     written.map(write).collect()
 }
 
-/// The disks of `vm` that `point export` writes with these `options`; its words if it fails.
+/// Returns the disks of `vm` that `point export` writes with these `options`, or its error message.
 pub(super) fn exported(node: &Node, vm: &str, options: &[&str]) -> Result<Disks, String> {
     let folder = tempfile::tempdir().unwrap();
     let answer = node.call([&["point", "export", &uuid(vm), path(folder.path())], options].concat());

@@ -69,7 +69,7 @@ impl History<'_> {
         });
     }
 
-    /// Takes out of `missing` what the storages have.
+    /// Removes from `missing` the writes that the storage locations contain.
     fn find_in_storages(&mut self, missing: &mut Content) {
         let mut kept = self.kept_on(self.world.hosts());
         kept.sort_by_key(|file| !self.useful_images.contains(file));

@@ -1,8 +1,8 @@
-//! Random histories of two sites: whatever is typed, built, killed or filled up, no write of a VM is lost.
+//! Random histories of two sites: no write is lost, whichever commands run, processes die or disks fill up.
 //!
-//! `verbs` has the commands, `changes` what is done beside Landfall, and `outages` the long stories. The kit's ledger
-//! judges after each step: `watching` tells it what runs, and `permits` what the commands allow. `keeping` checks the files.
-//! A seed fixes what is drawn; how far an agent has come when it is killed is left to the machine.
+//! `commands` has the commands, `changes` the changes outside Landfall, and `outages` the long scenarios. The kit's
+//! ledger is checked after each step: `observation` tells it what runs, and `permits` what the commands allow.
+//! `file_checks` checks the files. A seed fixes the random choices, but not how far an agent gets before it is killed.
 
 mod changes;
 pub mod files;
@@ -35,11 +35,11 @@ use world::{Phases, World};
 
 /// The steps of a history. It goes on for up to twice as many until a VM has changed its site.
 const STEPS: usize = 20;
-/// Those of the short form.
+/// The number of steps in the short form.
 const FEW_STEPS: usize = 6;
-/// How long a step waits for what it has begun. Some things rightly never end, as while a site is lost.
+/// How long a step waits for its effect. Some operations correctly never finish, as while a site is lost.
 const PATIENCE: Duration = Duration::from_secs(25);
-/// By how much the clock of dates and that of the history may differ.
+/// The allowed difference between the wall clock and the history's clock.
 const TOLERANCE: Duration = Duration::from_millis(100);
 
 struct History<'a> {
@@ -133,7 +133,7 @@ impl History<'_> {
         self.vms.iter().enumerate().filter(|(_, vm)| !vm.is_deleted)
     }
 
-    /// Waits until no run and no failover is under way, or patience ends.
+    /// Waits until no run or failover is in progress, or until the timeout.
     fn come_to_rest(&mut self) {
         let until = Instant::now() + PATIENCE;
         let is_at_rest = loop {
@@ -168,7 +168,7 @@ impl History<'_> {
         });
     }
 
-    /// The site that replicates the version that counts. A VM that is off may have moved there without a start.
+    /// The site that replicates the authoritative version. A stopped VM may have moved there without starting.
     fn sender(&self, vm: &Vm) -> Option<usize> {
         let sends = |side: &usize| [*side, 1 - side].map(|at| self.phases.of(at, &vm.name)) == ["sending", "receiving"];
         let has_it = |side: &usize| *side == vm.keeper || vm.running.iter().all(Option::is_none) && !vm.may_fork();
@@ -221,7 +221,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     let world = World::of(hosts, is_whole);
     let mut history = History::new(&world, seed, is_whole);
     history.record(&format!("LANDFALL_SEED={seed} on {hosts:?}"));
-    // Without a trail, change sets land in other ways.
+    // Without a rewind journal, change sets are applied differently.
     let has_trail = !seed.is_multiple_of(4);
     for side in (0..2).filter(|_| has_trail) {
         world.clusters[side].first().cli(["settings", "set", "rewind=8h"]);
@@ -252,7 +252,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
             history.adopt();
         }
     }
-    // What has failed over is asked home, so that old images are written in most histories.
+    // Fail back what has failed over, so that most histories write to the original images.
     (0..2).for_each(|side| _ = history.revive(side));
     for side in [1, 0] {
         history.come_to_rest();
@@ -265,7 +265,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     history.record(&format!("the end: VMs have changed their site {} times", history.arrivals));
 }
 
-/// The beginning of the history `short`; or `long` whole ones in the long form; or the one of `LANDFALL_SEED`.
+/// Runs the start of the history `short`, or `long` complete histories in the long form, or that of `LANDFALL_SEED`.
 fn histories(test: &str, hosts: &[&str], short: u64, long: u64) {
     if !crate::can_run(test) {
         return;

@@ -1,4 +1,5 @@
-//! Long outages, whose steps chance would hardly put in a row. Beside the ledger's rules, each must end as the manual says.
+//! Long outage scenarios that random steps would rarely produce. Each must satisfy the ledger and end as the manual
+//! says.
 
 use landfall_kit::process::{eventually, pair, pair_and_enable};
 use serde_json::json;
@@ -15,11 +16,11 @@ const AWAY: usize = 1;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Outage {
-    /// Home burns down, and is founded again, empty.
+    /// The home site is destroyed and recreated empty.
     Fire,
     /// The VMs move away, that site dies, and they run at home again.
     SecondDisaster,
-    /// Home is given up, and returns after all.
+    /// The home site is abandoned, but later returns.
     Adoption,
     /// A VM is deleted while it is protected.
     Deletion,
@@ -57,7 +58,7 @@ impl History<'_> {
         self.record(&format!("the outage is over: {outage:?}"));
     }
 
-    /// Types a command that must succeed, and lets the VMs write afterwards.
+    /// Runs a command that must succeed, and then lets the VMs write.
     fn carry_out(&mut self, side: usize, line: &str) {
         let answer = self.type_within(2 * LONG, side, line, None);
         assert_eq!(answer.code, Some(0), "{answer}");

@@ -1,4 +1,4 @@
-//! What each command allows that is otherwise a fault, and until when.
+//! What each command permits that would otherwise be a violation, and for how long.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::second_disk::SECOND;
 use super::vm::Failover;
 use crate::machine::uuid;
 
-/// A command, and what the ledger was told before it was typed.
+/// A command, and the permits that the ledger got before it ran.
 pub struct Typed<'a> {
     side: usize,
     line: &'a str,
@@ -32,7 +32,8 @@ fn word_after<'a>(line: &'a str, option: &str) -> Option<&'a str> {
 }
 
 impl History<'_> {
-    /// Tells the ledger what a command allows. That comes first, because an accident has the history look meanwhile.
+    /// Gives the ledger a command's permits. This comes first, because an injected failure triggers a check during the
+    /// command.
     pub(super) fn permit<'a>(&mut self, side: usize, line: &'a str) -> Typed<'a> {
         let named = self.vms.iter().position(|vm| line.split(' ').any(|word| word == vm.name));
         let before = word_after(line, "--before").and_then(|date| self.time_of(date));
@@ -83,7 +84,7 @@ impl History<'_> {
         Some(Duration::from_millis(date.0).saturating_sub(self.begun_on))
     }
 
-    /// What a person would see before giving a branch up. A discard excuses nothing else.
+    /// Exports a branch as an operator would before discarding it. A discard permits no other loss.
     fn export_branch(&mut self, side: usize, vm: usize, branch: &str) -> Disks {
         let node = self.world.clusters[side].first();
         let found = exported(node, &self.vms[vm].name, &["--branch", branch]);
@@ -91,7 +92,7 @@ impl History<'_> {
         found.unwrap_or_default()
     }
 
-    /// Takes back what a command has allowed that was refused.
+    /// Revokes the permits of a refused command.
     pub(super) fn revoke(&mut self, typed: &Typed<'_>) {
         for number in typed.set_back.iter().copied() {
             self.ledger.revoke(number, typed.permit);
@@ -105,7 +106,7 @@ impl History<'_> {
         }
     }
 
-    /// Takes in a command that was not refused.
+    /// Records the effects of an accepted command.
     pub(super) fn accept(&mut self, Typed { side, line, named, branch, .. }: &Typed<'_>) {
         let is = |beginning: &str| line.starts_with(beginning);
         let moves_site = is(&format!("site failover {}", self.world.clusters[*side].cap())) || is("site failback");
@@ -137,7 +138,7 @@ impl History<'_> {
         }
     }
 
-    /// Nothing that a command has begun is still to come.
+    /// Ends the permits, once no command has pending effects.
     pub(super) fn end_permits(&mut self) {
         self.is_homecoming = false;
         let up = self.up();

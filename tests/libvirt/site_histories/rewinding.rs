@@ -1,4 +1,4 @@
-//! Ticks and restores in a history.
+//! Rewind points and restores in a history.
 
 use landfall_kit::ledger::{Disks, Permit};
 use landfall_kit::process::eventually;
@@ -19,13 +19,13 @@ impl History<'_> {
             .collect()
     }
 
-    /// The number of any tick of `vm`, half of the time.
+    /// Returns a random rewind point of `vm`, half of the time.
     pub(super) fn tick(&self, vm: &str, side: usize) -> Option<String> {
         let ticks = self.tick_numbers(vm, side);
         ticks.get(self.aside(2 * ticks.len() + 1)).cloned()
     }
 
-    /// Takes a VM back before its last writes, and perhaps undoes that. Returns whether it was restored.
+    /// Restores a VM to before its last writes, and sometimes undoes that. Returns true if it was restored.
     pub(super) fn rewind(&mut self) -> bool {
         let number = self.aside(self.vms.len());
         let vm = &self.vms[number];

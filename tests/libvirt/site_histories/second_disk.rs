@@ -69,7 +69,8 @@ impl SecondDisk {
         }
     }
 
-    /// Holds a VM that runs at `side` with `disks` against what it wrote there. It has an `arrival` if it has just started.
+    /// Checks the `disks` of a VM that runs at `side` against its writes there. It has an `arrival` if it has just
+    /// started.
     pub fn check(&mut self, side: usize, disks: &Disks, arrival: Option<&Arrival>) -> Result<(), String> {
         let found = disks.get(SECOND).cloned();
         let is_from_other_site =

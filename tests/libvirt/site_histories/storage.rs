@@ -1,4 +1,4 @@
-//! What the user's disks lie on. Each is known by the name under which `qemu-img` opens it.
+//! The kinds of storage for the user's disks. Each disk is identified by the name that `qemu-img` opens.
 
 use std::fs;
 use std::path::{Path, PathBuf};

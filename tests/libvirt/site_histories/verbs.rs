@@ -1,4 +1,4 @@
-//! The commands of a history, and the accidents that strike while one runs.
+//! The commands of a history, and the failures that are injected while one runs.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -41,7 +41,7 @@ const VERBS: [Verb; 24] = [
     (6, "sending failed_over unprotected", "vm start VM", &[]),
 ];
 
-/// What strikes a host while a command runs. Each is repaired before the next step.
+/// A failure that is injected on a host while a command runs. Each is repaired before the next step.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Accident {
     Agent,
@@ -61,7 +61,8 @@ fn advised(action: &str) -> Option<&'static str> {
 }
 
 impl History<'_> {
-    /// Draws a command and types it; false if it makes no sense now. One in eight is typed whatever the VM's phase.
+    /// Runs a random command. Returns false if it is not applicable now. One in eight runs regardless of the VM's
+    /// phase.
     pub(super) fn command(&mut self) -> bool {
         let (_, phases, words, options) =
             *self.random.one_of(VERBS.iter().flat_map(|verb| vec![verb; verb.0])).unwrap();
@@ -121,7 +122,8 @@ impl History<'_> {
         }
     }
 
-    /// Frees room. The ledger excuses no loss for it: a write that no disk has belongs to a branch, which must stay.
+    /// Frees disk space. The ledger permits no loss for this: a write that no disk has belongs to a branch, which must
+    /// remain.
     pub(super) fn remove_points(&mut self) {
         let places = (0..self.vms.len()).flat_map(|vm| [(vm, 0), (vm, 1)]).filter(|(_, side)| self.up()[*side]);
         let points = places.filter_map(|(vm, side)| Some((vm, side, self.filled("POINT", vm, side)?)));
@@ -150,7 +152,7 @@ impl History<'_> {
         })
     }
 
-    /// Types a command at a node of `side`. It may be refused or fail: only the ledger judges what comes of it.
+    /// Runs a command on a host of `side`. It may be refused or fail; only the ledger judges the result.
     pub(super) fn type_at(&mut self, side: usize, line: &str, accident: Option<(Accident, usize)>) {
         self.type_within(2 * PATIENCE, side, line, accident);
     }

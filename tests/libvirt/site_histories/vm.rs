@@ -26,7 +26,7 @@ pub struct Loss {
 pub struct Vm {
     pub name: String,
     pub home: usize,
-    /// The site whose version counts in the ledger.
+    /// The site whose version is authoritative in the ledger.
     pub keeper: usize,
     /// As it was last seen at each site.
     pub running: [Option<Running>; 2],
@@ -37,7 +37,7 @@ pub struct Vm {
     pub complete_at: Option<Duration>,
     /// The commands that have yet to start it, oldest first.
     pub failovers: Vec<Failover>,
-    /// The loss that has yet to be held against its announcement.
+    /// A loss that has not yet been compared with the reported loss.
     pub loss: Option<Loss>,
     /// Whether the other site has a version of its own.
     pub is_forked: bool,
@@ -63,7 +63,7 @@ impl Vm {
         self.second.orphan(side);
     }
 
-    /// Another version counts from `now` on.
+    /// Another version is authoritative from `now` on.
     pub fn pass_to(&mut self, side: usize, now: Duration) {
         self.keeper = side;
         self.disks_since = now;

@@ -1,4 +1,4 @@
-//! Tells the ledger what libvirt shows. A history only looks from time to time, so another run is a stop and a start.
+//! Reports libvirt's state to the ledger. A history only polls, so a new domain ID counts as a stop and a start.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::stage::LONG;
 
 /// How much later than its instant a point may be dated on a busy machine.
 const DATING: Duration = Duration::from_secs(10);
-/// How long a site may need to learn where a VM has gone, and to bar its old copy, once nothing is broken.
+/// How long a healthy site may take to learn where a VM has moved, and to lock its old copy.
 const LEARNING: Duration = Duration::from_secs(30);
 
 impl History<'_> {
-    /// Holds the VMs that run, and all files, against the ledger.
+    /// Checks the running VMs and all files against the ledger.
     pub(super) fn check(&mut self) {
         assert!(self.world.panics().is_empty(), "an agent has panicked");
         // Once more if a VM has moved on while it was looked at.
@@ -154,7 +154,7 @@ impl History<'_> {
         }
     }
 
-    /// Holds what a failover has lost against what its site announces, once that can be asked.
+    /// Compares a failover's actual loss with the loss that its site reports, once the site answers.
     fn judge_loss(&mut self, number: usize) {
         let up = self.up();
         let Some(Loss { by, since }) = self.vms[number].loss.take_if(|loss| up[loss.by.side]) else { return };

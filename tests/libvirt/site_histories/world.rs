@@ -19,7 +19,7 @@ use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
 pub const IMAGES: &str = "/var/lib/libvirt/images";
 /// How the names of the domains begin through which Landfall opens a volume.
 pub const HELPER: &str = "landfall-helper-";
-/// The size of a storage that is not full. It takes memory only for what is written.
+/// The size of a storage location that is not full. Only written data uses memory.
 const ROOM: &str = "size=8G";
 
 /// The sites are numbered: the VMs begin at 0. So are the hosts, through both sites.
@@ -232,7 +232,7 @@ impl World {
             && !self.phases(up).0.iter().flat_map(BTreeMap::values).any(is_changing)
     }
 
-    /// Leaves the storage of `host` no room, or gives it back.
+    /// Fills the storage of `host`, or frees it again.
     pub fn fill(&self, host: usize, is_full: bool) {
         let storage = self.node(host).storage_path();
         // The kernel refuses a size below what is used, which may have grown meanwhile.

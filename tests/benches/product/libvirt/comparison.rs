@@ -1,4 +1,4 @@
-//! A volume is compared after each start of its VM: how long that takes, and what a guest notices of it.
+//! A volume is resynced after each start of its VM. Measures the duration, and the effect on the guest.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Single cycles against their floors, and what a guest notices of them.
+//! Single cycles against their floors, and their effect on the guest.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -55,7 +55,7 @@ fn read_at_an_instant(machine: &Machine<'_>, bytes: u64, places: &[u64]) -> Dura
     begun.elapsed()
 }
 
-/// The first copy of a guest that writes, and what the guest notices of replication.
+/// Initial replication of a writing guest, and the effect of replication on it.
 pub fn guest() -> Vec<Row> {
     let Some(sites) = Sites::start(Some(3), None) else { return Vec::new() };
     let (machine, content) = (sites.machine("guest"), made::make(1 << 30));

@@ -93,7 +93,7 @@ pub fn scatter(machine: &Machine<'_>, bytes: u64, turn: u64) -> Vec<u64> {
     places
 }
 
-/// What QEMU has not flushed yet is the guest's cost: nothing that is measured pays it.
+/// Flushes QEMU's caches, so that the guest's own I/O is not counted in a measurement.
 pub fn flush(machine: &Machine<'_>) {
     machine.begin(&Job::of(&["vda"]));
     machine.end();

@@ -1,4 +1,4 @@
-//! What a guest that writes all the time notices of being protected.
+//! The effect of replication on a guest that writes continuously.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

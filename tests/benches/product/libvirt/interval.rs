@@ -38,7 +38,7 @@ pub fn rows() -> Vec<Row> {
     let meters = [sites.home(), sites.away()].map(|host| Meter::of(&[host]));
     let used = || meters.each_ref().map(|meter| meter.without_vms().as_secs_f64());
 
-    // All first copies were due together, which makes the cycles after them late.
+    // All initial replications were due together, which delays the following cycles.
     write_and_watch(p1, &vms, 1, 0);
     let (missed_before, before, begun) = (missed(), used(), Instant::now());
     let ages = write_and_watch(p1, &vms, WRITING, 10);

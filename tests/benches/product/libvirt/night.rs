@@ -1,4 +1,4 @@
-//! Fifty VMs without a system, whose site dies: how long it takes until all of them run at two other nodes.
+//! Site failover: the time until fifty VMs without an operating system run on two hosts of the recovery site.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! What a trail costs a cycle, how long its worst tick takes to run, and how a long one lists.
+//! The rewind journal: its cost per cycle, the time to start its worst rewind point, and the time to list a long one.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ const TURNS: u64 = 15;
 const HOUR: u64 = 720;
 const PIECE: u64 = 64 << 10;
 
-/// The same changes at three VMs in turn: with a trail, with older points, and with neither.
+/// Applies the same changes to three VMs: with a rewind journal, with older points, and with neither.
 pub fn of_a_cycle() -> Vec<Row> {
     let [Some(with), Some(without)] = [(); 2].map(|()| Sites::start(None, None)) else { return Vec::new() };
     with.r.first().cli(["settings", "set", "rewind=24h"]);
@@ -68,7 +68,7 @@ pub fn of_an_hour() -> Vec<Row> {
     [test].into_iter().chain([24, 240].into_iter().flat_map(|hours| listed(r1, hours * HOUR))).collect()
 }
 
-/// Lists a trail of so many `ticks`. Nobody waits ten days for them: the records of the real ones are repeated.
+/// Lists a journal of `ticks` rewind points. Real records are repeated, since creating that many would take ten days.
 fn listed(holder: &Node, ticks: u64) -> [Row; 2] {
     const RECORD_BYTES: usize = 96;
     let shown = holder.cli(["vm", "show", VM]);

@@ -85,7 +85,7 @@ fn after_cold_start(sites: &Sites, machine: &Machine<'_>) -> Row {
     Row::figure(name, Unit::Micros, own.p50()).over(floor.p50()).aim(Aim::TimesFloor(1.0))
 }
 
-/// From the end of its QEMU until it runs at the other site. There is no guest, so its part is played here.
+/// The time from QEMU's exit until the VM runs at the other site. There is no guest, so the benchmark stops the VM.
 fn time_off(sites: &Sites, machine: &Machine<'_>) -> f64 {
     let vm = machine.name.as_str();
     std::thread::scope(|scope| {
