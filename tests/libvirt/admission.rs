@@ -9,8 +9,8 @@ use serde_json::json;
 use crate::machine::{Disk, Machine, path, xml};
 use crate::site;
 use crate::site::Host;
-use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, replicated, shows};
-use crate::whole_site::{typed, until};
+use crate::stage::{LONG, MAIL, allow_return, clusters, enable_replication, wait_for_new_points, wait_for_vm_show};
+use crate::whole_site::{run_cli, wait_for_output};
 
 /// Defines the VM with one disk and these `devices`, after some replacements in its XML.
 fn define(machine: &Machine<'_>, devices: &str, replacements: &[(&str, &str)]) {
@@ -51,7 +51,7 @@ fn planned_failover_requires_storage_that_qemu_can_access_and_enough_memory() {
     // The mode comes first: the VM service admits QEMU to a location with mode 0710 and another group.
     fs::set_permissions(&storage, Permissions::from_mode(0o750)).unwrap();
     std::os::unix::fs::chown(&storage, None, Some(0)).unwrap();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     allow_return(&p);
     let moves = ["failover planned mail --yes", "site failover Cluster-P --yes"];
 
@@ -67,7 +67,7 @@ fn planned_failover_requires_storage_that_qemu_can_access_and_enough_memory() {
     assert_eq!(home.virsh(&["domstate", MAIL]), "paused");
 
     home.kill_qemu(MAIL);
-    typed(p.first(), "failover planned mail --yes --overcommit --timeout 2m");
+    run_cli(p.first(), "failover planned mail --yes --overcommit --timeout 2m");
     assert!(runs(away) && !storage.join("landfall-trial").exists());
 }
 
@@ -86,17 +86,17 @@ fn second_copy_host_is_checked_before_a_failed_over_vm_is_restarted_there() {
     fs::write(&hook, "#!/bin/sh\nif [ $2 = prepare ] && grep -q qcow2; then echo 'no images here' >&2; exit 1; fi\n")
         .unwrap();
     fs::set_permissions(&hook, Permissions::from_mode(0o755)).unwrap();
-    replicated(&r, &p);
-    if !shows(r1, "two copies", |shown| shown["in_sync"] == json!(["r1", "r2"]))["replica_host"]
+    enable_replication(&r, &p);
+    if !wait_for_vm_show(r1, "two copies", |shown| shown["in_sync"] == json!(["r1", "r2"]))["replica_host"]
         .to_string()
         .contains("r1")
     {
-        typed(r1, "vm move mail --to r1 --timeout 2m");
+        run_cli(r1, "vm move mail --to r1 --timeout 2m");
     }
     p.first().lose();
     eventually(LONG, "the failover", || r1.try_cli("failover unplanned mail --yes --force --timeout 2m".split(' ')));
     first.virsh(&["suspend", MAIL]);
-    goes_on(r1);
+    wait_for_new_points(r1);
 
     says(r1, "doctor", "no images here");
     says(r1, "node drain r1 --restart", "trial_failed");
@@ -107,7 +107,7 @@ fn second_copy_host_is_checked_before_a_failed_over_vm_is_restarted_there() {
     assert_eq!(first.virsh(&["domstate", MAIL]), "paused");
 
     first.kill_qemu(MAIL);
-    typed(r1, "vm move mail --to r2 --restart --overcommit --timeout 2m");
+    run_cli(r1, "vm move mail --to r2 --restart --overcommit --timeout 2m");
 }
 
 #[test]
@@ -134,20 +134,20 @@ fn failback_restores_uefi_variables_and_omits_a_missing_host_device() {
     let dongle = "<hostdev type='usb'><source><vendor id='0x1d6b'/><product id='0x7e57'/></source></hostdev>";
     home.virsh(&["attach-device", MAIL, path(&machine.file("dongle.xml", dongle)), "--config"]);
     let (r, p) = clusters(&site);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     allow_return(&p);
     says(r.first(), "doctor", "boot entries");
 
     p.first().lose();
     home.kill_qemu(MAIL);
-    typed(r.first(), "site failover Cluster-P --yes --force");
+    run_cli(r.first(), "site failover Cluster-P --yes --force");
     away.virsh(&["suspend", MAIL]);
     p.first().start();
-    until(r.first(), "site failback --dry-run", |plan| {
+    wait_for_output(r.first(), "site failback --dry-run", |plan| {
         plan["blockers"] == json!([]) && plan.to_string().contains("USB 1d6b:7e57")
     });
-    typed(r.first(), "site failback --yes --no-wait");
-    until(r.first(), "failover status mail", |status| status["step"] == "stopping");
+    run_cli(r.first(), "site failback --yes --no-wait");
+    wait_for_output(r.first(), "failover status mail", |status| status["step"] == "stopping");
     away.virsh(&["destroy", MAIL]);
     eventually(2 * LONG, "the VM to run at home", || runs(home) && !home.virsh(&["dumpxml", MAIL]).contains("hostdev"));
     assert!(home.virsh(&["dumpxml", MAIL]).contains(path(&variables)));

@@ -9,7 +9,7 @@ use crate::life::small_vm;
 use crate::machine::path;
 use crate::site;
 use crate::site::outcome;
-use crate::stage::{LONG, MAIL, clusters, mail, replicated, shows};
+use crate::stage::{LONG, MAIL, boot_mail_guest, clusters, enable_replication, wait_for_vm_show};
 use crate::trap::{Trap, Victim};
 
 /// Inspects the newest point of a kind: whether the file system needs journal recovery, and the guest's unsynced data.
@@ -26,22 +26,22 @@ fn files(r: &Cluster, consistency: &str) -> (bool, String) {
 
 #[test]
 fn frozen_guest_gives_clean_file_system_and_is_thawed_if_a_process_is_killed() {
-    freezes("a frozen guest gives a clean file system", false);
+    check_freeze_and_thaw("a frozen guest gives a clean file system", false);
 }
 
 #[test]
 fn frozen_guest_is_thawed_if_the_freeze_completes_after_its_timeout() {
-    freezes("a freeze that comes too late", true);
+    check_freeze_and_thaw("a freeze that comes too late", true);
 }
 
-fn freezes(test: &str, with_late_freeze: bool) {
+fn check_freeze_and_thaw(test: &str, with_late_freeze: bool) {
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     assert!(system.has_agent(), "QEMU's guest agent lacks a library");
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     outcome(Command::new("mkfs.ext4").arg(site.shared(MAIL).join("files.raw")).arg("16M")).unwrap();
-    let (_machine, p1) = (mail(&site, host, &system), p.first());
-    replicated(&r, &p);
+    let (_machine, p1) = (boot_mail_guest(&site, host, &system), p.first());
+    enable_replication(&r, &p);
     assert!(files(&r, "crash").0);
     let status = ["qemu-agent-command", MAIL, r#"{"execute":"guest-fsfreeze-status"}"#];
     let is = |word: &str| host.try_virsh(&status).is_ok_and(|said| said.contains(word));
@@ -50,7 +50,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
     for victim in [Victim::Service, Victim::GuardAndService] {
         let trap = Trap::set(host, "domfsfreeze");
         p1.cli(["settings", "set", "application_points=1"]);
-        let trap = trap.sprung();
+        let trap = trap.wait_until_hit();
         assert!(is("frozen"));
         p1.cli(["settings", "set", "application_points=0"]);
         if victim == Victim::Service {
@@ -64,7 +64,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
 
     let trap = Trap::set(host, "domfsfreeze");
     p1.cli(["settings", "set", "application_points=1"]);
-    let trap = trap.sprung();
+    let trap = trap.wait_until_hit();
     p1.cli(["settings", "set", "application_points=0"]);
     p1.stop_vm_service();
     assert!(is("frozen"));
@@ -82,7 +82,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
         let is_unanswered = |said: &str| said.contains("not respond") || said.contains("didn't respond");
         in_guest("/bin/touch");
         p1.cli(["settings", "set", "application_points=1"]);
-        shows(p1, "the freeze to fail", |shown| is_unanswered(&shown["reading"].to_string()));
+        wait_for_vm_show(p1, "the freeze to fail", |shown| is_unanswered(&shown["reading"].to_string()));
         p1.cli(["settings", "set", "application_points=0"]);
         in_guest("/bin/rm");
         // Otherwise the guest is asked again only after five minutes.
@@ -93,7 +93,7 @@ fn freezes(test: &str, with_late_freeze: bool) {
 
     p1.cli(["settings", "set", "application_points=1"]);
     assert_eq!(files(&r, "application"), (false, "unsynced".to_owned()));
-    crate::stage::goes_on(r.first());
+    crate::stage::wait_for_new_points(r.first());
     let freezes = p1.cli(["vm", "show", MAIL])["reading"]["guest_freezes"].clone();
     assert!(freezes[0]["micros"].as_u64() > Some(0) && freezes[1].is_null(), "one an hour: {freezes}");
     println!("{}", p1.call(["vm", "show", MAIL]).stdout);
@@ -106,8 +106,9 @@ fn guest_without_agent_gets_crash_consistent_points_and_status_shows_why() {
     let _vm = small_vm(&site, host);
     host.virsh(&["resume", MAIL]);
     eventually(LONG, "the site's level", || p.first().try_cli(["settings", "set", "application_points=1"]));
-    replicated(&r, &p);
-    let shown =
-        shows(p.first(), "the reason", |shown| shown["reading"].to_string().contains("guest agent is not running"));
+    enable_replication(&r, &p);
+    let shown = wait_for_vm_show(p.first(), "the reason", |shown| {
+        shown["reading"].to_string().contains("guest agent is not running")
+    });
     assert_eq!(shown["consistency"], "crash");
 }

@@ -6,7 +6,7 @@ use crate::job::Job;
 use crate::life::small_vm;
 use crate::machine::{Machine, image, path};
 use crate::site;
-use crate::stage::{LONG, MAIL, clusters, paused, replicated};
+use crate::stage::{LONG, MAIL, clusters, enable_replication, while_paused};
 
 #[test]
 fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
@@ -27,19 +27,19 @@ fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
     let (r, p) = clusters(&site);
     eventually(LONG, "the old checkpoints to go", || checkpoints().is_empty());
     machine.start();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     let (p1, backups) = (p.first(), site.shared("backups"));
     let read_whole = p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
     for level in ["full", "inc", "inc"] {
         oracle.write(&machine, "vda");
-        oracle.arrives(&r, "a backup");
+        oracle.wait_for_matching_point(&r, "a backup");
         oracle.write(&machine, "vda");
         let words =
             ["-U", "qemu:///system", "-d", MAIL, "-l", level, "-o", path(&backups), "-S", path(&machine.folder)];
-        paused(p1, || host.run("virtnbdbackup", &words));
+        while_paused(p1, || host.run("virtnbdbackup", &words));
     }
-    oracle.arrives(&r, "the backups");
+    oracle.wait_for_matching_point(&r, "the backups");
     assert_eq!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"], read_whole, "the changes were known throughout");
     let restored = site.shared("restored");
     host.run("virtnbdrestore", &["-U", "qemu:///system", "-i", path(&backups), "-o", path(&restored)]);
@@ -47,7 +47,7 @@ fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
     assert!(backups.read_dir().unwrap().flatten().any(|file| path(&file.path()).ends_with("inc.virtnbdbackup.2.data")));
 
     // As a transient VM, which loses its marks whenever it stops.
-    let definition = paused(p1, || {
+    let definition = while_paused(p1, || {
         assert_eq!(checkpoints(), "virtnbdbackup.0\nvirtnbdbackup.1\nvirtnbdbackup.2");
         machine.try_begin(&Job::of(&["vda"]).since("virtnbdbackup.0")).map(|_| machine.end()).unwrap();
         checkpoints().lines().for_each(|name| _ = host.virsh(&["checkpoint-delete", MAIL, name, "--metadata"]));
@@ -58,8 +58,8 @@ fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
         definition
     });
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a start without marks");
-    paused(p1, || {
+    oracle.wait_for_matching_point(&r, "a start without marks");
+    while_paused(p1, || {
         let marks = host.virsh(&["metadata", MAIL, "urn:landfall:marks"]);
         host.virsh(&["destroy", MAIL]);
         let stored = image(&["info", path(&disk)]);
@@ -81,9 +81,9 @@ fn blockcommit_into_recovery_points_after_failover_is_refused_or_detected() {
     let (r, p) = clusters(&site);
     let r1 = r.first();
     let (machine, mut oracle) = small_vm(&site, home);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a write");
+    oracle.wait_for_matching_point(&r, "a write");
     p.first().lose();
     home.kill_qemu(MAIL);
     r1.cli(["failover", "unplanned", MAIL, "--yes", "--timeout", "2m"]);

@@ -9,7 +9,10 @@ use landfall_vm::libvirt::replicas::definition::tree::Element;
 use crate::machine::{Disk, Machine, path, xml};
 use crate::site;
 use crate::site::Host;
-use crate::stage::{LONG, MAC, MAIL, P_CAP, allow_return, clusters, goes_on, is, replicated, shows};
+use crate::stage::{
+    LONG, MAC, MAIL, P_CAP, allow_return, clusters, enable_replication, wait_for_new_points, wait_for_role,
+    wait_for_vm_show,
+};
 
 /// The VM's definition at `host`, without Landfall's metadata and without the paths of its disks and TPM.
 fn definition(host: &Host) -> String {
@@ -93,7 +96,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     machine.start();
     let (r, p) = clusters(&site);
     let (r1, p1) = (r.first(), p.first());
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     // A file that is too large to replicate is reported at both sites, and the VM is not stopped needlessly.
     for node in [r1, p1] {
@@ -115,8 +118,8 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
 
     // A test failover includes a disk that was only hot-plugged, and reports why it does not start.
     home.virsh(&["attach-disk", MAIL, path(&machine.image("vdb", "4M")), "vdb", "--subdriver", "qcow2"]);
-    shows(r1, "the new disk", |shown| shown["disks"].to_string().contains("vdb"));
-    goes_on(r1);
+    wait_for_vm_show(r1, "the new disk", |shown| shown["disks"].to_string().contains("vdb"));
+    wait_for_new_points(r1);
     let hook = away.folder().join("etc/hooks/qemu.d/site-rule");
     fs::write(&hook, "#!/bin/sh\ncase $1:$2 in mail*:prepare) echo 'no room here' >&2; exit 1;; esac\n").unwrap();
     fs::set_permissions(&hook, Permissions::from_mode(0o755)).unwrap();
@@ -126,7 +129,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
     fs::remove_file(hook).unwrap();
     home.virsh(&["destroy", MAIL]);
-    shows(r1, "the disk to go", |shown| !shown["disks"].to_string().contains("vdb"));
+    wait_for_vm_show(r1, "the disk to go", |shown| !shown["disks"].to_string().contains("vdb"));
 
     r1.cli(["authorization", "add", P_CAP, "--networks", "br0"]);
     doctor(r1, "are not authorized to use network 'staff'", true);
@@ -143,8 +146,8 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     away.virsh(&["setmaxmem", MAIL, "96M", "--config"]);
     allow_return(&p);
     eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--timeout", "2m"]));
-    is(r1, "primary");
-    goes_on(p1);
+    wait_for_role(r1, "primary");
+    wait_for_new_points(p1);
     eventually(LONG, "the replica to move", || p1.try_cli(["vm", "move", MAIL, "--to", "p2", "--timeout", "2m"]));
     hand_over(r1, away, other);
     assert_eq!(definition(other), original.replace("<memory unit='KiB'>65536", "<memory unit='KiB'>98304"));

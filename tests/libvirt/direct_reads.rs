@@ -13,7 +13,7 @@ use crate::oracle::exported;
 use crate::raw_disks::{History, Step, is_idle};
 use crate::site;
 use crate::site::Host;
-use crate::stage::{LONG, MAIL, clusters, goes_on, replicated, shows};
+use crate::stage::{LONG, MAIL, clusters, enable_replication, wait_for_new_points, wait_for_vm_show};
 use crate::trap::Trap;
 
 /// The reader waits for this call, which comes after the mark.
@@ -36,7 +36,7 @@ fn points_match_disks_after_any_vm_operation_during_a_direct_read() {
         is_idle(history.p.first());
         let (host, before_reading) = (history.machine.host, Trap::set(history.machine.host, FIRST_LOOK));
         history.p.first().cli(["vm", "resync", MAIL]);
-        let before_reading = before_reading.sprung();
+        let before_reading = before_reading.wait_until_hit();
         has_no_job(host);
         history.write();
         history.take(step, round);
@@ -44,11 +44,11 @@ fn points_match_disks_after_any_vm_operation_during_a_direct_read() {
         // The qcow2 disk is read after the raw ones, and under a job.
         let after_reading = (step == Step::Discard).then(|| Trap::set(host, "backup-begin"));
         drop(before_reading);
-        if let Some(_held) = after_reading.map(Trap::sprung) {
+        if let Some(_held) = after_reading.map(Trap::wait_until_hit) {
             history.write();
             history.take(step, round);
         }
-        history.oracle.arrives(&history.r, &format!("{step:?}"));
+        history.oracle.wait_for_matching_point(&history.r, &format!("{step:?}"));
     }
 }
 
@@ -58,14 +58,16 @@ fn file_that_replaced_a_running_disk_at_the_same_path_is_not_read() {
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(mut history) = History::begin(test, &site) else { return };
     history.write();
-    history.oracle.arrives(&history.r, "a write");
+    history.oracle.wait_for_matching_point(&history.r, "a write");
     let image = history.machine.folder.join("vda.raw");
     fs::rename(&image, image.with_extension("moved")).unwrap();
     fs::write(&image, vec![7; 4 << 20]).unwrap();
     history.p.first().cli(["vm", "resync", MAIL]);
-    shows(history.p.first(), "the comparison", |shown| shown["source"] == "compare" || shown["compared"].is_object());
+    wait_for_vm_show(history.p.first(), "the comparison", |shown| {
+        shown["source"] == "compare" || shown["compared"].is_object()
+    });
     history.write();
-    history.oracle.arrives(&history.r, "the comparison");
+    history.oracle.wait_for_matching_point(&history.r, "the comparison");
 }
 
 #[test]
@@ -78,18 +80,18 @@ fn large_volume_is_resynced_after_vm_start_without_a_backup_job() {
     let source = format!("<driver name='qemu' type='raw' cache='none'/><source dev='{}'/>", volume.device);
     machine.define(&[], &format!("<disk type='block'>{source}<target dev='vda' bus='virtio'/></disk>"));
     machine.start();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     let restart = |pattern| {
         p.first().cli(["vm", "pause", MAIL]);
-        shows(p.first(), "the sender to pause", |shown| shown["activity"] == "paused");
+        wait_for_vm_show(p.first(), "the sender to pause", |shown| shown["activity"] == "paused");
         has_no_job(host);
         machine.write("vda", pattern, "-f 300M 8M");
         host.virsh(&["destroy", MAIL, "--graceful"]);
         machine.start();
         let trap = Trap::set(host, FIRST_LOOK);
         p.first().cli(["vm", "resume", MAIL]);
-        trap.sprung()
+        trap.wait_until_hit()
     };
     let trap = restart(1);
     // Before anything slow: the reader waits only seconds for a silent libvirt.
@@ -100,13 +102,13 @@ fn large_volume_is_resynced_after_vm_start_without_a_backup_job() {
     host.virsh(&["destroy", MAIL, "--graceful"]);
     machine.start();
     drop(trap);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 
     let trap = restart(2);
     machine.write("vda", 3, "-f 1M 4k");
     drop(trap);
     let expected = blake3::hash(&fs::read(&volume.device).unwrap());
     eventually(LONG, "the volume's content", || {
-        exported(&r, goes_on(r.first())).is_ok_and(|found| found["vda"] == expected)
+        exported(&r, wait_for_new_points(r.first())).is_ok_and(|found| found["vda"] == expected)
     });
 }

@@ -9,8 +9,8 @@ use crate::guest::System;
 use crate::machine::{Disk, Machine, path, xml};
 use crate::site;
 use crate::stage::{
-    DISK_BYTES, HOME, LONG, MAC, MAIL, allow_return, clusters, console_says, exported, goes_on, is, mail, number_after,
-    reading, replicated, sent, shows,
+    DISK_BYTES, HOME, LONG, MAC, MAIL, allow_return, boot_mail_guest, clusters, enable_replication, exported_record,
+    number_after, reading, sent_bytes, wait_for_console_line, wait_for_new_points, wait_for_role, wait_for_vm_show,
 };
 use crate::trap::Trap;
 
@@ -25,8 +25,8 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let (r1, p1) = (r.first(), p.first());
-    let machine = mail(&site, home, &system);
-    replicated(&r, &p);
+    let machine = boot_mail_guest(&site, home, &system);
+    enable_replication(&r, &p);
     eventually(LONG, "the replica to be barred", || {
         let said = away.try_virsh(&["start", MAIL]).unwrap_err();
         if said.contains("another site has the right") { Ok(()) } else { Err(said) }
@@ -34,20 +34,20 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     r1.cli(["network", "set", MAIL, "--adapter", MAC, "--ipv4", &format!("{AWAY}/24")]);
 
     // A test failover runs beside the replica, without a network, while replication continues.
-    let known = exported(&r, "before");
+    let known = exported_record(&r, "before");
     r1.cli(["failover", "test", MAIL, "--timeout", "2m"]);
-    let told = console_says(away, &format!("{MAIL} - Test"), "RECORDS begun");
+    let told = wait_for_console_line(away, &format!("{MAIL} - Test"), "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
     assert!(!system.ping(away, AWAY), "a test is on no network");
     eventually(LONG, "the primary to answer beside its test", || system.ping(home, HOME));
-    goes_on(r1);
+    wait_for_new_points(r1);
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
     assert_eq!(away.domains(&["--all", "--name"]), [MAIL], "the replica's domain alone");
 
     // A planned failover that is cancelled after the guest was asked to shut down.
     let (run, trap) = (home.virsh(&["domid", MAIL]), Trap::set(home, "shutdown"));
     p1.cli(["failover", "planned", MAIL, "--yes"]);
-    let trap = trap.sprung();
+    let trap = trap.wait_until_hit();
     p1.cli(["failover", "cancel", MAIL, "--yes"]);
     drop(trap);
     eventually(LONG, "the VM to run again", || ![&*run, "-"].contains(&&*home.virsh(&["domid", MAIL])));
@@ -60,19 +60,19 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     // A disk is attached and detached while the guest runs.
     let is_read = |shown: &serde_json::Value| reading(shown, "vdc").is_some();
     home.virsh(&["attach-disk", MAIL, path(&machine.image("vdc", "4M")), "vdc", "--subdriver", "qcow2"]);
-    shows(p1, "the new disk to be read", is_read);
+    wait_for_vm_show(p1, "the new disk to be read", is_read);
     eventually(LONG, "the disk to go", || home.try_virsh(&["detach-disk", MAIL, "vdc"]));
-    shows(p1, "a cycle without it", |shown| reading(shown, "vda").is_some() && !is_read(shown));
-    goes_on(r1);
+    wait_for_vm_show(p1, "a cycle without it", |shown| reading(shown, "vda").is_some() && !is_read(shown));
+    wait_for_new_points(r1);
 
     // The primary's host is lost.
-    let known = exported(&r, "last");
+    let known = exported_record(&r, "last");
     p1.lose();
     home.kill_qemu(MAIL);
     r1.cli(["failover", "unplanned", MAIL, "--yes", "--timeout", "2m"]);
     eventually(LONG, "the guest to answer at its new address", || system.ping(away, AWAY));
     assert!(!system.ping(away, HOME), "and at no other");
-    let told = console_says(away, MAIL, "RECORDS begun");
+    let told = wait_for_console_line(away, MAIL, "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
 
     // Failback sends only the changes.
@@ -81,9 +81,9 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     r1.cli(["failover", "complete", MAIL]);
     allow_return(&p);
     eventually(LONG, "the reversal to be taken", || r1.try_cli(["failover", "reverse", MAIL, "--timeout", "2m"]));
-    is(r1, "primary");
-    goes_on(p1);
-    let crossed = sent(r1);
+    wait_for_role(r1, "primary");
+    wait_for_new_points(p1);
+    let crossed = sent_bytes(r1);
     assert!(crossed < DISK_BYTES, "{crossed} bytes went home");
     let plan = r1.call(["failover", "planned", MAIL, "--dry-run"]).stdout;
     assert!(plan.contains("DHCP"), "nothing warns that the guest has an address of the other site: {plan}");
@@ -109,30 +109,30 @@ fn guest_with_maximum_recovery_points_passes_test_failover_and_failover() {
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let (r1, p1) = (r.first(), p.first());
-    let _machine = mail(&site, home, &system);
+    let _machine = boot_mail_guest(&site, home, &system);
     eventually(LONG, "the guest to answer", || system.ping(home, HOME));
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     eventually(LONG, "all points", || r1.cli(["point", "list", MAIL]).as_array().unwrap().len() >= 25);
-    goes_on(r1);
+    wait_for_new_points(r1);
 
-    let known = exported(&r, "before");
+    let known = exported_record(&r, "before");
     r1.cli(["failover", "test", MAIL, "--timeout", "2m"]);
-    let told = console_says(away, &format!("{MAIL} - Test"), "RECORDS begun");
+    let told = wait_for_console_line(away, &format!("{MAIL} - Test"), "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
     let below = away.virsh(&["dumpxml", &format!("{MAIL} - Test")]).matches("<backingStore type=").count();
     // The oldest points are merged meanwhile, one each second.
     assert!((2 * 12..=2 * 22).contains(&below), "{below} files below two disks");
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
 
-    let known = exported(&r, "last");
+    let known = exported_record(&r, "last");
     p1.lose();
     home.kill_qemu(MAIL);
     r1.cli(["failover", "unplanned", MAIL, "--yes", "--timeout", "2m"]);
-    let told = console_says(away, MAIL, "RECORDS begun");
+    let told = wait_for_console_line(away, MAIL, "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
     eventually(LONG, "a point with what it has written here", || {
-        let name = format!("own-{}", goes_on(r1));
-        exported(&r, &name) > number_after(&told, "begun at")
+        let name = format!("own-{}", wait_for_new_points(r1));
+        exported_record(&r, &name) > number_after(&told, "begun at")
     });
 
     p1.start();
@@ -160,13 +160,13 @@ fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
     variables[60_000..60_004].copy_from_slice(b"mine");
     fs::write(&file, &variables).unwrap();
     let (r, p) = clusters(&site);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     // A VM that has crashed is handed over as it is.
     home.kill_qemu(MAIL);
     let trap = Trap::set(away, "define");
     p.first().cli(["failover", "planned", MAIL, "--yes"]);
-    let trap = trap.sprung();
+    let trap = trap.wait_until_hit();
     let defined = away.virsh(&["dumpxml", MAIL]);
     let (_, there) = defined.split_once("</nvram>").and_then(|(before, _)| before.rsplit_once('>')).expect(&defined);
     assert!(fs::read(there).unwrap() == variables);
@@ -174,13 +174,13 @@ fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
     allow_return(&p);
     let returning = Trap::set(home, "undefine");
     eventually(LONG, "the reversal", || r.first().try_cli(["failover", "reverse", MAIL]));
-    let returning = returning.sprung();
+    let returning = returning.wait_until_hit();
     let listed = p.first().call_within(Duration::from_secs(15), ["vm", "list"]).stdout;
     assert!(listed.contains("replica"), "it answers while the old disks are taken in: {listed}");
     drop(returning);
     as_soon_as(LONG, "the old disks to be a point", || p.first().log().contains("failover_returned"));
     assert_eq!(p.first().cli(["vm", "show", MAIL])["stale_disks"][0], path(&machine.folder.join("vda.qcow2")));
-    shows(r.first(), "the wait for the other site to end", |shown| {
+    wait_for_vm_show(r.first(), "the wait for the other site to end", |shown| {
         shown["role"] == "primary" && shown["fault"].is_null()
     });
     assert_eq!(away.virsh(&["domstate", MAIL]), "running");

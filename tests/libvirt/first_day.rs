@@ -14,7 +14,8 @@ use crate::oracle::MIB;
 use crate::site;
 use crate::site::Host;
 use crate::stage::{
-    LONG, MAIL, P_CAP, R_CAP, cluster, clusters, goes_on, listed, paused, random_image, replicated, sent, shows,
+    LONG, MAIL, P_CAP, R_CAP, cluster, clusters, enable_replication, random_image, sent_bytes, wait_for_new_points,
+    wait_for_vm_show, wait_until_listed, while_paused,
 };
 use crate::trap::{Failing, Trap};
 
@@ -39,7 +40,7 @@ fn estimate_before_pairing_is_within_20_percent_of_actual_use() {
     // QEMU counts only this kind of write as the guest's.
     machine.io("vda", "aio_write -P 7 0 2M");
     machine.io("vda", "aio_flush");
-    listed(p1);
+    wait_until_listed(p1);
     let number = |value: &Value| value.as_u64().unwrap_or_else(|| panic!("{value} is no number"));
     let estimate = eventually(LONG, "a second of observation", || {
         let estimate = p1.cli(["site", "protect", "--dry-run", "--line", "8"])["estimate"].clone();
@@ -54,8 +55,8 @@ fn estimate_before_pairing_is_within_20_percent_of_actual_use() {
     let there = &paired["hosts"][1];
     assert!(there["node"] == "r1" && there["free_bytes"].is_u64(), "{paired}");
     p1.cli(["site", "protect", "--frequency", "30", "--recovery-points", "0"]);
-    goes_on(r1);
-    within_a_fifth(number(&estimate["first_copy_bytes"]), sent(p1));
+    wait_for_new_points(r1);
+    within_a_fifth(number(&estimate["first_copy_bytes"]), sent_bytes(p1));
     within_a_fifth(number(&there["needed_bytes"]), taken_bytes(&r1.storage_path()));
 }
 
@@ -68,7 +69,7 @@ fn failover_does_not_start_vm_disconnected_if_listing_networks_fails() {
     let adapter =
         "<interface type='network'><source network='br0'/><model type='virtio'/><rom enabled='no'/></interface>";
     machine.define(&[Disk::of("vda", &machine.image("vda", "8M"))], adapter);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     p.first().lose();
 
     let failing = Failing::set(away, "net-list");
@@ -94,27 +95,29 @@ fn vm_with_long_backing_chain_survives_a_libvirtd_restart() {
     });
     machine.define(&[Disk::of("vda", &top)], "");
     machine.start();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     let trap = Trap::set(home, "backup-begin");
     machine.write("vda", 1, "0 4k");
-    let during_job = trap.sprung();
+    let during_job = trap.wait_until_hit();
     home.restart_daemon();
     drop(during_job);
     assert_eq!(home.domains(&["--name"]), [MAIL]);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 
     let above = format!("vda,file={}", path(&machine.folder.join("21.qcow2")));
     let snapshot = ["snapshot-create-as", MAIL, "more", "--disk-only", "--no-metadata", "--diskspec", &above];
-    paused(p.first(), || home.virsh(&snapshot));
+    while_paused(p.first(), || home.virsh(&snapshot));
     if is_at_least_10_8(home) {
-        shows(p.first(), "the refusal", |shown| shown["fault"].to_string().contains("has a backing chain of 22 files"));
+        wait_for_vm_show(p.first(), "the refusal", |shown| {
+            shown["fault"].to_string().contains("has a backing chain of 22 files")
+        });
         // The refusal is needed: the same disk does not survive a restart during a job.
         machine.begin(&Job::of(&["vda"]));
         home.restart_daemon();
         eventually(LONG, "libvirt to kill the VM", || home.domains(&["--name"]).is_empty());
     } else {
-        goes_on(r.first());
+        wait_for_new_points(r.first());
     }
 }
 
@@ -128,7 +131,7 @@ fn replica_domain_is_renamed_when_the_vm_is_renamed() {
     let Some(site) = site("a replica's domain follows its VM's name", &["p1", "r1"]) else { return };
     let ([home, away], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("two hosts") };
     small_vm(&site, home);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     home.virsh(&["destroy", MAIL]);
     home.virsh(&["domrename", MAIL, "old-mail"]);
     eventually(LONG, "the new name", || away.domains(&["--all", "--name"]) == ["old-mail"]);

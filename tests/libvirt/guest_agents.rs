@@ -16,7 +16,7 @@ use crate::site;
 use crate::site::{Host, Site, outcome};
 use crate::stage::{LONG, MAC, reading};
 use crate::trap::Trap;
-use crate::whole_site::{AGENT, adapter, are_sent, sites, typed, until};
+use crate::whole_site::{AGENT, adapter, run_cli, sites, wait_for_output, wait_until_replicating};
 
 /// A guest with an agent and a raw disk, which does nothing.
 fn idle_guest<'a>(site: &Site, host: &'a Host, system: &System, name: &str, devices: &str) -> Machine<'a> {
@@ -30,8 +30,8 @@ fn idle_guest<'a>(site: &Site, host: &'a Host, system: &System, name: &str, devi
 }
 
 fn protect(r: &Cluster, p: &Cluster, count: usize) {
-    until(p.first(), "site protect", |done| done["replicated"] == count);
-    are_sent(r.first(), count);
+    wait_for_output(p.first(), "site protect", |done| done["replicated"] == count);
+    wait_until_replicating(r.first(), count);
 }
 
 #[track_caller]
@@ -60,7 +60,7 @@ fn shut_down(test: &str, count: usize) {
     names.iter().for_each(|name| drop(idle_guest(&site, host, &system, name, "")));
     protect(&r, &p, count);
     let p1 = p.first();
-    let shown = |name: &String, is_so: &dyn Fn(&Value) -> bool| until(p1, &format!("vm show {name}"), is_so);
+    let shown = |name: &String, is_so: &dyn Fn(&Value) -> bool| wait_for_output(p1, &format!("vm show {name}"), is_so);
     let is_tracked = |shown: &Value| reading(shown, "vda").is_some_and(|(is_tracked, _)| is_tracked);
     let before: Vec<Value> =
         names.iter().map(|name| shown(name, &is_tracked)["reading"]["read_whole"].clone()).collect();
@@ -91,13 +91,13 @@ fn guest_agent_started_during_a_backup_job_is_lost_until_the_advised_fix() {
     // The agent exits now, and restarts once the guest gets an adapter. The writes make each cycle start a job.
     let script = "killall qemu-ga; until [ -e /sys/class/net/eth0 ]; do date >/files/now; sync; sleep 1; done; \
                   exec qemu-ga -m virtio-serial -p /dev/vport* -f /run/qemu-ga.pid";
-    typed(p.first(), "vm pause web");
-    until(p.first(), "vm show web", |shown| shown["activity"] == "paused");
+    run_cli(p.first(), "vm pause web");
+    wait_for_output(p.first(), "vm show web", |shown| shown["activity"] == "paused");
     run(host, "web", &format!("(sleep 2; {script}) >/dev/null 2>&1 &"));
     eventually(LONG, "the agent to end", || host.virsh(&["dumpxml", "web"]).contains("state='disconnected'"));
     let trap = Trap::set(host, "backup-begin");
-    typed(p.first(), "vm resume web");
-    let trap = trap.sprung();
+    run_cli(p.first(), "vm resume web");
+    let trap = trap.wait_until_hit();
     host.virsh(&["qemu-monitor-command", "web", "--hmp", "device_add virtio-net-pci,romfile="]);
     let log = host.folder().join("libvirtd.log");
     eventually(LONG, "libvirt to give up", || fs::read_to_string(&log).unwrap().contains("Cannot start job"));
@@ -137,8 +137,8 @@ echo >>/tmp/asked
     after_cycles(8);
     assert_eq!(asked(), settled);
 
-    typed(r.first(), "network map add 192.168.10.0/24 192.168.90.0/24");
-    until(r.first(), "network show web", |shown| {
+    run_cli(r.first(), "network map add 192.168.10.0/24 192.168.90.0/24");
+    wait_for_output(r.first(), "network show web", |shown| {
         shown["adapters"][0]["ipv4"]["addresses"] == json!(["192.168.90.14/24"])
     });
     doctor_says(r.first(), "guest-exec");

@@ -17,7 +17,7 @@ use crate::machine::{Disk, Machine, image, path, xml};
 use crate::oracle::exported;
 use crate::site;
 use crate::site::outcome;
-use crate::stage::{LONG, MAIL, clusters, number_after, paused, replicated};
+use crate::stage::{LONG, MAIL, clusters, enable_replication, number_after, while_paused};
 
 /// An operation on the VM or one of its disks. A step starts or stops the VM if necessary.
 #[derive(Clone, Copy, Debug)]
@@ -324,7 +324,7 @@ impl History<'_> {
             let listed = r.first().cli(["point", "list", MAIL]);
             listed.as_array().unwrap().iter().filter_map(|point| point["point"].as_u64()).collect()
         };
-        let (before, mut checked) = paused(p.first(), || {
+        let (before, mut checked) = while_paused(p.first(), || {
             let before = self.content();
             steps(self);
             (before, points().into_iter().max().unwrap())
@@ -412,7 +412,7 @@ fn next_point_matches_disks_after_any_sequence_of_vm_and_image_operations() {
     history.up();
     history.io("vda", "write -P 1 0 4M").unwrap();
     r.first().cli(["settings", "set", "rewind=24h"]);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let read_whole = || p.first().cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
     for (steps, is_tracked) in KNOWN {
         println!("{steps:?}");

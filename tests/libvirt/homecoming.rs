@@ -12,7 +12,7 @@ use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
 use crate::stage::LONG;
-use crate::whole_site::{sites, typed, until};
+use crate::whole_site::{run_cli, sites, wait_for_output};
 
 fn source(host: &Host, vm: &str, disk: &str) -> String {
     let disks = host.virsh(&["domblklist", &uuid(vm)]);
@@ -123,7 +123,7 @@ fn vms_failed_over_to_home_site_move_into_their_original_images_with_all_writes(
     });
     eventually(LONG, "both to be protected", || p1.cli(["site", "protect"])["replicated"] == 2);
     are_sent(r1, 2);
-    typed(p1, "site failover Home --yes");
+    run_cli(p1, "site failover Home --yes");
     write(away, 1);
     let newest = || p1.cli(["point", "list", "db"]).as_array().unwrap().last().unwrap()["point"].as_u64().unwrap();
     let written = newest();
@@ -139,9 +139,11 @@ fn vms_failed_over_to_home_site_move_into_their_original_images_with_all_writes(
     r1.wait_ready();
 
     let own = vms[0].folder.join("vda.qcow2").display().to_string();
-    until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]) && plan.to_string().contains(&own));
+    wait_for_output(p1, "site failback --dry-run", |plan| {
+        plan["blockers"] == json!([]) && plan.to_string().contains(&own)
+    });
     let former = source(home, "db", "vda");
-    typed(p1, "site failback --yes");
+    run_cli(p1, "site failback --yes");
     assert_eq!((source(home, "db", "vda"), home.virsh(&["domstate", "db"])), (own.clone(), "running".to_owned()));
     home.run("qemu-io", &["-U", "-r", "-c", "read -P 1 4k 4k", "-c", "read -P 2 8k 4k", &own]);
     assert_eq!(source(home, "db", "vdb"), path(&vms[0].folder.join("vdb.qcow2")));
@@ -172,7 +174,7 @@ fn restarted_transient_vm_keeps_no_bitmap_after_replication_ends() {
         are_sent(r.first(), 1);
         eventually(LONG, "a bitmap", has_bitmaps);
         if !cycles_between {
-            typed(p.first(), "vm pause db");
+            run_cli(p.first(), "vm pause db");
         }
         stop();
         create();
@@ -199,9 +201,9 @@ fn failback_starts_vm_while_its_network_is_down_and_keeps_it_in_the_definition()
     let db = Machine::at(&site, home, "db");
     let adapter = "<interface type='bridge'><source bridge='lab'/><model type='virtio'/></interface>";
     db.define(&[Disk::of("vda", &db.image("vda", "8M"))], adapter);
-    until(p1, "site protect", |done| done["replicated"] == 1);
+    wait_for_output(p1, "site protect", |done| done["replicated"] == 1);
     are_sent(r1, 1);
-    typed(p1, "site failover Home --yes");
+    run_cli(p1, "site failover Home --yes");
     are_sent(p1, 1);
 
     home.run("ip", &["link", "delete", "lab"]);
@@ -226,9 +228,9 @@ fn fail_db_over(site: &Site) -> (Cluster, Cluster) {
     in_pool(home, &format!("mkdir local nfs; qemu-img convert -O qcow2 {} local/db", path(&raw)));
     db.define(&[Disk::of("vda", format!("{POOL}/local/db").as_ref())], "");
     home.virsh(&["start", "db"]);
-    until(p.first(), "site protect", |done| done["replicated"] == 1);
+    wait_for_output(p.first(), "site protect", |done| done["replicated"] == 1);
     are_sent(r.first(), 1);
-    typed(p.first(), "site failover Home --yes");
+    run_cli(p.first(), "site failover Home --yes");
     are_sent(p.first(), 1);
     Machine::at(site, away, "db").write("vda", 0x22, "4k 4k");
     (r, p)
@@ -288,7 +290,7 @@ fn failback_detects_a_clone_created_while_it_waits_for_a_hung_mount() {
     let (answer, checksum) = std::thread::scope(|scope| {
         let failback = scope.spawn(|| r.first().call_within(5 * LONG, ["site", "failback", "--yes"]));
         // The last search before the image is written follows the shutdown.
-        until(r.first(), "failover status db", |status| status["step"] == "stopping");
+        wait_for_output(r.first(), "failover status db", |status| status["step"] == "stopping");
         Machine::at(&site, away, "db").write("vda", 0x33, "8k 4k");
         in_pool(home, &hang_script("nfs"));
         away.virsh(&["destroy", "db", "--graceful"]);

@@ -8,7 +8,7 @@ use crate::life::small_vm;
 use crate::machine::{image, path, uuid};
 use crate::site::{Host, Users};
 use crate::site_with;
-use crate::stage::{LONG, MAIL, clusters, goes_on, paused, replicated, shows};
+use crate::stage::{LONG, MAIL, clusters, enable_replication, wait_for_new_points, wait_for_vm_show, while_paused};
 
 /// An attribute of the VM's newest mark. Each job gives it another `checkpoint`.
 fn newest_mark(host: &Host, attribute: &str) -> String {
@@ -26,22 +26,22 @@ fn idle_cycles_start_no_backup_job_and_lose_no_write() {
     let [host, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = clusters(&site);
     let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let [bitmap, content] = ["checkpoint", "content"].map(|attribute| newest_mark(host, attribute));
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     assert_eq!(newest_mark(host, "checkpoint"), bitmap, "an idle cycle has started a job");
-    assert_eq!(paused(p1, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
+    assert_eq!(while_paused(p1, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
 
     // A sender starts with a job, so the bitmap changes after the pause.
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     let bitmap = newest_mark(host, "checkpoint");
     host.virsh(&["desc", MAIL, "--config", "--title", "renamed while idle"]);
     eventually(LONG, "a mark for the new definition", || newest_mark(host, "content") != content);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     assert_eq!(newest_mark(host, "checkpoint"), bitmap, "a new definition needs no job");
 
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "idle cycles");
+    oracle.wait_for_matching_point(&r, "idle cycles");
     assert_ne!(newest_mark(host, "checkpoint"), bitmap);
     assert!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].is_null(), "the changes were known throughout");
 
@@ -51,9 +51,9 @@ fn idle_cycles_start_no_backup_job_and_lose_no_write() {
     let overdue = p1.data_dir().join("overdue");
     fs::write(&overdue, "1").unwrap();
     fs::rename(overdue, sender.join("tracking-checked")).unwrap();
-    shows(p1, "the weekly check", |shown| shown["reading"]["read_whole"]["code"] == "weekly_check");
+    wait_for_vm_show(p1, "the weekly check", |shown| shown["reading"]["read_whole"]["code"] == "weekly_check");
 
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     oracle.write(&machine, "vda");
     host.virsh(&["destroy", MAIL]);
     p1.cli(["failover", "planned", MAIL, "--yes"]);

@@ -11,8 +11,8 @@ use crate::machine::{Disk, Machine, image, path, uuid};
 use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
-use crate::stage::{LONG, MAIL, P_CAP, allow_return, goes_on, replicated, shows};
-use crate::whole_site::{are_sent, sites, typed, until};
+use crate::stage::{LONG, MAIL, P_CAP, allow_return, enable_replication, wait_for_new_points, wait_for_vm_show};
+use crate::whole_site::{run_cli, sites, wait_for_output, wait_until_replicating};
 
 /// Fills block `number` of the VM's disk on `host` with that number, durably.
 fn write(site: &Site, host: &Host, number: u8) {
@@ -48,9 +48,9 @@ fn replicate(site: &Site) -> (Cluster, Cluster) {
     machine.define(&[Disk::of("vda", &disk)], "");
     home.virsh(&["start", MAIL]);
     write(site, home, 1);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     write(site, home, 2);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     (r, p)
 }
 
@@ -68,7 +68,7 @@ fn fail_over(site: &Site) -> (Cluster, Cluster) {
     lose_home(home, &p);
     eventually(LONG, "the failover", || r.first().try_cli(["site", "failover", "Home", "--yes"]));
     write(site, away, 3);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     (r, p)
 }
 
@@ -105,17 +105,17 @@ fn fail_back(site: &Site, r: &Cluster, p: &Cluster, last: u8) {
     p.start_agents();
     pair_again(p, r);
     allow_return(p);
-    shows(p.first(), "the home site to learn of the failover", |shown| shown["phase"] == "branched");
+    wait_for_vm_show(p.first(), "the home site to learn of the failover", |shown| shown["phase"] == "branched");
     eventually(LONG, "the old copy to be barred", || is_locked(home));
     home.refuses(&["start", MAIL], "another site has the right");
 
-    until(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-    typed(r.first(), "site failback --yes");
+    wait_for_output(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    run_cli(r.first(), "site failback --yes");
     assert_eq!(disk_of(home), original);
     assert!(!image(&["info", "-U", &original]).contains("backing file"));
     assert_runs_with_writes(home, 1..=last);
-    are_sent(r.first(), 1);
-    goes_on(r.first());
+    wait_until_replicating(r.first(), 1);
+    wait_for_new_points(r.first());
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn reinstalled_replica_host_imports_fails_over_and_fails_back_with_every_write()
     assert_eq!(import(&r)["failed_over"], false);
     let plan = r.first().cli(["site", "failover", "Home", "--dry-run"]);
     assert!(plan["warnings"].to_string().contains("cannot ask it whether these VMs are running"), "{plan}");
-    typed(r.first(), "site failover Home --yes");
+    run_cli(r.first(), "site failover Home --yes");
     assert_runs_with_writes(away, 1..=2);
     write(&site, away, 3);
 
@@ -152,7 +152,7 @@ fn import_during_an_outage_continues_the_failover_with_the_newest_writes() {
     let plan = r.first().cli(["site", "failover", "Home", "--dry-run"]);
     assert!(plan["vms"][0]["notes"].to_string().contains("with its newest writes"), "{plan}");
     assert_eq!(away.virsh(&["domstate", MAIL]), "shut off", "the import has started the VM");
-    typed(r.first(), "site failover Home --yes");
+    run_cli(r.first(), "site failover Home --yes");
     assert_runs_with_writes(away, 1..=4);
     write(&site, away, 5);
 
@@ -171,10 +171,10 @@ fn import_adopts_a_running_failed_over_vm_without_restarting_it() {
 
     let vm = import(&r);
     assert!(vm["failed_over"] == true && vm["notes"].to_string().contains("is not restarted"), "{vm}");
-    until(r.first(), &format!("failover status {MAIL}"), |status| status["step"] == "running");
+    wait_for_output(r.first(), &format!("failover status {MAIL}"), |status| status["step"] == "running");
 
     // No dirty bitmap of the new installation has seen write 4, but its recovery points must have it.
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     let exported = r.folder().join("exported");
     r.first().cli(["point", "export", MAIL, path(&exported)]);
     let disk = fs::read(exported.join("vda.raw")).unwrap();

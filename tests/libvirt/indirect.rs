@@ -9,16 +9,16 @@ use landfall_kit::sim::SeededRandom;
 use landfall_kit::{rounds, seed};
 use serde_json::json;
 
-use crate::clustering::{Ceph, Encrypted, has, iscsi};
+use crate::clustering::{Ceph, Encrypted, has_debian_packages, iscsi};
 use crate::machine::{Machine, path, uuid, xml};
 use crate::oracle::{MIB, Oracle};
 use crate::restoring::restore;
 use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
-use crate::stage::{LONG, MAIL, R_CAP, goes_on, listed, reading, shows};
+use crate::stage::{LONG, MAIL, R_CAP, reading, wait_for_new_points, wait_for_vm_show, wait_until_listed};
 use crate::trap::{Trap, Victim};
-use crate::whole_site::{are_sent, sites, typed, until};
+use crate::whole_site::{run_cli, sites, wait_for_output, wait_until_replicating};
 
 const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
 
@@ -41,12 +41,12 @@ impl<'a> Subject<'a> {
         machine.start();
         let mut oracle = Oracle::default();
         DISKS.into_iter().for_each(|disk| oracle.resize(disk, 4 * MIB));
-        listed(p.first());
+        wait_until_listed(p.first());
         let enable = ["vm", "enable", MAIL, "--to", R_CAP, "--recovery-points", "24"];
         let refused = p.first().try_cli(enable).unwrap_err();
         assert!(refused.code == "disk_encrypted" && format!("{refused:?}").contains("--decrypted"), "{refused}");
         p.first().cli([&enable[..], &["--decrypted"]].concat());
-        goes_on(r.first());
+        wait_for_new_points(r.first());
         Self { machine, ceph, volume, encrypted, oracle }
     }
 
@@ -58,7 +58,7 @@ impl<'a> Subject<'a> {
         self.switch_off();
         let undo = restore(p.first(), &format!("vm restore {MAIL} --point {point}"));
         self.oracle.restored(disks);
-        self.oracle.arrives(r, "the restore");
+        self.oracle.wait_for_matching_point(r, "the restore");
         r.first().cli(undo.replace("vm restore", "point remove --yes").split(' '));
     }
 
@@ -77,7 +77,7 @@ fn helper_domain_that_starts_too_late_is_destroyed() {
     let (host, (_r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     // Once a VM is listed, the VM service has destroyed the helpers that it found at startup.
     let machine = Machine::running(&site, host, MAIL, &["vda"]);
-    listed(p.first());
+    wait_until_listed(p.first());
     let name = "landfall-helper-1";
     let late = xml(name, &[], "").replace(&uuid(name), "1a9dfa11-0001-4000-8000-000000000001");
     let late = machine.file("late.xml", &late);
@@ -104,13 +104,13 @@ enum Step {
 #[test]
 fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains() {
     let test = "any history of indirect disks";
-    let Some(site) = site(test, &["p1", "r1"]).filter(|_| has(test, &Ceph::PACKAGES)) else {
+    let Some(site) = site(test, &["p1", "r1"]).filter(|_| has_debian_packages(test, &Ceph::PACKAGES)) else {
         return;
     };
     let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000\npoint_interval_ms = 0"));
     let (mut vm, p1) = (Subject::new(&site, &site.hosts()[..1], &r, &p), p.first());
     let is_idle = || {
-        shows(p1, "a cycle that reads nothing", |shown| {
+        wait_for_vm_show(p1, "a cycle that reads nothing", |shown| {
             DISKS.iter().all(|disk| reading(shown, disk) == Some((true, 0)))
         })
     };
@@ -132,25 +132,25 @@ fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains()
         match step {
             Step::Restore => vm.restore(&r, &p, earlier),
             Step::Write => {
-                vm.oracle.arrives(&r, "a write");
+                vm.oracle.wait_for_matching_point(&r, "a write");
                 assert_eq!(is_idle()["reading"]["read_whole"], before, "the writes are known");
                 continue;
             }
             Step::Rest => {
                 vm.switch_off();
-                vm.oracle.arrives(&r, "the stop");
+                vm.oracle.wait_for_matching_point(&r, "the stop");
                 is_idle();
                 let log = || fs::read_dir(host.folder().join("log/qemu")).unwrap().count();
                 let helpers = log();
-                goes_on(r.first());
+                wait_for_new_points(r.first());
                 assert_eq!(log(), helpers, "a helper was started for a VM that is off and unchanged");
             }
             Step::StartBesideHelper | Step::Kill(_) => {
-                vm.oracle.arrives(&r, "a write");
+                vm.oracle.wait_for_matching_point(&r, "a write");
                 is_idle();
                 let trap = Trap::set(host, "create");
                 vm.switch_off();
-                let trap = trap.sprung();
+                let trap = trap.wait_until_hit();
                 match step {
                     Step::Kill(victim) => victim.kill(trap, p1, host),
                     _ => {
@@ -169,7 +169,7 @@ fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains()
             vm.machine.start();
         }
         vm.write();
-        vm.oracle.arrives(&r, &format!("{step:?}"));
+        vm.oracle.wait_for_matching_point(&r, &format!("{step:?}"));
         eventually(LONG, "no helper", || helpers(host).is_empty());
     }
 }
@@ -177,7 +177,7 @@ fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains()
 #[test]
 fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     let test = "indirect disks come home";
-    let Some(site) = site(test, &["p1", "p2", "r1"]).filter(|_| has(test, &Ceph::PACKAGES)) else {
+    let Some(site) = site(test, &["p1", "p2", "r1"]).filter(|_| has_debian_packages(test, &Ceph::PACKAGES)) else {
         return;
     };
     let [home, other, away] = site.hosts() else { panic!("three hosts") };
@@ -190,7 +190,7 @@ fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     let before = definition();
     vm.write();
     vm.switch_off();
-    vm.oracle.arrives(&r, "the stop");
+    vm.oracle.wait_for_matching_point(&r, "the stop");
     p1.cli(["failover", "planned", MAIL, "--yes", "--wait"]);
     eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", MAIL, "--wait"]));
     let there = Machine::at(&site, away, MAIL);
@@ -202,7 +202,7 @@ fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     let trap = Trap::set(home, "create");
     let done = std::thread::scope(|scope| {
         let run = scope.spawn(|| r1.call_within(LONG, ["site", "failback", "--yes"]));
-        let trap = trap.sprung();
+        let trap = trap.wait_until_hit();
         let intruder = vm.machine.file("intruder.xml", &xml("intruder", &[], &vm.volume));
         other.refuses(&["create", path(&intruder), "--paused"], "half written");
         drop(trap);
@@ -216,7 +216,9 @@ fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     eventually(LONG, "the bar to end", || {
         other.try_virsh(&["create", path(&vm.machine.folder.join("intruder.xml")), "--paused", "--autodestroy"])
     });
-    shows(p1, "it to be protected again", |shown| shown["state"] == "replicating" && shown["role"] == "primary");
+    wait_for_vm_show(p1, "it to be protected again", |shown| {
+        shown["state"] == "replicating" && shown["role"] == "primary"
+    });
 
     // A volume that was modified in the meantime is not overwritten.
     p1.cli(["failover", "planned", MAIL, "--yes", "--wait"]);
@@ -224,7 +226,9 @@ fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
     there.write("vda", 0x33, "1M 1M");
     eventually(LONG, "it to be off", || away.try_virsh(&["destroy", MAIL, "--graceful"]));
     // A write before home has read its old disks would be kept as a branch instead.
-    shows(p1, "home to hold the replica", |shown| shown["state"] == "replicating" && shown["role"] == "replica");
+    wait_for_vm_show(p1, "home to hold the replica", |shown| {
+        shown["state"] == "replicating" && shown["role"] == "replica"
+    });
     vm.ceph.io(MAIL, "write -P 0x77 3M 4k");
     let done = eventually(LONG, "the way home", || r1.try_cli(["site", "failback", "--yes"]));
     assert!(done["vms"][0]["notes"].to_string().contains("was changed after the VM had left"), "{done}");
@@ -235,7 +239,7 @@ fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
 #[test]
 fn failback_writes_an_iscsi_disk_and_change_tracking_resumes() {
     let test = "iSCSI by URL";
-    let is_possible = has(test, &["tgt", "qemu-block-extra"]);
+    let is_possible = has_debian_packages(test, &["tgt", "qemu-block-extra"]);
     let Some(site) = is_possible.then(|| site(test, &["p1", "r1"])).flatten() else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
@@ -245,14 +249,14 @@ fn failback_writes_an_iscsi_disk_and_change_tracking_resumes() {
     machine.define(&[], &iscsi(home, &unit, "vda"));
     home.virsh(&["start", MAIL]);
     let disks = home.virsh(&["domblklist", MAIL]);
-    until(p.first(), "site protect", |done| done["replicated"] == 1);
-    are_sent(r.first(), 1);
+    wait_for_output(p.first(), "site protect", |done| done["replicated"] == 1);
+    wait_until_replicating(r.first(), 1);
     machine.write("vda", 1, "-f 4k 4k");
-    typed(p.first(), "site failover Home --yes");
+    run_cli(p.first(), "site failover Home --yes");
     Machine::at(&site, away, MAIL).write("vda", 2, "-f 8k 4k");
-    until(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-    typed(r.first(), "site failback --yes");
+    wait_for_output(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    run_cli(r.first(), "site failback --yes");
     assert_eq!(home.virsh(&["domblklist", MAIL]), disks);
     home.run("qemu-io", &["-r", "-f", "raw", "-c", "read -P 1 4k 4k", "-c", "read -P 2 8k 4k", path(&unit)]);
-    shows(p.first(), "a cycle that reads nothing", |shown| reading(shown, "vda") == Some((true, 0)));
+    wait_for_vm_show(p.first(), "a cycle that reads nothing", |shown| reading(shown, "vda") == Some((true, 0)));
 }

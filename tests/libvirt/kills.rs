@@ -6,7 +6,10 @@ use landfall_kit::rounds;
 use crate::guest::System;
 use crate::life::small_vm;
 use crate::site;
-use crate::stage::{HOME, LONG, MAIL, allow_return, clusters, exported, goes_on, is, mail, replicated, shows};
+use crate::stage::{
+    HOME, LONG, MAIL, allow_return, boot_mail_guest, clusters, enable_replication, exported_record,
+    wait_for_new_points, wait_for_role, wait_for_vm_show,
+};
 use crate::trap::{Trap, Victim};
 
 /// Five steps and six victims: thirty rounds have each pair once.
@@ -19,22 +22,22 @@ fn process_killed_in_a_cycle_leaves_correct_points_and_no_open_job() {
     let Some(site) = site("whatever dies in a cycle", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     for (step, victim) in pairs(["backup-begin", "backup-dumpxml", "metadata", "domjobabort", "domjobinfo"], 6) {
         println!("{victim:?} after {step}");
         // Ensures that the interrupted cycle has a change to send.
-        let before = Trap::set(host, "domjobinfo").sprung();
+        let before = Trap::set(host, "domjobinfo").wait_until_hit();
         oracle.write(&machine, "vda");
         let trap = Trap::set(host, step);
         drop(before);
-        let trap = trap.sprung();
+        let trap = trap.wait_until_hit();
         oracle.write(&machine, "vda");
         victim.kill(trap, p.first(), host);
         if victim == Victim::Qemu {
             machine.start();
         }
         oracle.write(&machine, "vda");
-        oracle.arrives(&r, &format!("the death of {victim:?} after {step}"));
+        oracle.wait_for_matching_point(&r, &format!("the death of {victim:?} after {step}"));
     }
     p.first().cli(["vm", "pause", MAIL]);
     let scratch = site.vm_service_path(host).join(".landfall/scratch");
@@ -49,21 +52,21 @@ fn half_started_job_after_libvirtd_crash_is_reported_and_the_advised_fix_works()
     let Some(site) = site("a half begun job", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
-    let between_jobs = Trap::set(host, "domjobinfo").sprung();
+    enable_replication(&r, &p);
+    let between_jobs = Trap::set(host, "domjobinfo").wait_until_hit();
     host.kill_daemon();
     // libvirt saves this line first, and the job's disks some milliseconds later.
     let begun = "/<domain /i <job type='none' async='backup'/>";
     host.run("sed", &["-i", begun, &format!("/run/libvirt/qemu/{MAIL}.xml")]);
     host.start_daemon();
     drop(between_jobs);
-    shows(p.first(), "the remedy", |shown| shown["fault"].to_string().contains("libvirt has crashed"));
+    wait_for_vm_show(p.first(), "the remedy", |shown| shown["fault"].to_string().contains("libvirt has crashed"));
 
     host.virsh(&["destroy", MAIL, "--graceful"]);
     host.restart_daemon();
     machine.start();
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "the remedy");
+    oracle.wait_for_matching_point(&r, "the remedy");
 }
 
 #[test]
@@ -72,15 +75,15 @@ fn process_killed_in_a_failover_leaves_guest_running_at_one_site_with_all_writes
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let (r, p) = clusters(&site);
-    let _machine = mail(&site, &site.hosts()[0], &system);
-    replicated(&r, &p);
+    let _machine = boot_mail_guest(&site, &site.hosts()[0], &system);
+    enable_replication(&r, &p);
     allow_return(&p);
-    let (mut from, mut to, mut known) = ((&p, &site.hosts()[0]), (&r, &site.hosts()[1]), exported(&r, "first"));
+    let (mut from, mut to, mut known) = ((&p, &site.hosts()[0]), (&r, &site.hosts()[1]), exported_record(&r, "first"));
     for (round, (step, victim)) in pairs(["start", "shutdown", "define", "undefine", "--remove"], 1).enumerate() {
         println!("{victim:?} after {step}");
         let (cluster, host) = if matches!(step, "shutdown" | "undefine") { from } else { to };
         let mut trap = Some(Trap::set(host, step));
-        let kill = |trap: Option<Trap>| trap.map(|trap| victim.kill(trap.sprung(), cluster.first(), host));
+        let kill = |trap: Option<Trap>| trap.map(|trap| victim.kill(trap.wait_until_hit(), cluster.first(), host));
         eventually(LONG, "the failover to begin", || from.0.first().try_cli(["failover", "planned", MAIL, "--yes"]));
         kill(trap.take_if(|_| !matches!(step, "undefine" | "--remove")));
         let runs = || {
@@ -94,10 +97,10 @@ fn process_killed_in_a_failover_leaves_guest_running_at_one_site_with_all_writes
         assert!(from.1.try_virsh(&["start", MAIL]).is_err() && from.1.virsh(&["domstate", MAIL]) == "shut off");
         eventually(LONG, "the reversal to begin", || to.0.first().try_cli(["failover", "reverse", MAIL]));
         kill(trap);
-        is(to.0.first(), "primary");
+        wait_for_role(to.0.first(), "primary");
         eventually(LONG, "the guest to answer after the reversal", runs);
-        goes_on(from.0.first());
-        let now = exported(from.0, &format!("round-{round}"));
+        wait_for_new_points(from.0.first());
+        let now = exported_record(from.0, &format!("round-{round}"));
         assert!(now > known, "record {now} after {known}");
         (from, to, known) = (to, from, now);
     }

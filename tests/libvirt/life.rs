@@ -7,7 +7,7 @@ use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, clusters, goes_on, reading, replicated, shows};
+use crate::stage::{LONG, MAIL, clusters, enable_replication, reading, wait_for_new_points, wait_for_vm_show};
 use crate::trap::Trap;
 
 /// A running VM with one disk of 8 MiB, which only the oracle writes.
@@ -25,7 +25,7 @@ fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported()
     let Some(site) = site("disks come, grow and go", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     host.virsh(&[
         "attach-disk",
@@ -38,35 +38,37 @@ fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported()
     ]);
     oracle.resize("vdb", 4 * MIB);
     oracle.write(&machine, "vdb");
-    oracle.arrives(&r, "a new disk");
+    oracle.wait_for_matching_point(&r, "a new disk");
 
     // QEMU refuses it while the disk is read.
     eventually(LONG, "the disk to grow", || host.try_virsh(&["blockresize", MAIL, "vda", "12M"]));
     oracle.resize("vda", 12 * MIB);
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a larger disk");
+    oracle.wait_for_matching_point(&r, "a larger disk");
 
     // No bitmap records the shrink, and no later write makes the next cycle read the disk.
-    goes_on(r.first());
-    let asking = Trap::set(host, "checkpoint-dumpxml").sprung();
+    wait_for_new_points(r.first());
+    let asking = Trap::set(host, "checkpoint-dumpxml").wait_until_hit();
     ["1M", "12M"].into_iter().for_each(|size| _ = host.virsh(&["blockresize", MAIL, "vda", size]));
     drop(asking);
     oracle.cut("vda", MIB);
-    oracle.arrives(&r, "a shrink that was taken back");
+    oracle.wait_for_matching_point(&r, "a shrink that was taken back");
 
     host.virsh(&["destroy", MAIL]);
     host.virsh(&["detach-disk", MAIL, "vdb", "--config"]);
     oracle.resize("vdb", 0);
     machine.start();
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a disk less");
-    shows(p.first(), "tracking to go on", |shown| reading(shown, "vda") == Some((true, 0)));
+    oracle.wait_for_matching_point(&r, "a disk less");
+    wait_for_vm_show(p.first(), "tracking to go on", |shown| reading(shown, "vda") == Some((true, 0)));
 
     let shared = machine.file("shared.raw", &"\0".repeat(MIB));
     host.virsh(&["attach-disk", MAIL, path(&shared), "vdc", "--mode", "shareable"]);
-    shows(p.first(), "the disk to be missed", |shown| shown["health_details"].to_string().contains("disk_left_out"));
+    wait_for_vm_show(p.first(), "the disk to be missed", |shown| {
+        shown["health_details"].to_string().contains("disk_left_out")
+    });
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a disk that cannot be replicated");
+    oracle.wait_for_matching_point(&r, "a disk that cannot be replicated");
 
     let later = machine.image("later", "4M");
     eventually(LONG, "another disk", || {
@@ -74,7 +76,7 @@ fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported()
     });
     oracle.resize("vdb", 4 * MIB);
     oracle.write(&machine, "vdb");
-    oracle.arrives(&r, "a disk after one that is left out");
+    oracle.wait_for_matching_point(&r, "a disk after one that is left out");
     let plan = p.first().call(["failover", "planned", MAIL, "--dry-run"]);
     assert!((plan.stdout + &plan.stderr).contains("would move without a disk"));
 }
@@ -86,31 +88,31 @@ fn replication_survives_snapshots_backups_and_power_loss_and_disable_ends_tracki
     let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());
 
     host.virsh(&["destroy", MAIL]);
-    replicated(&r, &p);
-    shows(p1, "a VM that is off to cost no reading", |shown| reading(shown, "vda") == Some((true, 0)));
+    enable_replication(&r, &p);
+    wait_for_vm_show(p1, "a VM that is off to cost no reading", |shown| reading(shown, "vda") == Some((true, 0)));
     host.virsh(&["start", MAIL]);
-    let goes_on = |oracle: &mut Oracle, after: &str| {
+    let write_and_check = |oracle: &mut Oracle, after: &str| {
         oracle.write(&machine, "vda");
-        oracle.arrives(&r, after);
+        oracle.wait_for_matching_point(&r, after);
     };
-    goes_on(&mut oracle, "a first start");
+    write_and_check(&mut oracle, "a first start");
     let read_whole = || p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
     let before = read_whole();
 
     let snapshot = ["snapshot-create-as", MAIL, "theirs", "--disk-only", "--no-metadata"];
     for theirs in [&snapshot[..], &["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]] {
         // At the worst moment: a cycle has looked at the disks, and has not yet begun its job.
-        let looked = Trap::set(host, "--security-info").sprung();
+        let looked = Trap::set(host, "--security-info").wait_until_hit();
         oracle.write(&machine, "vda");
         host.virsh(theirs);
         drop(looked);
-        oracle.arrives(&r, theirs[0]);
-        goes_on(&mut oracle, theirs[0]);
+        oracle.wait_for_matching_point(&r, theirs[0]);
+        write_and_check(&mut oracle, theirs[0]);
     }
     eventually(LONG, "their backup to begin", || machine.try_begin(&Job::of(&["vda"]).mark("theirs")));
-    shows(p1, "the other job to be named", |shown| shown["fault"]["code"] == "vm_busy");
+    wait_for_vm_show(p1, "the other job to be named", |shown| shown["fault"]["code"] == "vm_busy");
     machine.end();
-    goes_on(&mut oracle, "another program's backup");
+    write_and_check(&mut oracle, "another program's backup");
     assert_eq!(read_whole(), before, "the changes were known throughout");
 
     for power_cut in [false, true] {
@@ -125,7 +127,7 @@ fn replication_survives_snapshots_backups_and_power_loss_and_disable_ends_tracki
         host.wait_ready();
         machine.start();
         p1.start();
-        goes_on(&mut oracle, if power_cut { "a power cut" } else { "a reboot" });
+        write_and_check(&mut oracle, if power_cut { "a power cut" } else { "a reboot" });
         assert_eq!(read_whole()["code"] == "tracking_lost", power_cut);
     }
 

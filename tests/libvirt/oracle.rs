@@ -80,7 +80,7 @@ impl Oracle {
 
     /// Checks each new point until one has the present content. None may be older than the one before it.
     #[track_caller]
-    pub fn arrives(&mut self, at: &Cluster, after: &str) {
+    pub fn wait_for_matching_point(&mut self, at: &Cluster, after: &str) {
         eventually(LONG, &format!("the present content after {after}"), || {
             let points = at.first().try_cli(["point", "list", MAIL]).map_err(|failure| failure.to_string())?;
             let numbers = points.as_array().into_iter().flatten().filter_map(|point| point["point"].as_u64());

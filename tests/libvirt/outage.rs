@@ -14,10 +14,11 @@ use crate::proportions::one_host;
 use crate::site;
 use crate::site::Site;
 use crate::stage::{
-    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, clusters, goes_on, listed, node, now, reading, replicated, shows,
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, clusters, enable_replication, node, now, reading,
+    wait_for_new_points, wait_for_vm_show, wait_until_listed,
 };
 use crate::volumes::block;
-use crate::whole_site::{are_sent, typed, until};
+use crate::whole_site::{run_cli, wait_for_output, wait_until_replicating};
 
 /// Two hosts and a witness, so that the site keeps its majority when a host dies.
 fn away(site: &Site) -> Cluster {
@@ -28,7 +29,7 @@ fn away(site: &Site) -> Cluster {
 }
 
 fn has_two_copies(node: &Node) -> String {
-    let shown = shows(node, "two copies", |shown| shown["in_sync"] == json!(["r1", "r2"]));
+    let shown = wait_for_vm_show(node, "two copies", |shown| shown["in_sync"] == json!(["r1", "r2"]));
     shown["replica_host"].as_str().unwrap().split('.').next().unwrap().to_owned()
 }
 
@@ -54,44 +55,44 @@ fn debian_database_survives_loss_of_recovery_host_and_fails_back_to_its_volume()
     home.virsh(&["define", path(&machine.file("domain.xml", &described))]);
     home.virsh(&["start", MAIL]);
     debian::run(home, MAIL, "true");
-    listed(p1);
+    wait_until_listed(p1);
     p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "5"]);
     let at_home = debian::rows_after(home, MAIL, &[]);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     has_two_copies(r.first());
 
     p1.lose();
     home.kill_qemu(MAIL);
-    typed(r.first(), &format!("site failover {P_CAP} --yes"));
+    run_cli(r.first(), &format!("site failover {P_CAP} --yes"));
     let first = has_two_copies(r.first());
     let second = if first == "r1" { "r2" } else { "r1" };
     let (survivor, second) = (r.node(second), host(second));
     let on_first = debian::rows_after(host(&first), MAIL, &at_home);
-    goes_on(survivor);
-    until(survivor, "site status", |site| site["host_loss"]["verdict"] == "ready");
-    typed(survivor, "status");
+    wait_for_new_points(survivor);
+    wait_for_output(survivor, "site status", |site| site["host_loss"]["verdict"] == "ready");
+    run_cli(survivor, "status");
 
     r.node(&first).lose();
     host(&first).kill_qemu(MAIL);
     let line = format!("site failover --lost-host {first}");
-    until(survivor, &format!("{line} --dry-run"), |plan| plan["blockers"] == json!([]));
-    typed(survivor, &format!("{line} --yes"));
+    wait_for_output(survivor, &format!("{line} --dry-run"), |plan| plan["blockers"] == json!([]));
+    run_cli(survivor, &format!("{line} --yes"));
     let on_second = debian::rows_after(second, MAIL, &on_first);
-    until(survivor, "site status", |site| site["host_loss"]["reasons"][0]["code"] == "single_copy");
+    wait_for_output(survivor, "site status", |site| site["host_loss"]["reasons"][0]["code"] == "single_copy");
 
-    goes_on(survivor);
+    wait_for_new_points(survivor);
     let time = now();
     debian::run(second, MAIL, "sql 'DROP TABLE entries'");
-    goes_on(survivor);
-    typed(survivor, &format!("vm restore {MAIL} --before {time} --yes"));
+    wait_for_new_points(survivor);
+    run_cli(survivor, &format!("vm restore {MAIL} --before {time} --yes"));
     let restored = debian::rows_after(second, MAIL, &on_second);
 
     p1.start();
-    until(survivor, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-    typed(survivor, "site failback --yes");
+    wait_for_output(survivor, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    run_cli(survivor, "site failback --yes");
     debian::rows_after(home, MAIL, &restored);
     assert!(home.virsh(&["domblklist", MAIL]).contains(&volume.device));
-    are_sent(p1, 1);
+    wait_until_replicating(p1, 1);
 }
 
 #[test]
@@ -101,16 +102,16 @@ fn failed_over_vm_is_tracked_from_its_start_and_keeps_autostart_after_a_restore(
     let [home, away] = site.hosts() else { panic!("two hosts") };
     Machine::running(&site, home, MAIL, &["vda"]).write("vda", 1, "0 4M");
     home.virsh(&["autostart", MAIL]);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     p.first().lose();
     home.kill_qemu(MAIL);
 
-    typed(r.first(), "site failover Cluster-P --yes");
-    let shown = shows(r.first(), "its first cycle", |shown| reading(shown, "vda").is_some());
+    run_cli(r.first(), "site failover Cluster-P --yes");
+    let shown = wait_for_vm_show(r.first(), "its first cycle", |shown| reading(shown, "vda").is_some());
     assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
 
     let point = r.first().cli(["point", "create", MAIL])["point"].to_string();
-    typed(r.first(), &format!("vm restore {MAIL} --point {point} --yes"));
-    typed(r.first(), "site adopt --yes");
+    run_cli(r.first(), &format!("vm restore {MAIL} --point {point} --yes"));
+    run_cli(r.first(), "site adopt --yes");
     eventually(LONG, "its autostart", || away.virsh(&["list", "--autostart", "--name"]).contains(MAIL));
 }

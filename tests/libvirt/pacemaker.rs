@@ -9,14 +9,14 @@ use landfall_vm::instant::Asked;
 use landfall_vm::service::{HOLD_MAX, VmService};
 use serde_json::json;
 
-use crate::clustering::{Ceph, Pacemaker, has};
+use crate::clustering::{Ceph, Pacemaker, has_debian_packages};
 use crate::debian::{self, Purpose, Row};
 use crate::machine::{Machine, uuid, xml};
 use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
 use crate::stage::LONG;
-use crate::whole_site::{are_sent, column, sites, typed, until};
+use crate::whole_site::{column, run_cli, sites, wait_for_output, wait_until_replicating};
 
 const VMS: [&str; 2] = ["db", "files"];
 
@@ -26,7 +26,7 @@ fn is_transient(host: &Host, vm: &str) -> bool {
 }
 
 fn is_sent_by(node: &Node, vm: &str, host: &str, state: &str) {
-    until(node, &format!("vm show {vm}"), |shown| {
+    wait_for_output(node, &format!("vm show {vm}"), |shown| {
         let is_there = shown["primary_host"].as_str().is_some_and(|sender| sender.starts_with(host));
         is_there && shown["vm_state"] == state && shown["state"] == "replicating"
     });
@@ -37,7 +37,7 @@ fn shutdowns(rows: &[Row]) -> Vec<bool> {
     rows.chunk_by(|one, next| one.boot == next.boot).map(|boot| boot.last().unwrap().is_last).collect()
 }
 
-struct Story<'a> {
+struct Scenario<'a> {
     site: &'a Site,
     pacemaker: Pacemaker<'a>,
     r: Cluster,
@@ -47,7 +47,7 @@ struct Story<'a> {
     rows: Vec<Row>,
 }
 
-impl Story<'_> {
+impl Scenario<'_> {
     /// Checks that the database continues at `host` with every row, including those of its `stops` shutdowns.
     #[track_caller]
     fn has_every_row(&mut self, host: &Host, stops: usize) {
@@ -72,14 +72,14 @@ impl Story<'_> {
             let read = format!("read -P {pattern} {}k 4k", 4 * pattern);
             first.run("qemu-io", &["-U", "-r", "-f", "raw", "-c", &read, &self.volume.device]);
         }
-        are_sent(self.r.first(), 2);
+        wait_until_replicating(self.r.first(), 2);
     }
 
     fn protect_and_migrate(&mut self) {
         let [first, second, _] = self.site.hosts() else { panic!("three hosts") };
         self.has_every_row(first, 0);
-        until(self.p.first(), "site protect", |done| done["replicated"] == 2);
-        are_sent(self.r.first(), 2);
+        wait_for_output(self.p.first(), "site protect", |done| done["replicated"] == 2);
+        wait_until_replicating(self.r.first(), 2);
         for (vm, host) in [("files", "p2"), ("db", "p2"), ("files", "p1")] {
             self.pacemaker.change(vm, &["--move", "--node", host]);
             self.pacemaker.runs(vm, Some(host));
@@ -89,10 +89,10 @@ impl Story<'_> {
         self.has_every_row(second, 0);
 
         let p1 = self.p.first();
-        typed(p1, "vm stop db");
+        run_cli(p1, "vm stop db");
         self.pacemaker.runs("db", None);
         is_sent_by(p1, "db", "p2", "stopped");
-        typed(p1, "vm start db");
+        run_cli(p1, "vm start db");
         self.pacemaker.runs("db", Some("p1"));
         eventually(LONG, "no domain to stay behind", || second.try_virsh(&["domstate", "db"]).is_err());
         is_sent_by(p1, "db", "p1", "running");
@@ -102,7 +102,7 @@ impl Story<'_> {
     fn move_away_and_home(&mut self) {
         let [first, second, away] = self.site.hosts() else { panic!("three hosts") };
         self.write(first, 1);
-        typed(self.p.first(), "site failover Home --yes");
+        run_cli(self.p.first(), "site failover Home --yes");
         self.has_every_row(away, 2);
         self.write(away, 2);
         away.virsh(&["setmaxmem", "db", "640M", "--config"]);
@@ -111,8 +111,10 @@ impl Story<'_> {
         VMS.into_iter().for_each(|vm| self.pacemaker.runs(vm, None));
         assert!([first, second].iter().all(|host| host.domains(&["--name"]).is_empty()));
 
-        until(self.r.first(), "site failback --dry-run", |plan| plan.to_string().contains("not in Pacemaker's file"));
-        typed(self.r.first(), "site failback --yes");
+        wait_for_output(self.r.first(), "site failback --dry-run", |plan| {
+            plan.to_string().contains("not in Pacemaker's file")
+        });
+        run_cli(self.r.first(), "site failback --yes");
         self.are_home(2);
         self.has_every_row(first, 3);
     }
@@ -123,20 +125,20 @@ impl Story<'_> {
         let p1 = self.p.first();
         self.p.nodes().iter().for_each(Node::kill_agent);
         eventually(LONG, "the failover", || self.r.first().try_cli(["site", "failover", "Home", "--yes", "--no-wait"]));
-        until(self.r.first(), "site status last", |run| run["state"] == "succeeded");
+        wait_for_output(self.r.first(), "site status last", |run| run["state"] == "succeeded");
         // Only rows of the last boot may be lost.
         let safe = self.rows.iter().rposition(|row| row.is_last).unwrap();
         let rows = debian::rows_after(away, "db", &self.rows[..=safe]);
         self.write(away, 3);
         self.p.start_agents();
-        until(p1, "vm list", |vms| column(vms, "phase") == json!(["branched", "branched"]));
+        wait_for_output(p1, "vm list", |vms| column(vms, "phase") == json!(["branched", "branched"]));
         let file = format!("{}/domain.xml", self.site.shared("files").display());
         let create = ["create", &file, "--paused", "--autodestroy"];
         eventually(LONG, "the lock", || second.try_virsh(&create).is_err_and(|said| said.contains("has the right")));
         first.kill_qemu("files");
         self.pacemaker.runs("files", None);
-        until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-        typed(p1, "site failback --yes");
+        wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+        run_cli(p1, "site failback --yes");
         self.are_home(3);
         assert_eq!(shutdowns(&debian::rows_after(first, "db", &rows)[rows.len()..]), [true, false]);
     }
@@ -145,7 +147,7 @@ impl Story<'_> {
 #[test]
 fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
     let test = "Pacemaker's VMs";
-    let is_possible = has(test, &[&Ceph::PACKAGES[..], &Pacemaker::PACKAGES, &["mmdebstrap"]].concat());
+    let is_possible = has_debian_packages(test, &[&Ceph::PACKAGES[..], &Pacemaker::PACKAGES, &["mmdebstrap"]].concat());
     let Some(site) = is_possible.then(|| site(test, &["p1", "p2", "r1"])).flatten() else { return };
     let Some(volume) = Volume::new(test, blank().len() as u64) else { return };
     let hosts = &site.hosts()[..2];
@@ -162,7 +164,7 @@ fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
         pacemaker.add(&vm.name, &vm.file("domain.xml", &described), 110);
     }
     let (r, p) = sites(&site, "interval_ms = 5000\nminute_ms = 30000");
-    let mut story = Story { site: &site, pacemaker, r, p, volume, rows: Vec::new() };
+    let mut story = Scenario { site: &site, pacemaker, r, p, volume, rows: Vec::new() };
     story.protect_and_migrate();
     story.move_away_and_home();
     story.run_twice_and_come_home();
@@ -171,7 +173,10 @@ fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
 #[test]
 fn plan_lists_other_group_members_and_volume_is_closed_before_its_storage_stops() {
     let test = "a group of Pacemaker's";
-    let Some(site) = has(test, &Pacemaker::PACKAGES).then(|| site(test, &["p1", "p2", "r1"])).flatten() else { return };
+    let Some(site) = has_debian_packages(test, &Pacemaker::PACKAGES).then(|| site(test, &["p1", "p2", "r1"])).flatten()
+    else {
+        return;
+    };
     let Some(volume) = Volume::new(test, blank().len() as u64) else { return };
     let (host, pacemaker) = (&site.hosts()[0], Pacemaker::start(&site.hosts()[..2]));
     let block = format!("<disk type='block'><source dev='{}'/><target dev='vda' bus='virtio'/></disk>", volume.device);
@@ -192,14 +197,14 @@ fn plan_lists_other_group_members_and_volume_is_closed_before_its_storage_stops(
     host.run("cibadmin", &["--replace", "--scope", "resources", "--xml-text", &all]);
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
     let p1 = p.first();
-    until(p1, "site protect", |done| done["replicated"] == 1);
-    are_sent(r.first(), 1);
+    wait_for_output(p1, "site protect", |done| done["replicated"] == 1);
+    wait_until_replicating(r.first(), 1);
     for line in ["failover planned files --dry-run", "site failover Home --dry-run"] {
-        until(p1, line, |plan| plan.to_string().contains("members of its resource group: proxy"));
+        wait_for_output(p1, line, |plan| plan.to_string().contains("members of its resource group: proxy"));
     }
 
-    typed(p1, "vm stop files");
-    typed(p1, "vm pause files");
+    run_cli(p1, "vm stop files");
+    run_cli(p1, "vm pause files");
     let service = Remote::new(service_socket(&site.vm_service_path(host)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let vm = uuid("files").parse().unwrap();

@@ -10,8 +10,8 @@ use landfall_kit::process::eventually;
 
 use crate::machine::{Disk, Machine, uuid};
 use crate::site;
-use crate::stage::{LONG, MAIL, clusters, replicated};
-use crate::whole_site::typed;
+use crate::stage::{LONG, MAIL, clusters, enable_replication};
+use crate::whole_site::run_cli;
 
 const NOBODY: u32 = 65_534;
 
@@ -29,11 +29,11 @@ fn qemu_runs_a_failed_over_vm_whose_files_no_other_user_can_read() {
     let storage = r.first().storage_path();
     fs::set_permissions(&storage, Permissions::from_mode(0o755)).unwrap();
     machine.start();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     p.first().lose();
     home.kill_qemu(MAIL);
-    typed(r.first(), "failover unplanned mail --yes --timeout 2m");
+    run_cli(r.first(), "failover unplanned mail --yes --timeout 2m");
     assert_eq!(away.virsh(&["domstate", MAIL]), "running");
 
     // Merges replace the files of points, so a file with their mode stands in for them.

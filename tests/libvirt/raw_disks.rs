@@ -14,9 +14,12 @@ use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, allow_return, clusters, goes_on, paused, reading, replicated, sent_by, shows};
+use crate::stage::{
+    LONG, MAIL, allow_return, clusters, enable_replication, reading, wait_for_new_points, wait_for_vm_show,
+    wait_until_sent_by, while_paused,
+};
 use crate::trap::{Trap, Victim};
-use crate::whole_site::{sites, typed, until};
+use crate::whole_site::{run_cli, sites, wait_for_output};
 
 const DISKS: [&str; 3] = ["vda", "vdb", "vdc"];
 
@@ -43,7 +46,9 @@ fn read_whole(node: &Node) -> Value {
 }
 
 pub fn is_idle(node: &Node) {
-    shows(node, "a cycle that reads nothing", |shown| DISKS.iter().all(|disk| reading(shown, disk) == Some((true, 0))));
+    wait_for_vm_show(node, "a cycle that reads nothing", |shown| {
+        DISKS.iter().all(|disk| reading(shown, disk) == Some((true, 0)))
+    });
 }
 
 /// How many of Landfall's bitmaps the raw disks have, and whether an export is left.
@@ -120,7 +125,7 @@ impl<'a> History<'a> {
         let volume = Volume::new(test, 4 << 20)?;
         let (r, p) = clusters(site);
         let (machine, oracle) = mixed(site, &site.hosts()[0], &volume, 4);
-        replicated(&r, &p);
+        enable_replication(&r, &p);
         let file = (path(&machine.folder.join("vda.raw")).to_owned(), 4 * MIB);
         Some(Self { site, r, p, machine, oracle, volume, file })
     }
@@ -146,7 +151,7 @@ impl<'a> History<'a> {
             Step::LoseLine => {
                 self.r.first().kill_agent();
                 self.write();
-                shows(self.p.first(), "the line to be missed", |shown| shown["activity"] == "retrying");
+                wait_for_vm_show(self.p.first(), "the line to be missed", |shown| shown["activity"] == "retrying");
                 self.write();
                 self.r.first().start();
                 self.r.first().wait_ready();
@@ -154,7 +159,7 @@ impl<'a> History<'a> {
             Step::Kill(victim, word) => {
                 let trap = Trap::set(host, word);
                 self.write();
-                let trap = trap.sprung();
+                let trap = trap.wait_until_hit();
                 self.write();
                 victim.kill(trap, self.p.node(host.name()), host);
             }
@@ -169,7 +174,7 @@ impl<'a> History<'a> {
                 let others = ["--diskspec=vda,snapshot=no", "--diskspec=vdc,snapshot=no"];
                 self.virsh("snapshot-create-as", &[&["--disk-only", "--no-metadata", &spec], &others[..]].concat());
                 self.write();
-                self.oracle.arrives(&self.r, "a snapshot");
+                self.oracle.wait_for_matching_point(&self.r, "a snapshot");
                 self.write();
                 self.virsh("blockcommit", &["vdb", "--active", "--pivot", "--wait"]);
             }
@@ -181,10 +186,10 @@ impl<'a> History<'a> {
             Step::ColdStart | Step::WriteWhileOff => {
                 self.virsh("destroy", &["--graceful"]);
                 if step == Step::WriteWhileOff {
-                    self.oracle.arrives(&self.r, "the stop");
+                    self.oracle.wait_for_matching_point(&self.r, "the stop");
                     is_idle(self.p.first());
                     self.oracle.write_image(&self.volume.device, "vdb");
-                    self.oracle.arrives(&self.r, "a write to the volume");
+                    self.oracle.wait_for_matching_point(&self.r, "a write to the volume");
                     self.oracle.write_image(&self.file.0, "vda");
                 }
                 self.machine.start();
@@ -193,7 +198,7 @@ impl<'a> History<'a> {
             Step::FailedMigration => self.machine.fail_migration(self.other_host()),
             Step::StayElsewhere => {
                 let (other, machine, oracle) = (self.other_host(), &mut self.machine, &mut self.oracle);
-                paused(self.p.first(), || {
+                while_paused(self.p.first(), || {
                     machine.stay_on(other, |there| DISKS.into_iter().for_each(|disk| oracle.write(there, disk)))
                 });
             }
@@ -202,7 +207,7 @@ impl<'a> History<'a> {
                 self.virsh("migrate", &[&to.uri(), "--live", "--persistent", "--undefinesource", "--unsafe"]);
                 self.machine.host = to;
                 ["resume", "suspend"].into_iter().for_each(|verb| self.virsh(verb, &[]));
-                sent_by(self.p.first(), to.name());
+                wait_until_sent_by(self.p.first(), to.name());
             }
         }
     }
@@ -223,7 +228,7 @@ fn points_match_raw_disks_after_any_operations_and_no_bitmap_or_export_leaks() {
         history.write();
         history.take(step, round);
         history.write();
-        history.oracle.arrives(&history.r, &format!("{step:?}"));
+        history.oracle.wait_for_matching_point(&history.r, &format!("{step:?}"));
         let after = read_whole(history.p.first());
         assert!(!is_tracked || after == before || after.is_null(), "the writes across {step:?} are known: {after}");
         eventually(LONG, "two bitmaps for each disk at most", || match left(history.machine.host) {
@@ -251,18 +256,18 @@ fn last_writes_before_shutdown_are_tracked_only_if_qemu_exits_cleanly() {
     let Some(volume) = Volume::new(test, 32 << 20) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = mixed(&site, host, &volume, 32);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     allow_return(&p);
     let p1 = p.first();
     // There is no guest, so the test performs the shutdown.
     let shut_down = |oracle: &mut Oracle, command: &[&str], end: Ending<'_>| {
         oracle.write(&machine, "vdb");
-        oracle.arrives(&r, "a start");
+        oracle.wait_for_matching_point(&r, "a start");
         is_idle(p1);
         let (trap, before) = (Trap::set(host, "shutdown"), read_whole(p1));
         std::thread::scope(|scope| {
             scope.spawn(|| p1.cli(command.iter().copied()));
-            let _trap = trap.sprung();
+            let _trap = trap.wait_until_hit();
             DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
             end(oracle);
         });
@@ -281,8 +286,8 @@ fn last_writes_before_shutdown_are_tracked_only_if_qemu_exits_cleanly() {
         [("in order", &in_order), ("killed", &killed), ("after a failed save", &after_failed_save)];
     for (how, end) in endings {
         let before = shut_down(&mut oracle, &["vm", "stop", MAIL], end);
-        oracle.arrives(&r, how);
-        goes_on(r.first());
+        oracle.wait_for_matching_point(&r, how);
+        wait_for_new_points(r.first());
         assert_eq!(read_whole(p1) == before, how == "in order", "{how}: {}", read_whole(p1));
         machine.start();
     }
@@ -295,7 +300,7 @@ fn last_writes_before_shutdown_are_tracked_only_if_qemu_exits_cleanly() {
     });
     let read = (sectors_read(&volume) - read.get()) * 512;
     assert!(read < 8 << 20, "{read} bytes of the volume were read while the VM was off");
-    oracle.arrives(&r, "a planned failover");
+    oracle.wait_for_matching_point(&r, "a planned failover");
 }
 
 #[test]
@@ -309,13 +314,13 @@ fn planned_failover_loses_nothing_if_scratch_space_fills_during_shutdown() {
     let scratch = site.vm_service_path(host).join(".landfall/scratch");
     host.mount_over(&scratch, &["-t", "tmpfs", "-o", "size=3G", "tmpfs"]);
     let (machine, mut oracle) = mixed(&site, host, &volume, 4);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     allow_return(&p);
     is_idle(p.first());
     let trap = Trap::set(host, "shutdown");
     std::thread::scope(|scope| {
         scope.spawn(|| p.first().cli(["failover", "planned", MAIL, "--yes", "--wait"]));
-        let _trap = trap.sprung();
+        let _trap = trap.wait_until_hit();
         DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
         assert!(host.virsh(&["domjobinfo", MAIL]).contains("None"), "libvirt would wait 30 s for a job of its own");
         let fill = "mount -o remount,size=32M \"$0\" && ! cat /dev/zero >\"$0/filler\"";
@@ -323,7 +328,7 @@ fn planned_failover_loses_nothing_if_scratch_space_fills_during_shutdown() {
         DISKS.into_iter().for_each(|disk| oracle.write(&machine, disk));
         host.virsh(&["destroy", MAIL, "--graceful"]);
     });
-    oracle.arrives(&r, "the failover");
+    oracle.wait_for_matching_point(&r, "the failover");
 }
 
 #[test]
@@ -334,9 +339,9 @@ fn planned_failover_waits_for_a_guest_shutdown_that_spans_several_cycles() {
     let host = &site.hosts()[0];
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 5000");
     let (machine, mut oracle) = mixed(&site, host, &volume, 4);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let p1 = p.first();
-    typed(p1, "site failover Home --yes --no-wait");
+    run_cli(p1, "site failover Home --yes --no-wait");
     let logged = || p1.log().matches("waits for its shutdown").count();
     eventually(LONG, "a try to find the VM held", || logged() > 0);
     let first = Instant::now();
@@ -346,6 +351,6 @@ fn planned_failover_waits_for_a_guest_shutdown_that_spans_several_cycles() {
     });
     oracle.write(&machine, "vdb");
     host.virsh(&["destroy", MAIL, "--graceful"]);
-    assert_eq!(until(p1, "site status last", |run| run["state"] != "running")["state"], "succeeded");
-    oracle.arrives(&p, "the move");
+    assert_eq!(wait_for_output(p1, "site status last", |run| run["state"] != "running")["state"], "succeeded");
+    oracle.wait_for_matching_point(&p, "the move");
 }

@@ -10,7 +10,9 @@ use crate::image_pool::{POOL, hang_script, in_pool};
 use crate::machine::{Disk, Machine, path, xml};
 use crate::proportions::one_host;
 use crate::site;
-use crate::stage::{LONG, MAIL, P_CAP, R_CAP, clusters, goes_on, listed, now, paused, replicated};
+use crate::stage::{
+    LONG, MAIL, P_CAP, R_CAP, clusters, enable_replication, now, wait_for_new_points, wait_until_listed, while_paused,
+};
 use crate::trap::Trap;
 use crate::volumes::block;
 
@@ -35,18 +37,18 @@ fn restore_recovers_a_dropped_table_in_debian_and_can_be_undone() {
     let (r1, p1) = (r.first(), p.first());
     debian::boot(&Machine::at(&site, host, MAIL), Purpose::Database);
     r1.cli(["settings", "set", "rewind=24h"]);
-    listed(p1);
+    wait_until_listed(p1);
     p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "5", "--recovery-points", "0"]);
-    goes_on(r1);
+    wait_for_new_points(r1);
     let early = debian::rows_after(host, MAIL, &[]);
     assert_eq!(p1.cli(["point", "create", MAIL, "--label", "before the update"])["consistency"], "application");
 
     let rows = debian::rows_after(host, MAIL, &early);
-    goes_on(r1);
+    wait_for_new_points(r1);
     let time = now();
     let tables = |before: &str| debian::run(host, MAIL, &format!("sql '{before}SELECT name FROM sqlite_schema'"));
     assert_eq!(tables("DROP TABLE entries; CREATE TABLE later (one); "), "later");
-    goes_on(r1);
+    wait_for_new_points(r1);
 
     let undo = restore(p1, &format!("vm restore {MAIL} --before {time}"));
     debian::rows_after(host, MAIL, &rows);
@@ -70,7 +72,7 @@ fn restore_requires_free_space_and_changes_the_vm_generation_id() {
     let disk = format!("<disk type='file'><source file='{image}'/><target dev='vda' bus='virtio'/></disk>");
     let definition = xml(MAIL, &[], &disk).replace("<memory ", "<genid/><memory ");
     host.virsh(&["define", path(&machine.file("domain.xml", &definition))]);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let point = p1.cli(["point", "create", MAIL])["point"].to_string();
     let generation = || host.virsh(&["dumpxml", MAIL]).lines().find(|line| line.contains("genid")).unwrap().to_owned();
     let before = generation();
@@ -101,7 +103,7 @@ fn restore_without_undo_leaves_vm_running_if_the_volume_index_does_not_fit() {
     let machine = Machine::at(&site, home, MAIL);
     machine.define(&[], &block(&volume, "raw"));
     machine.start();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let point = p1.cli(["point", "create", MAIL])["point"].to_string();
     p1.cli(["vm", "pause", MAIL, "--wait"]);
 
@@ -128,7 +130,7 @@ fn hung_mount_during_bitmap_removal_does_not_keep_the_vm_locked() {
     let trap = Trap::set(host, "pool-list");
     let machine = Machine::at(&site, host, MAIL);
     machine.define(&[Disk::of("vda", format!("{POOL}/old/vda").as_ref())], "");
-    let during_removal = trap.sprung();
+    let during_removal = trap.wait_until_hit();
     shell(&hang_script("old"));
     drop(during_removal);
 
@@ -138,7 +140,7 @@ fn hung_mount_during_bitmap_removal_does_not_keep_the_vm_locked() {
     eventually(LONG, "the new image to be accepted", || {
         p.first().try_cli(enable).map_err(|failure| failure.to_string())
     });
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     shell("kill $(cat holders)");
 }
 
@@ -156,9 +158,9 @@ fn hung_mount_blocks_restore_of_neither_the_affected_vm_nor_another_vm() {
         Machine::at(&site, host, name).define(&[Disk::of("vda", format!("{POOL}/{name}/vda").as_ref())], "");
     };
     define(MAIL);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let line = format!("vm restore {MAIL} --point {}", p1.cli(["point", "create", MAIL])["point"]);
-    paused(p1, || shell("qemu-io -c 'write -P 8 0 1M' mail/vda"));
+    while_paused(p1, || shell("qemu-io -c 'write -P 8 0 1M' mail/vda"));
 
     define("other");
     hang("other");
@@ -185,7 +187,7 @@ fn restore_creates_no_image_under_an_unmounted_mount_point() {
     shell("mkdir nas pool spare; qemu-img create -q -f qcow2 nas/vda 8M; qemu-io -c 'write -P 7 0 1M' nas/vda");
     shell("mount --bind nas pool");
     Machine::at(&site, host, MAIL).define(&[Disk::of("vda", format!("{POOL}/pool/vda").as_ref())], "");
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let line = format!("vm restore {MAIL} --point {} --yes", p1.cli(["point", "create", MAIL])["point"]);
     shell("umount -l pool");
 
@@ -204,7 +206,7 @@ fn restore_into_a_new_image_updates_the_definition_on_another_host() {
     let p1 = p.first();
     let machine = Machine::running(&site, home, MAIL, &["vda"]);
     let image = machine.folder.join("vda.qcow2");
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     Machine::at(&site, other, MAIL).define(&[Disk::of("vda", &image)], "");
     let line = format!("vm restore {MAIL} --point {} --yes", p1.cli(["point", "create", MAIL])["point"]);
     home.virsh(&["destroy", MAIL]);
@@ -227,7 +229,7 @@ fn vm_started_from_an_image_that_a_restore_replaced_is_not_replicated() {
     let (p1, p2) = (p.first(), p.node("p2"));
     let machine = Machine::running(&site, home, MAIL, &["vda"]);
     let image = machine.folder.join("vda.qcow2");
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let outdated = Machine::at(&site, other, MAIL);
     outdated.define(&[Disk::of("vda", &image)], "");
     let line = format!("vm restore {MAIL} --point {} --yes", p1.cli(["point", "create", MAIL])["point"]);

@@ -7,7 +7,10 @@ use crate::life::small_vm;
 use crate::machine::{Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
-use crate::stage::{LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, node, paused, replicated, sent_by, shows};
+use crate::stage::{
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, clusters, enable_replication, node, wait_for_vm_show,
+    wait_until_sent_by, while_paused,
+};
 use crate::trap::{Failing, Trap};
 use crate::volumes::block;
 
@@ -34,56 +37,56 @@ fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_dele
     let (machine, mut oracle) = small_vm(&site, host);
     let p1 = p.first();
     let read_whole = || p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let before = read_whole();
 
     // Each write is still unreplicated when the kind of bitmap changes.
-    let at_snapshot = paused(p1, || {
+    let at_snapshot = while_paused(p1, || {
         oracle.write(&machine, "vda");
         snapshot(&machine, "first");
         oracle.present().1
     });
-    oracle.arrives(&r, "a snapshot");
+    oracle.wait_for_matching_point(&r, "a snapshot");
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a write after it");
-    paused(p1, || {
+    oracle.wait_for_matching_point(&r, "a write after it");
+    while_paused(p1, || {
         let above = format!("vda,file={}", path(&machine.folder.join("above.qcow2")));
         host.virsh(&["snapshot-create-as", MAIL, "backup", "--disk-only", "--no-metadata", "--diskspec", &above]);
         oracle.write(&machine, "vda");
         // The service looks for the bitmaps, and must not consider them lost.
-        drop(Trap::set(host, "qemu-monitor-command").sprung());
+        drop(Trap::set(host, "qemu-monitor-command").wait_until_hit());
         host.virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]);
         // Landfall leaves the base of another image alone.
         std::fs::remove_file(machine.folder.join("above.qcow2")).unwrap();
     });
-    oracle.arrives(&r, "a backup by an external snapshot");
+    oracle.wait_for_matching_point(&r, "a backup by an external snapshot");
     assert_eq!(read_whole(), before);
-    shows(p1, "its cost", |shown| shown["notes"].to_string().contains("read in full after each start"));
+    wait_for_vm_show(p1, "its cost", |shown| shown["notes"].to_string().contains("read in full after each start"));
 
     host.virsh(&["snapshot-revert", MAIL, "first"]);
     oracle.restored(at_snapshot);
-    oracle.arrives(&r, "a revert");
+    oracle.wait_for_matching_point(&r, "a revert");
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a write after the revert");
+    oracle.wait_for_matching_point(&r, "a write after the revert");
     let before = read_whole();
-    paused(p1, || {
+    while_paused(p1, || {
         oracle.write(&machine, "vda");
         delete(&machine, "first");
     });
-    oracle.arrives(&r, "the last snapshot has gone");
+    oracle.wait_for_matching_point(&r, "the last snapshot has gone");
     assert_eq!(read_whole(), before);
 
     // A QEMU that is stopped during a job may not store its bitmaps, and only QEMU can remove those.
-    paused(p1, || host.virsh(&["destroy", MAIL, "--graceful"]));
+    while_paused(p1, || host.virsh(&["destroy", MAIL, "--graceful"]));
     snapshot(&machine, "off");
     let at_snapshot = oracle.present().1;
     machine.start();
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a start with a snapshot");
+    oracle.wait_for_matching_point(&r, "a start with a snapshot");
     host.virsh(&["destroy", MAIL]);
     eventually(LONG, "a revert while it is off", || host.try_virsh(&["snapshot-revert", MAIL, "off"]));
     oracle.restored(at_snapshot);
-    oracle.arrives(&r, "a revert while it is off");
+    oracle.wait_for_matching_point(&r, "a revert while it is off");
 }
 
 #[test]
@@ -96,11 +99,11 @@ fn without_qemu_monitor_doctors_advice_allows_a_revert_and_keeps_the_points() {
         (cluster(&site, "Cluster-R", R_CAP, "r"), Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start());
     pair_and_enable(&p, &r);
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     eventually(LONG, "a snapshot", || host.try_virsh(&["snapshot-create-as", MAIL, "first"]));
     let at_snapshot = oracle.present().1;
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a write");
+    oracle.wait_for_matching_point(&r, "a write");
     let (newest, _) = oracle.present();
 
     let advised = eventually(LONG, "doctor's advice", || {
@@ -116,7 +119,7 @@ fn without_qemu_monitor_doctors_advice_allows_a_revert_and_keeps_the_points() {
     host.virsh(&["snapshot-revert", MAIL, "first"]);
     oracle.restored(at_snapshot);
     p.first().cli(["vm", "resume", MAIL]);
-    oracle.arrives(&r, "a revert");
+    oracle.wait_for_matching_point(&r, "a revert");
     crate::oracle::exported(&r, newest).unwrap();
 }
 
@@ -133,12 +136,12 @@ fn drop_bitmaps_removes_an_orphaned_bitmap_so_a_volume_can_be_reverted() {
     let mut oracle = Oracle::default();
     oracle.resize("vda", 8 * MIB);
     oracle.write(&machine, "vda");
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
-    paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));
+    while_paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));
     let at_snapshot = oracle.present().1;
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a write");
+    oracle.wait_for_matching_point(&r, "a write");
     p.first().cli(["vm", "pause", MAIL, "--wait"]);
     // The state left by a cycle that is interrupted between writing its marks and deleting old bitmaps.
     host.virsh(&["checkpoint-create-as", MAIL, "landfall-p1-0"]);
@@ -148,7 +151,7 @@ fn drop_bitmaps_removes_an_orphaned_bitmap_so_a_volume_can_be_reverted() {
     host.virsh(&["snapshot-revert", MAIL, "first"]);
     oracle.restored(at_snapshot);
     p.first().cli(["vm", "resume", MAIL]);
-    oracle.arrives(&r, "a revert");
+    oracle.wait_for_matching_point(&r, "a revert");
 }
 
 #[test]
@@ -156,20 +159,20 @@ fn replication_resumes_with_the_advised_command_after_revert_to_a_smaller_disk()
     let Some(site) = site("a revert to a smaller disk", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     snapshot(&machine, "small");
-    paused(p.first(), || host.virsh(&["blockresize", MAIL, "vda", "12M"]));
+    while_paused(p.first(), || host.virsh(&["blockresize", MAIL, "vda", "12M"]));
     oracle.resize("vda", 12 * MIB);
     let enlarged = oracle.present().1;
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a larger disk");
+    oracle.wait_for_matching_point(&r, "a larger disk");
 
-    paused(p.first(), || host.virsh(&["snapshot-revert", MAIL, "small"]));
-    let shown = shows(p.first(), "the smaller disk", |shown| shown["fault"]["code"] == "disk_resized");
+    while_paused(p.first(), || host.virsh(&["snapshot-revert", MAIL, "small"]));
+    let shown = wait_for_vm_show(p.first(), "the smaller disk", |shown| shown["fault"]["code"] == "disk_resized");
     let advised = shown["fault"]["remedy"].as_str().unwrap().split('`').nth(1).unwrap().replace("VM", MAIL);
-    paused(p.first(), || host.virsh(&Vec::from_iter(advised.split_whitespace().skip(1))));
+    while_paused(p.first(), || host.virsh(&Vec::from_iter(advised.split_whitespace().skip(1))));
     oracle.restored(enlarged);
-    oracle.arrives(&r, "the advice");
+    oracle.wait_for_matching_point(&r, "the advice");
 }
 
 #[test]
@@ -178,11 +181,11 @@ fn snapshot_note_is_not_shown_for_a_stale_definition_left_by_migration() {
     let [former, present, _] = site.hosts() else { panic!("three hosts") };
     let (r, p) = clusters(&site);
     let (mut machine, _) = small_vm(&site, former);
-    replicated(&r, &p);
-    paused(p.first(), || former.virsh(&["migrate", "--live", "--persistent", "--unsafe", MAIL, &present.uri()]));
+    enable_replication(&r, &p);
+    while_paused(p.first(), || former.virsh(&["migrate", "--live", "--persistent", "--unsafe", MAIL, &present.uri()]));
     machine.host = present;
     present.virsh(&["resume", MAIL]);
-    sent_by(p.first(), "p2");
+    wait_until_sent_by(p.first(), "p2");
     snapshot(&machine, "first");
 
     let socket = landfall_vm::attach::service_socket(&site.vm_service_path(former));
@@ -190,7 +193,7 @@ fn snapshot_note_is_not_shown_for_a_stale_definition_left_by_migration() {
         let notes = former.run("curl", &["-sS", "--unix-socket", path(&socket), "http://localhost/v1/notes"]);
         notes.contains("has internal snapshots")
     });
-    let shown = shows(p.first(), "its cost", |shown| shown["notes"].to_string().contains("on p2: disk"));
+    let shown = wait_for_vm_show(p.first(), "its cost", |shown| shown["notes"].to_string().contains("on p2: disk"));
     assert!(!shown["notes"].to_string().contains("on p1: disk"), "{shown}");
 }
 
@@ -199,17 +202,17 @@ fn pause_that_expires_before_the_backup_job_ends_reports_an_error() {
     let Some(site) = site("a pause that ends too early", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let trap = Trap::set(host, "backup-begin");
     oracle.write(&machine, "vda");
-    let job = trap.sprung();
+    let job = trap.wait_until_hit();
     let failure = p.first().try_cli(["vm", "pause", MAIL, "--for", "1s", "--timeout", "1h"]).unwrap_err();
     assert!(
         failure.message.contains("the pause is over") && failure.message.contains("is still reading the VM's disks"),
         "{failure}"
     );
     drop(job);
-    oracle.arrives(&r, "the pause");
+    oracle.wait_for_matching_point(&r, "the pause");
 }
 
 #[test]
@@ -217,10 +220,10 @@ fn pause_keeps_waiting_while_libvirtd_is_down_and_the_backup_job_is_open() {
     let Some(site) = site("a job outlives libvirt", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let trap = Trap::set(host, "backup-begin");
     oracle.write(&machine, "vda");
-    let job = trap.sprung();
+    let job = trap.wait_until_hit();
     host.kill_daemon();
     drop(job);
     eventually(LONG, "the wait to name libvirt", || {
@@ -230,8 +233,8 @@ fn pause_keeps_waiting_while_libvirtd_is_down_and_the_backup_job_is_open() {
             .ok_or(failure.message)
     });
     host.start_daemon();
-    paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));
-    oracle.arrives(&r, "libvirt's return");
+    while_paused(p.first(), || host.virsh(&["snapshot-create-as", MAIL, "first"]));
+    oracle.wait_for_matching_point(&r, "libvirt's return");
 }
 
 #[test]
@@ -240,12 +243,12 @@ fn transient_vm_restarted_twice_keeps_no_bitmap_after_vm_disable() {
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
     host.virsh(&["undefine", MAIL]);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     for _ in 0..2 {
         host.virsh(&["destroy", MAIL]);
         host.virsh(&["create", path(&machine.folder.join("domain.xml")), "--paused"]);
         oracle.write(&machine, "vda");
-        oracle.arrives(&r, "a restart");
+        oracle.wait_for_matching_point(&r, "a restart");
     }
     p.first().cli(["vm", "disable", MAIL, "--wait"]);
     host.virsh(&["destroy", MAIL]);

@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use landfall_kit::process::{Cluster, as_soon_as, eventually};
 use serde_json::{Value, json};
 
-use crate::clustering::{Ceph, has};
+use crate::clustering::{Ceph, has_debian_packages};
 use crate::image_pool::{POOL, in_pool};
 use crate::machine::{Disk, Machine, path, uuid};
 use crate::site;
@@ -175,7 +175,7 @@ fn selftest_passes_on_qcow2_without_a_pool_and_cleans_up() {
 #[test]
 fn selftest_uses_the_machine_type_and_storage_of_the_vm_named_by_like() {
     let test = "a self-test in a directory pool";
-    let Some(site) = site(test, &["p1", "r1"]).filter(|_| has(test, &[POOL_DRIVER])) else { return };
+    let Some(site) = site(test, &["p1", "r1"]).filter(|_| has_debian_packages(test, &[POOL_DRIVER])) else { return };
     let pair = Pair::new(&site);
     let model = bystander(&site, pair.home);
     let definition = pair.home.virsh(&["dumpxml", MODEL]);
@@ -192,7 +192,8 @@ fn selftest_uses_the_machine_type_and_storage_of_the_vm_named_by_like() {
 #[test]
 fn selftest_passes_on_ceph_with_both_machine_types() {
     let test = "a self-test on Ceph";
-    let has_packages = |_: &Site| has(test, &Ceph::PACKAGES) && has(test, &[POOL_DRIVER]);
+    let has_packages =
+        |_: &Site| has_debian_packages(test, &Ceph::PACKAGES) && has_debian_packages(test, &[POOL_DRIVER]);
     let Some(site) = site(test, &["p1", "r1"]).filter(has_packages) else { return };
     let ceph = Ceph::start(&site, &site.hosts()[..1]);
     let pair = Pair::new(&site);

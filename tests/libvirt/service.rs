@@ -16,20 +16,20 @@ use crate::machine::{Disk, Machine, path, uuid};
 use crate::site;
 use crate::site::{Host, Site, outcome};
 use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP};
-use crate::whole_site::{AGENT, adapter, are_sent, sites, typed, until};
+use crate::whole_site::{AGENT, adapter, run_cli, sites, wait_for_output, wait_until_replicating};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/files/usr/share/doc/landfall/examples/steps");
 /// The guest's address at home, and at the other site. Its neighbour by the last bit is its subnet's broadcast address.
 const ADDRESSES: [&str; 2] = ["192.168.10.14", "192.168.90.14"];
 
 /// Two sites whose first host is the name server and the client.
-struct Story<'a> {
+struct Scenario<'a> {
     site: &'a Site,
     r: Cluster,
     p: Cluster,
 }
 
-impl<'a> Story<'a> {
+impl<'a> Scenario<'a> {
     fn new(site: &'a Site, testing: &str) -> Self {
         let (r, p) = sites(site, testing);
         let (host, folder) = (&site.hosts()[0], site.shared("dns"));
@@ -88,13 +88,13 @@ impl<'a> Story<'a> {
     fn protect(&self, count: usize) {
         let (r1, p1) = (self.r.first(), self.p.first());
         self.is_reached_at(ADDRESSES[0]);
-        until(p1, "site status", |site| site["unprotected"].as_array().unwrap().len() == count);
-        typed(p1, "site protect");
-        typed(p1, "vm set web --port 80");
-        are_sent(r1, count);
-        typed(r1, "network map add 192.168.10.0/24 192.168.90.0/24 --dns 10.77.0.1");
-        typed(p1, "network map add 192.168.90.0/24 192.168.10.0/24");
-        let shown = until(r1, "network show web", |shown| shown["adapters"][0]["ipv4"]["source"] == "rule");
+        wait_for_output(p1, "site status", |site| site["unprotected"].as_array().unwrap().len() == count);
+        run_cli(p1, "site protect");
+        run_cli(p1, "vm set web --port 80");
+        wait_until_replicating(r1, count);
+        run_cli(r1, "network map add 192.168.10.0/24 192.168.90.0/24 --dns 10.77.0.1");
+        run_cli(p1, "network map add 192.168.90.0/24 192.168.10.0/24");
+        let shown = wait_for_output(r1, "network show web", |shown| shown["adapters"][0]["ipv4"]["source"] == "rule");
         let planned = ["addresses", "gateways", "dns"].map(|list| &shown["adapters"][0]["ipv4"][list]);
         assert_eq!(json!(planned), json!([["192.168.90.14/29"], ["192.168.90.9"], ["10.77.0.1"]]));
     }
@@ -121,10 +121,10 @@ impl<'a> Story<'a> {
     /// Fails over, reboots the guest, and brings it home. `check` gets the guest after each boot at the other site.
     fn go_away_and_home(&self, check: impl Fn(&Host)) {
         let (r1, p1) = (self.r.first(), self.p.first());
-        typed(r1, "site cancel");
+        run_cli(r1, "site cancel");
         p1.lose();
         self.site.hosts()[0].kill_qemu("web");
-        typed(r1, "site failover Home --yes");
+        run_cli(r1, "site failover Home --yes");
         let night = r1.cli(["site", "status", "last"]);
         assert!(night["vms"][0]["proof"].as_str().unwrap().contains("192.168.90.14/29"), "{night}");
         let host = self.site.hosts().iter().find(|host| night["vms"][0]["node"] == host.name()).unwrap();
@@ -137,8 +137,8 @@ impl<'a> Story<'a> {
 
         p1.start();
         p1.wait_ready();
-        until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-        typed(p1, "site failback --yes");
+        wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+        run_cli(p1, "site failback --yes");
         self.is_reached_at(ADDRESSES[0]);
         assert!(!in_guest(&self.site.hosts()[0], "ip address; ip route; cat /etc/resolv.conf").contains("192.168.90"));
     }
@@ -180,7 +180,7 @@ fn connect(host: &Host, node: &Node) {
 }
 
 /// With the copy off, its port of loopback is free for the next connection.
-fn only_qemus_user_gets_the_cable(site: &Site) {
+fn assert_only_qemu_user_can_connect(site: &Site) {
     let host = site.hosts()[1..].iter().find(|host| !host.domains(&["--uuid"]).is_empty()).unwrap();
     let copy = host.domains(&["--uuid"]).remove(0);
     let described = host.virsh(&["dumpxml", &copy]);
@@ -199,7 +199,7 @@ fn guest_without_cloud_init_gets_http_drill_check_and_dns_update_in_a_new_subnet
     let test = "the service is back";
     let Some(system) = System::made(test).filter(|system| system.has_agent() && can_run(test)) else { return };
     let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };
-    let story = Story::new(&site, "minute_ms = 15000");
+    let story = Scenario::new(&site, "minute_ms = 15000");
     let web = Machine::at(&site, &site.hosts()[0], "web");
     let words =
         "landfall.address=192.168.10.14/29 landfall.gateway=192.168.10.9 landfall.seed=no landfall.page=Maintenance";
@@ -212,7 +212,7 @@ fn guest_without_cloud_init_gets_http_drill_check_and_dns_update_in_a_new_subnet
     story.r.nodes().iter().for_each(Node::restart_agent);
     let r1 = story.r.first();
     eventually(LONG, "the copy to answer", || r1.call(["site", "connect", "web", "80", "--", "true"]).code == Some(0));
-    only_qemus_user_gets_the_cable(&site);
+    assert_only_qemu_user_can_connect(&site);
     story.go_away_and_home(|host| assert!(in_guest(host, "ip route").contains("default via 192.168.90.9")));
 
     // The request to a hung guest times out, and libvirt then answers other requests again.
@@ -237,10 +237,10 @@ fn guest_that_boots_between_cycles_keeps_its_guest_agent() {
     let (home, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 100"));
     let web = Machine::at(&site, home, "web");
     web.boot(&system, &[Disk::of("vda", &web.image("vda", "8M"))], AGENT, "");
-    until(p.first(), "site status", |site| site["unprotected"].as_array().unwrap().len() == 1);
-    typed(p.first(), "site protect");
+    wait_for_output(p.first(), "site status", |site| site["unprotected"].as_array().unwrap().len() == 1);
+    run_cli(p.first(), "site protect");
     assert_eq!(in_guest(home, "echo here"), "here");
-    are_sent(r.first(), 1);
+    wait_until_replicating(r.first(), 1);
 }
 
 #[test]
@@ -255,16 +255,18 @@ fn guests_that_cannot_be_readdressed_are_reported_before_any_failover() {
     let words = "landfall.address=192.168.10.14/29 landfall.seed=no landfall.forbids=guest-exec,guest-exec-status";
     strict.boot(&system, &[Disk::of("vda", &strict.image("vda", "8M"))], &format!("{}{AGENT}", adapter(MAC)), words);
     strict.writes_past(0);
-    until(p.first(), "site status", |site| site["unprotected"].as_array().unwrap().len() == 2);
-    typed(p.first(), "site protect");
+    wait_for_output(p.first(), "site status", |site| site["unprotected"].as_array().unwrap().len() == 2);
+    run_cli(p.first(), "site protect");
     let r1 = r.first();
-    are_sent(r1, 2);
+    wait_until_replicating(r1, 2);
     let wrong = r1.try_cli("network map add 192.168.10.0/24 192.168.90.0/24 --gateway 192.168.10.9".split(' '));
     assert!(wrong.unwrap_err().message.contains("192.168.10.9"));
-    typed(r1, "network map add 192.168.10.0/24 192.168.90.0/24 --gateway 192.168.90.1 --gateway 192.168.90.10");
-    until(r1, "network show strict", |shown| shown["adapters"][0]["ipv4"]["gateways"] == json!(["192.168.90.10"]));
+    run_cli(r1, "network map add 192.168.10.0/24 192.168.90.0/24 --gateway 192.168.90.1 --gateway 192.168.90.10");
+    wait_for_output(r1, "network show strict", |shown| {
+        shown["adapters"][0]["ipv4"]["gateways"] == json!(["192.168.90.10"])
+    });
     assert!(!r1.call(["doctor"]).stdout.contains("no guest agent answers"), "nothing is planned for that one");
-    typed(r1, "network set old --adapter net0 --ipv4 192.168.90.5/24");
+    run_cli(r1, "network set old --adapter net0 --ipv4 192.168.90.5/24");
     eventually(LONG, "both findings", || {
         let found = r1.call(["doctor"]).stdout;
         ["no guest agent answers", "refuses guest-exec"]
@@ -279,7 +281,7 @@ fn guests_that_cannot_be_readdressed_are_reported_before_any_failover() {
 fn debian_is_readdressed_under_each_network_manager_without_changing_its_disk() {
     let test = "Debian gets its addresses under each manager";
     let Some(site) = site(test, &["p1", "r1"]).filter(|_| can_run(test)) else { return };
-    let story = Story::new(&site, "minute_ms = 30000");
+    let story = Scenario::new(&site, "minute_ms = 30000");
     let (home, r1) = (&site.hosts()[0], story.r.first());
     let adapters: String = (1..=4).map(|number| adapter(&format!("52:54:00:aa:bb:0{number}"))).collect();
     debian::start(&Machine::at(&site, home, "web"), Purpose::Web, &adapters);
@@ -287,9 +289,9 @@ fn debian_is_readdressed_under_each_network_manager_without_changing_its_disk() 
         "cat /etc/network/interfaces /etc/netplan/* /etc/NetworkManager/system-connections/* /etc/resolv.conf";
     let before = in_guest(home, &format!("systemctl is-system-running --wait >/dev/null; {configuration}"));
     story.protect(1);
-    typed(r1, "network map add fd00:10::/48 fd00:90::/48");
-    typed(r1, "network set web --adapter net3 --ipv4 192.168.91.5/26");
-    typed(r1, "network show web");
+    run_cli(r1, "network map add fd00:10::/48 fd00:90::/48");
+    run_cli(r1, "network set web --adapter net3 --ipv4 192.168.91.5/26");
+    run_cli(r1, "network show web");
     story.drill();
     story.go_away_and_home(|host| {
         let look = "ip -o address; ip route; ip -6 route; ip link; cat /etc/resolv.conf";

@@ -6,17 +6,23 @@ use crate::machine::{Disk, Machine};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, clusters, replicated};
+use crate::stage::{LONG, MAIL, clusters, enable_replication};
 use crate::trap::{Trap, Victim};
-use crate::whole_site::{AGENT, until};
+use crate::whole_site::{AGENT, wait_for_output};
 
 /// A protected VM with further `devices`, whose guest ignores the request.
-fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster, devices: &str) -> (Machine<'a>, Oracle) {
+fn vm_ignoring_shutdown<'a>(
+    site: &Site,
+    host: &'a Host,
+    r: &Cluster,
+    p: &Cluster,
+    devices: &str,
+) -> (Machine<'a>, Oracle) {
     let (machine, mut oracle) = (Machine::at(site, host, MAIL), Oracle::default());
     machine.define(&[Disk::of("vda", &machine.image("vda", "4M"))], devices);
     oracle.resize("vda", 4 * MIB);
     machine.start();
-    replicated(r, p);
+    enable_replication(r, p);
     (machine, oracle)
 }
 
@@ -24,15 +30,17 @@ fn deaf_vm<'a>(site: &Site, host: &'a Host, r: &Cluster, p: &Cluster, devices: &
 fn waiting_for_guest_shutdown_is_not_reported_as_an_error() {
     let Some(site) = site("the wait for a shutdown", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let ((_machine, _), p1) = (deaf_vm(&site, host, &r, &p, ""), p.first());
+    let ((_machine, _), p1) = (vm_ignoring_shutdown(&site, host, &r, &p, ""), p.first());
     std::thread::scope(|scope| {
         let stop = scope.spawn(|| p1.call_within(LONG, ["vm", "stop", MAIL]));
         eventually(LONG, "a cycle to wait for the shutdown", || p1.log().contains("waits for its shutdown"));
-        until(p1, &format!("vm show {MAIL}"), |shown| shown["activity"] == "waiting" && shown["fault"].is_null());
+        wait_for_output(p1, &format!("vm show {MAIL}"), |shown| {
+            shown["activity"] == "waiting" && shown["fault"].is_null()
+        });
         host.virsh(&["destroy", MAIL, "--graceful"]);
         assert_eq!(stop.join().unwrap().code, Some(0));
     });
-    until(p1, &format!("vm show {MAIL}"), |shown| shown["consistency"] == "off");
+    wait_for_output(p1, &format!("vm show {MAIL}"), |shown| shown["consistency"] == "off");
     assert!(!p1.log().lines().any(|line| line.contains("WARN") && line.contains("waits for its shutdown")));
 }
 
@@ -40,26 +48,26 @@ fn waiting_for_guest_shutdown_is_not_reported_as_an_error() {
 fn no_cycle_runs_during_guest_shutdown_and_the_timeout_error_clears_once_it_is_off() {
     let Some(site) = site("a shutdown beside cycles", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
-    let ((machine, mut oracle), p1) = (deaf_vm(&site, host, &r, &p, AGENT), p.first());
+    let ((machine, mut oracle), p1) = (vm_ignoring_shutdown(&site, host, &r, &p, AGENT), p.first());
     let status = format!("failover status {MAIL}");
 
     let trap = Trap::set(host, "shutdown");
     p1.cli(["failover", "planned", MAIL, "--yes"]);
-    let trap = trap.sprung();
+    let trap = trap.wait_until_hit();
     let second_try = Trap::set(host, "shutdown");
     Victim::Service.kill(trap, p1, host);
     // Counted now: a cycle logs its wait once, perhaps before the second try has asked the guest.
     let waits = || p1.log().matches("waits for its shutdown").count();
     let before = waits();
-    drop(second_try.sprung());
-    until(p1, &status, |shown| !shown["fault"].is_null());
+    drop(second_try.wait_until_hit());
+    wait_for_output(p1, &status, |shown| !shown["fault"].is_null());
     oracle.write(&machine, "vda");
     eventually(LONG, "a cycle to wait for the shutdown", || waits() > before);
 
     // The last changes cannot arrive now, as if they were many.
     r.first().stop_agent();
     host.virsh(&["destroy", MAIL, "--graceful"]);
-    until(p1, &status, |shown| shown["step"] == "sending" && shown["fault"].is_null());
+    wait_for_output(p1, &status, |shown| shown["step"] == "sending" && shown["fault"].is_null());
     r.first().continue_agent();
-    oracle.arrives(&r, "the shutdown");
+    oracle.wait_for_matching_point(&r, "the shutdown");
 }

@@ -7,7 +7,7 @@ use crate::life::small_vm;
 use crate::machine::{Disk, Machine, image, path};
 use crate::site;
 use crate::site_histories::files::blank;
-use crate::stage::{LONG, MAIL, now, paused, replicated};
+use crate::stage::{LONG, MAIL, enable_replication, now, while_paused};
 use crate::whole_site::sites;
 
 fn typed(node: &Node, line: &str) -> String {
@@ -37,14 +37,14 @@ fn failback_restores_snapshots_and_checkpoints_or_the_plan_warns_of_their_loss()
     let snapshots =
         || [home.virsh(&["snapshot-list", MAIL, "--tree"]), home.virsh(&["snapshot-current", MAIL, "--name"])];
     let before = snapshots();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
 
     typed(p1, "failover planned mail --yes --wait");
     Machine::at(&site, away, MAIL).write("vda", 7, "-f 1M 64k");
     typed(r1, "site failback --yes");
     assert_eq!(snapshots(), before);
     home.virsh(&["suspend", MAIL]);
-    paused(p1, || {
+    while_paused(p1, || {
         machine.begin(&Job::of(&["vda"]).since("theirs"));
         assert_eq!(machine.changed("vda"), [(1024, 64)], "their next backup has what was written away");
         machine.end();
@@ -77,7 +77,7 @@ fn plans_list_the_snapshots_of_a_failed_over_vm() {
     let (r, p) = sites(&site, "interval_ms = 1000");
     let r1 = r.first();
     small_vm(&site, home);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     let restore = format!("vm restore mail --before {} --dry-run -o json", now());
     p.first().lose();
     home.kill_qemu(MAIL);

@@ -68,7 +68,7 @@ pub fn clusters(site: &Site) -> (Cluster, Cluster) {
 }
 
 /// Boots the writing guest at `host`. It mounts `files.raw` from its directory, if that exists.
-pub fn mail<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
+pub fn boot_mail_guest<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
     let machine = Machine::at(site, host, MAIL);
     let images = DISKS.map(|disk| random_image(&machine, disk));
     let disks: Vec<Disk<'_>> = DISKS.iter().zip(&images).map(|(target, file)| Disk::of(target, file)).collect();
@@ -102,15 +102,15 @@ pub fn random_image(machine: &Machine<'_>, disk: &str) -> PathBuf {
 }
 
 /// Replicates the VM to the other cluster, and waits for points that follow each other.
-pub fn replicated(r: &Cluster, p: &Cluster) {
-    listed(p.first());
+pub fn enable_replication(r: &Cluster, p: &Cluster) {
+    wait_until_listed(p.first());
     p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "24"]);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 }
 
 /// Waits until the VM is in the list of VMs.
 #[track_caller]
-pub fn listed(node: &Node) {
+pub fn wait_until_listed(node: &Node) {
     node.wait_for(LONG, &format!("{MAIL} to be listed at {}", node.name()), ["vm", "list"], |listed| {
         listed.as_array().into_iter().flatten().any(|vm| vm["name"] == MAIL)
     });
@@ -118,7 +118,7 @@ pub fn listed(node: &Node) {
 
 /// Waits until the VM runs at `host` and is sent from there.
 #[track_caller]
-pub fn sent_by(node: &Node, host: &str) {
+pub fn wait_until_sent_by(node: &Node, host: &str) {
     node.wait_for(LONG, &format!("{MAIL} to be sent by {host}"), ["vm", "show", MAIL], |shown| {
         let sends = shown["primary_host"].as_str().is_some_and(|sender| sender.starts_with(host));
         sends && shown["vm_state"] == "running"
@@ -127,32 +127,32 @@ pub fn sent_by(node: &Node, host: &str) {
 
 /// Waits for two new points, since the first may already have been in transit.
 #[track_caller]
-pub fn goes_on(node: &Node) -> u64 {
+pub fn wait_for_new_points(node: &Node) -> u64 {
     node.wait_for_new_points(LONG, MAIL)
 }
 
 /// The record that the guest was writing at the instant of the newest point, exported to a new folder `name`.
-pub fn exported(cluster: &Cluster, name: &str) -> u64 {
+pub fn exported_record(cluster: &Cluster, name: &str) -> u64 {
     let folder = cluster.folder().join(name);
     cluster.first().cli(["point", "export", MAIL, path(&folder)]);
     instant_of(&DISKS.map(|disk| folder.join(format!("{disk}.raw"))))
 }
 
 /// How much of the disks has been sent so far.
-pub fn sent(node: &Node) -> u64 {
+pub fn sent_bytes(node: &Node) -> u64 {
     node.cli(["vm", "show", MAIL])["sent_bytes"].as_u64().expect("a number")
 }
 
 /// Waits until the VM has `role` at the site of `node`.
 #[track_caller]
-pub fn is(node: &Node, role: &str) {
+pub fn wait_for_role(node: &Node, role: &str) {
     node.wait_for(LONG, &format!("{MAIL} to be a {role} at {}", node.name()), ["vm", "show", MAIL], |shown| {
         shown["role"] == role
     });
 }
 
 /// Waits for a line with `words` on a failed-over domain's console, which is a pseudoterminal and keeps no history.
-pub fn console_says(host: &Host, vm: &str, words: &str) -> String {
+pub fn wait_for_console_line(host: &Host, vm: &str, words: &str) -> String {
     let console = host.virsh(&["ttyconsole", vm]);
     let mut reader = host.command("timeout");
     reader.args([&LONG.as_secs().to_string(), "grep", "-a", "-m", "1", words, console.as_str()]);
@@ -168,7 +168,7 @@ pub fn number_after(told: &str, words: &str) -> u64 {
 
 /// Waits until the output of `vm show` at `node` satisfies `is_so`.
 #[track_caller]
-pub fn shows(node: &Node, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_for_vm_show(node: &Node, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     node.wait_for(LONG, what, ["vm", "show", MAIL], is_so)
 }
 
@@ -189,7 +189,7 @@ pub fn allow_return(p: &Cluster) {
 }
 
 /// Does `work` while the replication is paused, and no job of the VM service is open or about to begin.
-pub fn paused<T>(node: &Node, work: impl FnOnce() -> T) -> T {
+pub fn while_paused<T>(node: &Node, work: impl FnOnce() -> T) -> T {
     node.cli(["vm", "pause", MAIL, "--wait"]);
     let done = work();
     node.cli(["vm", "resume", MAIL]);

@@ -62,7 +62,7 @@ impl Trap {
     }
 
     /// Waits until libvirt has executed the call.
-    pub fn sprung(self) -> Self {
+    pub fn wait_until_hit(self) -> Self {
         eventually(LONG, "the VM service to reach the step", || self.0.exists());
         self
     }

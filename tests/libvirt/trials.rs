@@ -6,7 +6,7 @@ use landfall_kit::process::eventually;
 
 use crate::machine::{Disk, Machine, path};
 use crate::site;
-use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, replicated};
+use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, enable_replication};
 
 /// What `virt-install --print-xml` writes, with `FOLDER` for that of the disk.
 const DEFINITIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/virt-install");
@@ -25,7 +25,7 @@ fn definition_failing_preflight_is_reported_early_and_blocks_planned_failover() 
         machine.host.virsh(&["define", path(&machine.file("domain.xml", &xml))]);
     };
     define("e9000");
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     allow_return(&p);
     eventually(LONG, "doctor to name the adapter", || {
         let said = r.first().call(["doctor"]).stdout;

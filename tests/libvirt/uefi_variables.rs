@@ -8,8 +8,8 @@ use serde_json::json;
 
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, allow_return, clusters, replicated};
-use crate::whole_site::{typed, until};
+use crate::stage::{LONG, MAIL, allow_return, clusters, enable_replication};
+use crate::whole_site::{run_cli, wait_for_output};
 
 const CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 const TEMPLATE: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
@@ -168,12 +168,12 @@ fn fail_over_and_back(home_format: &'static str, away_format: &str) {
     initial.add("BootNext", &[0x42, 0]);
     start_with_variables(&machine, &original, &initial);
     let (r, p) = clusters(&site);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     allow_return(&p);
 
     p.first().lose();
     home.kill_qemu(MAIL);
-    typed(r.first(), "site failover Cluster-P --yes --force");
+    run_cli(r.first(), "site failover Cluster-P --yes --force");
     let copy = Store::in_use(away, &scratch);
     assert_eq!(copy.format, away_format);
     // The firmware deletes `BootNext` when it tries that entry, which proves that it can read and write the variables.
@@ -188,9 +188,9 @@ fn fail_over_and_back(home_format: &'static str, away_format: &str) {
     copy.write(&changed);
 
     p.first().start();
-    until(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-    typed(r.first(), "site failback --yes --no-wait");
-    until(r.first(), "failover status mail", |status| status["step"] == "stopping");
+    wait_for_output(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    run_cli(r.first(), "site failback --yes --no-wait");
+    wait_for_output(r.first(), "failover status mail", |status| status["step"] == "stopping");
     away.virsh(&["destroy", MAIL]);
     let returned = Store::in_use(home, &scratch);
     assert_eq!((&returned.file, returned.format), (&original.file, home_format));

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::machine::{Machine, path};
 use crate::site;
-use crate::stage::{LANDFALL, MAIL, P_CAP, R_CAP, listed, node};
-use crate::whole_site::until;
+use crate::stage::{LANDFALL, MAIL, P_CAP, R_CAP, node, wait_until_listed};
+use crate::whole_site::wait_for_output;
 
 const MIB: usize = 1 << 20;
 /// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours of silence, which divide
@@ -30,16 +30,16 @@ fn overwritten_data_is_recovered_after_its_points_expire_and_replication_is_disa
     let (r1, p1, show) = (r.first(), p.first(), format!("vm show {MAIL}"));
     let machine = Machine::running(&site, home, MAIL, &["vda"]);
     machine.write("vda", 1, "0 4M");
-    listed(p1);
+    wait_until_listed(p1);
     p1.cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "4"]);
     let says = |shown: &Value, text: &str| shown["notes"].to_string().contains(text);
-    until(r1, &show, |shown| says(shown, "is learning"));
-    until(r1, &show, |shown| !says(shown, "is learning"));
+    wait_for_output(r1, &show, |shown| says(shown, "is learning"));
+    wait_for_output(r1, &show, |shown| !says(shown, "is learning"));
 
     machine.write("vda", 2, "0 4M");
-    until(r1, &show, |shown| says(shown, "its previous maximum was"));
+    wait_for_output(r1, &show, |shown| says(shown, "its previous maximum was"));
     let held = r1.cli(["vm", "acknowledge", MAIL])["held_points"][0].as_u64().unwrap();
-    until(r1, &format!("point list {MAIL}"), |points| points[1]["point"].as_u64() > Some(held + 4));
+    wait_for_output(r1, &format!("point list {MAIL}"), |points| points[1]["point"].as_u64() > Some(held + 4));
     p1.cli(["vm", "disable", MAIL]);
 
     let recovered = r.folder().join("recovered");

@@ -13,8 +13,8 @@ use crate::oracle::{MIB, Oracle};
 use crate::site;
 use crate::site::{Host, Site};
 use crate::stage::{
-    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, cluster, clusters, goes_on, listed, node, paused, reading,
-    replicated, sent_by, shows,
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, allow_return, cluster, clusters, enable_replication, node, reading,
+    wait_for_new_points, wait_for_vm_show, wait_until_listed, wait_until_sent_by, while_paused,
 };
 use crate::trap::Trap;
 use crate::whole_site::sites;
@@ -50,19 +50,21 @@ fn volumes_with_and_without_a_qcow2_wrapper_are_tracked_and_failed_back() {
     machine.define(&[Disk::of("vda", &front_of(&wrapped, &machine))], &block);
     machine.start();
     ["vda", "vdb"].into_iter().for_each(|disk| oracle.resize(disk, 4 * MIB));
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     ["vda", "vdb"].into_iter().for_each(|disk| oracle.write(&machine, disk));
-    oracle.arrives(&r, "writes to both");
-    shows(p.first(), "tracking", |shown| ["vda", "vdb"].map(|disk| reading(shown, disk)) == [Some((true, 0)); 2]);
+    oracle.wait_for_matching_point(&r, "writes to both");
+    wait_for_vm_show(p.first(), "tracking", |shown| {
+        ["vda", "vdb"].map(|disk| reading(shown, disk)) == [Some((true, 0)); 2]
+    });
     assert!(host.virsh(&["dominfo", MAIL]).contains("monitor"), "libvirt calls the VM tainted");
 
     host.virsh(&["destroy", MAIL]);
     allow_return(&p);
     eventually(LONG, "the failover", || p.first().try_cli(["failover", "planned", MAIL, "--yes", "--wait"]));
     r.first().cli(["failover", "reverse", MAIL, "--wait"]);
-    goes_on(p.first());
+    wait_for_new_points(p.first());
     oracle.write(&Machine::at(&site, &site.hosts()[1], MAIL), "vda");
-    oracle.arrives(&p, "the reversal");
+    oracle.wait_for_matching_point(&p, "the reversal");
 }
 
 #[test]
@@ -78,16 +80,16 @@ fn writes_through_another_hosts_qcow2_wrapper_reach_the_replica() {
     machine.define(&[Disk::of("vda", std::path::Path::new(LOCAL))], "");
     machine.start();
     oracle.resize("vda", 4 * MIB);
-    replicated(&r, &p);
-    goes_on(r.first());
-    paused(p.first(), || {
+    enable_replication(&r, &p);
+    wait_for_new_points(r.first());
+    while_paused(p.first(), || {
         machine.stay_on(other, |there| {
             oracle.write(there, "vda");
-            sent_by(p.first(), other.name());
+            wait_until_sent_by(p.first(), other.name());
         })
     });
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "the return");
+    oracle.wait_for_matching_point(&r, "the return");
 }
 
 #[test]
@@ -105,9 +107,9 @@ fn failback_writes_shared_volumes_while_other_vms_are_blocked_from_them() {
     let (front, beside) = (front_of(&wrapped, &machine), machine.image("vdb", "2M"));
     machine.define(&[Disk::of("vda", &front), Disk::of("vdb", &beside)], &device(LINK, "raw", "vdc"));
     let own_disks = home.virsh(&["domblklist", MAIL]);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     machine.start();
-    goes_on(r1);
+    wait_for_new_points(r1);
     eventually(LONG, "it to be off", || home.try_virsh(&["destroy", MAIL, "--graceful"]));
     eventually(LONG, "the failover", || p1.try_cli(["failover", "planned", MAIL, "--yes", "--wait"]));
 
@@ -123,7 +125,7 @@ fn failback_writes_shared_volumes_while_other_vms_are_blocked_from_them() {
     let trap = Trap::set(away, "shutdown");
     let done = std::thread::scope(|scope| {
         let run = scope.spawn(|| r1.call_within(2 * LONG, ["site", "failback", "--yes"]));
-        let trap = trap.sprung();
+        let trap = trap.wait_until_hit();
         for host in [home, other] {
             host.refuses(&["create", path(&intruder), "--paused"], "half written");
         }
@@ -156,18 +158,18 @@ fn paused_vms_volume_stays_tracked_when_qemu_has_a_private_mount_namespace() {
     machine.start();
     let mut oracle = Oracle::default();
     oracle.resize("vda", 4 * MIB);
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "a write");
-    shows(p.first(), "a point of a VM that runs", |shown| shown["freeze"] == "tracked");
+    oracle.wait_for_matching_point(&r, "a write");
+    wait_for_vm_show(p.first(), "a point of a VM that runs", |shown| shown["freeze"] == "tracked");
 
     // Restored while it is paused, it begins no job: its volume is read as that of a VM that is off.
     oracle.write(&machine, "vda");
     eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
     host.virsh(&["start", MAIL]);
     assert_eq!(host.virsh(&["domstate", MAIL]), "paused");
-    oracle.arrives(&r, "a restore");
-    goes_on(r.first());
+    oracle.wait_for_matching_point(&r, "a restore");
+    wait_for_new_points(r.first());
 }
 
 #[test]
@@ -183,8 +185,8 @@ fn volume_written_by_another_host_is_not_read_from_the_stale_page_cache() {
     fs::read(&volume.device).unwrap();
     oracle.write_image(path(volume.storage.path()), "vda");
     assert_eq!(fs::read(&volume.device).unwrap()[0], 0, "the cache has the old block");
-    replicated(&r, &p);
-    oracle.arrives(&r, "the other host's write");
+    enable_replication(&r, &p);
+    oracle.wait_for_matching_point(&r, "the other host's write");
 }
 
 #[test]
@@ -198,7 +200,7 @@ fn disabling_a_stopped_vm_does_not_write_its_qcow2_volume() {
     let file = machine.image("vdb", "2M");
     machine.define(&[Disk::of("vdb", &file)], &block(&volume, "qcow2"));
     machine.start();
-    replicated(&r, &p);
+    enable_replication(&r, &p);
     eventually(LONG, "it to be off", || host.try_virsh(&["destroy", MAIL, "--graceful"]));
     let has_bitmaps = |file: &str| image(&["info", "-U", file]).contains("name: landfall-");
     assert!(has_bitmaps(&volume.device) && has_bitmaps(path(&file)));
@@ -227,10 +229,10 @@ fn encrypted_vm_restored_from_managedsave_while_paused_gets_points_and_resumes()
     eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
     host.virsh(&["start", MAIL]);
     p.first().continue_agent();
-    oracle.arrives(&r, "the restore");
+    oracle.wait_for_matching_point(&r, "the restore");
     host.virsh(&["resume", MAIL]);
     oracle.write(&machine, "vda");
-    oracle.arrives(&r, "the VM is resumed");
+    oracle.wait_for_matching_point(&r, "the VM is resumed");
 }
 
 #[test]
@@ -244,15 +246,15 @@ fn encrypted_vm_can_start_on_another_host_while_a_helper_domain_reads_its_disks(
         let trap = Trap::set(home, step);
         oracle.write(&machine, "vda");
         eventually(LONG, "it to be off", || home.try_virsh(&["destroy", MAIL, "--graceful"]));
-        let trap = trap.sprung();
+        let trap = trap.wait_until_hit();
         other.virsh(&["create", path(&definition), "--paused"]);
         ["vda", "vdb"].into_iter().for_each(|disk| oracle.write(&Machine::at(&site, other, MAIL), disk));
         drop(trap);
-        oracle.arrives(&r, step);
+        oracle.wait_for_matching_point(&r, step);
         eventually(LONG, "it to be off", || other.try_virsh(&["destroy", MAIL, "--graceful"]));
         machine.start();
         oracle.write(&machine, "vdb");
-        oracle.arrives(&r, "the return");
+        oracle.wait_for_matching_point(&r, "the return");
     }
 }
 
@@ -292,7 +294,7 @@ fn failback_plan_asks_to_wait_until_an_encrypted_disk_has_been_opened() {
     // A new VM service knows no sizes, and the trap holds the helper domain that would measure the first disk.
     let trap = Trap::set(home, "create");
     assert!(p.first().kill_with_argument("vm-service") > 0);
-    let trap = trap.sprung();
+    let trap = trap.wait_until_hit();
     eventually(LONG, "the plan to ask for a wait", || plan_says("has not read the VM's old images yet"));
     drop(trap);
     eventually(LONG, "the plan to reuse the images", || plan_says("will be written back to"));
@@ -308,9 +310,9 @@ fn encrypted<'a>(site: &Site, hosts: &'a [Host], r: &Cluster, p: &Cluster) -> (M
     oracle.restored([("vda".to_owned(), vec![7; 4 * MIB]), ("vdb".to_owned(), vec![0; 4 * MIB])].into());
     machine.define(&[], &(top.over(&base) + &raw.disk));
     machine.start();
-    listed(p.first());
+    wait_until_listed(p.first());
     p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--decrypted"]);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     (machine, oracle)
 }
 
@@ -328,13 +330,13 @@ fn without_qemu_monitor_a_large_raw_disk_is_refused_unless_explicitly_accepted()
     image(&["create", "-f", "raw", path(&file), "8193M"]);
     machine.define(&[Disk { format: "raw", ..Disk::of("vda", &file) }], "");
     machine.start();
-    listed(p.first());
+    wait_until_listed(p.first());
     let enable = |more: &[&str]| p.first().try_cli([&["vm", "enable", MAIL, "--to", R_CAP], more].concat());
     let refused = enable(&[]).unwrap_err();
     assert_eq!(refused.code, "untracked_disk");
     assert!(refused.remedy.is_some_and(|remedy| remedy.contains("virsh blockcopy") && remedy.contains("--untracked")));
     assert_eq!(enable(&["--untracked", "--frequency", "30"]).unwrap_err().exit, 2);
     assert_eq!(enable(&["--untracked"]).unwrap()["frequency_seconds"], 900);
-    shows(p.first(), "a point", |shown| !shown["durable_point"].is_null());
+    wait_for_vm_show(p.first(), "a point", |shown| !shown["durable_point"].is_null());
     assert!(!host.virsh(&["dominfo", MAIL]).contains("monitor"));
 }

@@ -39,14 +39,14 @@ pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
 }
 
 /// Runs a command with piped text output, and prints the command and its output.
-pub fn typed(node: &Node, line: &str) {
+pub fn run_cli(node: &Node, line: &str) {
     let answer = node.call_within(5 * LONG, line.split(' '));
     println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
     assert_eq!(answer.code, Some(0));
 }
 
 #[track_caller]
-pub fn until(node: &Node, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_for_output(node: &Node, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     node.wait_for(2 * LONG, line, line.split(' '), is_so)
 }
 
@@ -54,8 +54,8 @@ pub fn column(rows: &Value, field: &str) -> Value {
     rows.as_array().unwrap().iter().map(|row| row[field].clone()).collect()
 }
 
-pub fn are_sent(node: &Node, count: usize) {
-    until(node, "vm list", |vms| column(vms, "state") == json!(vec!["replicating"; count]));
+pub fn wait_until_replicating(node: &Node, count: usize) {
+    wait_for_output(node, "vm list", |vms| column(vms, "state") == json!(vec!["replicating"; count]));
 }
 
 /// The first VM: it has an agent, and the address 192.168.10.5.
@@ -100,10 +100,12 @@ fn web<'a>(site: &Site, host: &'a Host, system: &System) -> Machine<'a> {
 }
 
 fn protect(r: &Cluster, p: &Cluster, count: usize) {
-    until(p.first(), "site status", |site| column(&site["unprotected"], "fault") == json!(vec![Value::Null; count]));
-    typed(p.first(), "site protect");
-    typed(p.first(), "vm set dns --order 1");
-    are_sent(r.first(), count);
+    wait_for_output(p.first(), "site status", |site| {
+        column(&site["unprotected"], "fault") == json!(vec![Value::Null; count])
+    });
+    run_cli(p.first(), "site protect");
+    run_cli(p.first(), "vm set dns --order 1");
+    wait_until_replicating(r.first(), count);
 }
 
 /// How many tap devices a host has, and how many guests its bridge and its neighbour table know.
@@ -130,12 +132,12 @@ fn scheduled_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
     web.writes_past(0);
     eventually(3 * LONG, "the agent", || home.try_virsh(&["guestinfo", "dns", "--os"]));
     protect(&r, &p, 3);
-    typed(p1, "vm set web --port 80");
-    typed(p1, "vm set broken --port 443 --order 1");
+    run_cli(p1, "vm set web --port 80");
+    run_cli(p1, "vm set broken --port 443 --order 1");
     // From here on these VMs only use CPU time, and their frames must not be mistaken for the drill's.
     ["dns", "web", "broken"].into_iter().for_each(|vm| home.kill_qemu(vm));
     for (vm, node) in [("dns", "r1"), ("web", "r2")] {
-        until(r1, &format!("vm show {vm}"), |shown| shown["in_sync"] == json!(["r1", "r2"]));
+        wait_for_output(r1, &format!("vm show {vm}"), |shown| shown["in_sync"] == json!(["r1", "r2"]));
         r1.cli(["vm", "move", vm, "--to", node, "--wait"]);
     }
     for host in [first, second] {
@@ -148,11 +150,11 @@ fn scheduled_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
     }
 
     let minute = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add(10).div_ceil(60);
-    typed(
+    run_cli(
         r1,
         &format!("settings set time_zone=UTC recovery_target=10m drill={:02}:{:02}", minute / 60 % 24, minute % 60),
     );
-    let drill = until(r1, "site status last", |run| {
+    let drill = wait_for_output(r1, "site status last", |run| {
         assert!([first, second].map(traces) == ["0\n0\n0"; 2], "a frame has left the test network");
         run["state"] != "running"
     });
@@ -169,7 +171,7 @@ fn scheduled_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
 
     assert!(r1.call(["doctor"]).stdout.contains("the last drill failed for broken"));
     assert!(r1.call(["metrics"]).stdout.contains(&format!("landfall_drill_failed{{peer=\"{P_CAP}\"}} 1")));
-    until(p1, "vm show web", |shown| shown["proven_at"].is_string());
+    wait_for_output(p1, "vm show web", |shown| shown["proven_at"].is_string());
     let report = r.node("r2").call(["site", "report"]).stdout;
     assert!(
         report.contains("Failed: broken.") && report.matches("data:image/png;base64,iVBOR").count() == 2,
@@ -235,29 +237,29 @@ fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
     eventually(LONG, "one VM without a disk", || {
         p1.try_cli(["vm", "enable", "files", "--to", R_CAP, "--exclude", "vdb"])
     });
-    until(p1, "site status", |site| column(&site["unprotected"], "fault") == json!(vec![Value::Null; 4]));
-    typed(p1, "site protect");
-    typed(p1, "vm set dns --order 1");
-    are_sent(r1, 5);
-    until(r1, "site drill --dry-run", |plan| plan["vms"][3]["result"] == "off");
+    wait_for_output(p1, "site status", |site| column(&site["unprotected"], "fault") == json!(vec![Value::Null; 4]));
+    run_cli(p1, "site protect");
+    run_cli(p1, "vm set dns --order 1");
+    wait_until_replicating(r1, 5);
+    wait_for_output(r1, "site drill --dry-run", |plan| plan["vms"][3]["result"] == "off");
 
     p1.lose();
     ["dns", "db", "files", "web"].into_iter().for_each(|vm| home.kill_qemu(vm));
-    typed(r1, "site failover Home --dry-run");
-    typed(r1, "site failover Home --yes");
+    run_cli(r1, "site failover Home --dry-run");
+    run_cli(r1, "site failover Home --yes");
     let night = r1.cli(["site", "status", "last"]);
     assert_eq!(column(&night["vms"], "result"), json!(["booted", "unproven", "unproven", "off", "unproven"]));
-    let counted = crate::stage::console_says(&site.hosts()[1], "db", "RECORDS begun");
+    let counted = crate::stage::wait_for_console_line(&site.hosts()[1], "db", "RECORDS begun");
 
     p1.start();
     p1.wait_ready();
-    let plan = until(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    let plan = wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
     assert_eq!(
         plan["vms"][2]["notes"],
         json!([format!("the VM's disks will be written back to {}/vda.qcow2 on p1", path(&files.folder))])
     );
-    typed(p1, "site failback --dry-run");
-    typed(p1, "site failback --yes");
+    run_cli(p1, "site failback --dry-run");
+    run_cli(p1, "site failback --yes");
     each_branch_is_named_once(p1, &["dns", "db", "files", "web"]);
     assert_eq!(names.map(|vm| home.virsh(&["domstate", vm])), ["running", "running", "running", "shut off", "running"]);
     db.writes_past(crate::stage::number_after(&counted, "begun at"));
@@ -270,6 +272,6 @@ fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
     };
     assert_eq!(definitions().each_ref().map(own), originals);
     assert!(!image(&["info", "-U", path(&web.folder.join("vda.qcow2"))]).contains("backing file"));
-    are_sent(r1, 5);
-    typed(p1, "site status");
+    wait_until_replicating(r1, 5);
+    run_cli(p1, "site status");
 }

@@ -44,7 +44,7 @@ fn changes_since_a_checkpoint_bring_a_copy_of_a_writing_guest_up_to_date() {
         let (since, mark) = (format!("m{round}"), format!("m{}", round + 1));
         machine.writes_past(last);
         machine.begin(&Job::of(&DISKS).since(&since).mark(&mark));
-        DISKS.iter().zip(&copies).for_each(|(disk, copy)| bring_up(&machine, disk, copy));
+        DISKS.iter().zip(&copies).for_each(|(disk, copy)| apply_changes(&machine, disk, copy));
         machine.end();
         let now = instant_of(&copies);
         assert!(now > last, "the guest stood still at record {last}");
@@ -53,7 +53,7 @@ fn changes_since_a_checkpoint_bring_a_copy_of_a_writing_guest_up_to_date() {
 }
 
 /// Applies to a copy the changes that the running job reports.
-fn bring_up(machine: &Machine<'_>, disk: &str, copy: &Path) {
+fn apply_changes(machine: &Machine<'_>, disk: &str, copy: &Path) {
     let copy = OpenOptions::new().write(true).open(copy).unwrap();
     let part = machine.folder.join("part");
     for (at, length) in machine.changed(disk) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::table::quantile;
 use quinn::{Connection, Endpoint};
 
-use super::link::{Client, Papers, server};
+use super::link::{Client, Credentials, server};
 
 const REQUEST: [u8; 64] = [7; 64];
 /// Makes a process the server. It reads its certificates from standard input, and exits when that closes.
@@ -25,18 +25,18 @@ pub struct Echoed {
 /// A server process, and the credentials of its client.
 struct Served {
     process: Child,
-    client: Papers,
+    client: Credentials,
     address: String,
 }
 
 impl Served {
     fn start() -> Self {
-        let (papers, client) = Papers::pair();
+        let (credentials, client) = Credentials::pair();
         let mut command = Command::new(std::env::current_exe().expect("a running program has a path"));
         command.env(SERVE, "1").stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().expect("a process");
         let stdin = process.stdin.as_mut().expect("a pipe");
-        writeln!(stdin, "{}", papers.to_text()).expect("a process that listens");
+        writeln!(stdin, "{}", credentials.to_text()).expect("a process that listens");
         let mut address = String::new();
         let stdout = process.stdout.take().expect("a pipe");
         BufReader::new(stdout).read_line(&mut address).expect("an address");
@@ -82,12 +82,12 @@ pub fn play_child() {
         return;
     }
     let mut input = BufReader::new(std::io::stdin());
-    let mut papers = String::new();
-    input.read_line(&mut papers).expect("certificates");
+    let mut credentials = String::new();
+    input.read_line(&mut credentials).expect("certificates");
     // One more than an agent has, so that the floor is as fast as possible next to a client.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let endpoint = runtime.block_on(async { server(&Papers::from_text(papers.trim())) });
+    let endpoint = runtime.block_on(async { server(&Credentials::from_text(credentials.trim())) });
     println!("{}", endpoint.local_addr().expect("a bound socket"));
     runtime.spawn(serve(endpoint));
     // Until the parent closes the pipe or exits.

@@ -16,13 +16,13 @@ const SOCKET_BUFFER: usize = 8 << 20;
 const NAME: &str = "floor.test";
 
 /// One endpoint's certificate, key and trusted CA, in DER.
-pub struct Papers {
+pub struct Credentials {
     root: Vec<u8>,
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
 
-impl Papers {
+impl Credentials {
     /// Creates server and client credentials from a temporary CA.
     pub fn pair() -> (Self, Self) {
         let ca_key = KeyPair::generate().expect("a key");
@@ -46,7 +46,7 @@ impl Papers {
         [&self.root, &self.certificate, &self.key].map(|part| hex(part)).join(" ")
     }
 
-    /// Decodes the output of [`Papers::to_text`].
+    /// Decodes the output of [`Credentials::to_text`].
     pub fn from_text(text: &str) -> Self {
         let byte = |at: &[u8]| u8::from_str_radix(&String::from_utf8_lossy(at), 16).expect("hex");
         let mut parts = text.split(' ').map(|part| part.as_bytes().chunks(2).map(byte).collect::<Vec<u8>>());
@@ -66,10 +66,11 @@ impl Papers {
 }
 
 /// An endpoint that accepts; call inside a runtime.
-pub fn server(papers: &Papers) -> Endpoint {
-    let (chain, key) = papers.leaf();
+pub fn server(credentials: &Credentials) -> Endpoint {
+    let (chain, key) = credentials.leaf();
     let crypto = crypto();
-    let verifier = WebPkiClientVerifier::builder_with_provider(papers.roots(), crypto.clone()).build().expect("a root");
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(credentials.roots(), crypto.clone()).build().expect("a root");
     let mut tls = rustls::ServerConfig::builder_with_provider(crypto)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
@@ -88,12 +89,12 @@ pub struct Client {
 
 impl Client {
     /// Binds; call inside a runtime.
-    pub fn new(papers: &Papers, address: SocketAddr) -> Self {
-        let (chain, key) = papers.leaf();
+    pub fn new(credentials: &Credentials, address: SocketAddr) -> Self {
+        let (chain, key) = credentials.leaf();
         let mut tls = rustls::ClientConfig::builder_with_provider(crypto())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring has TLS 1.3")
-            .with_root_certificates(papers.roots())
+            .with_root_certificates(credentials.roots())
             .with_client_auth_cert(chain, key)
             .expect("a matching key");
         tls.alpn_protocols = vec![b"floor".to_vec()];

@@ -9,15 +9,15 @@ use std::time::Instant;
 use quinn::Endpoint;
 
 use super::image::{Image, PIECE};
-use super::link::{Client, Papers, server};
+use super::link::{Client, Credentials, server};
 
 /// Sends it once, both ends in this process; returns MiB a second until the answer that it is synced.
 pub fn measure(image: &Image) -> f64 {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let target = image.beside("sent.raw");
     let rate = runtime.block_on(async {
-        let (papers, own) = Papers::pair();
-        let endpoint = server(&papers);
+        let (credentials, own) = Credentials::pair();
+        let endpoint = server(&credentials);
         let client = Client::new(&own, endpoint.local_addr().expect("a bound socket"));
         let receiver = tokio::spawn(receive(endpoint, target.clone()));
         let connection = client.connect().await;

@@ -14,7 +14,7 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/cluste
 const PHRASE: &str = "secret,id=phrase,data=open";
 
 /// Returns true if these Debian packages are installed; otherwise reports the test as skipped.
-pub fn has(test: &str, packages: &[&str]) -> bool {
+pub fn has_debian_packages(test: &str, packages: &[&str]) -> bool {
     let is_there = |package: &&&str| {
         outcome(Command::new("dpkg-query").args(["-W", "-f", "${Status}", package]))
             .is_ok_and(|is| is.ends_with(" installed"))

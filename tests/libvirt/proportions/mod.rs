@@ -44,7 +44,7 @@ struct Cost {
     sent: u64,
 }
 
-struct Story<'a> {
+struct Scenario<'a> {
     home: Metered<'a>,
     away: Metered<'a>,
     guests: [Guest<'a>; 2],
@@ -63,7 +63,7 @@ pub fn one_host(site: &Site, host: &Host, cap: &str, sizes: [u64; 2]) -> Cluster
     cluster
 }
 
-impl Story<'_> {
+impl Scenario<'_> {
     fn sent(&self) -> u64 {
         let of = |vm| self.away.node.try_cli(["vm", "show", vm]).ok()?["sent_bytes"].as_u64();
         VMS.into_iter().filter_map(of).sum::<u64>() >> 20
@@ -87,7 +87,7 @@ impl Story<'_> {
         self.guests.iter_mut().for_each(|guest| guest.write(mibs));
     }
 
-    fn arrives(&self, flow: &str) {
+    fn wait_for_matching_point(&self, flow: &str) {
         let [_, storage] = self.away.folders();
         for guest in &self.guests {
             eventually(LONG, &format!("a point of {} after {flow}", guest.machine.name), guest.arrival(&storage));
@@ -98,7 +98,7 @@ impl Story<'_> {
     fn measure(&mut self, flow: &'static str, changed: u64, compared: u64, begin: impl FnOnce(&mut Self)) {
         self.count(flow, changed, compared, |story| {
             begin(story);
-            story.arrives(flow);
+            story.wait_for_matching_point(flow);
             story.outlive_points();
         });
     }
@@ -177,7 +177,7 @@ impl Story<'_> {
         self.measure("3 cycles of an outage", 3, 0, |story| {
             for _ in 0..3 {
                 story.guests[1].write(1);
-                story.arrives("a write");
+                story.wait_for_matching_point("a write");
             }
         });
     }
@@ -210,7 +210,7 @@ impl Story<'_> {
     }
 }
 
-fn costs_of(data: u64, flows: impl FnOnce(&mut Story<'_>)) -> Option<Vec<Cost>> {
+fn costs_of(data: u64, flows: impl FnOnce(&mut Scenario<'_>)) -> Option<Vec<Cost>> {
     let site = crate::site(TEST, &["p1", "r1"])?;
     let volume = Volume::new(TEST, data << 20)?;
     let [home, away] = site.hosts() else { panic!("two hosts") };
@@ -222,7 +222,7 @@ fn costs_of(data: u64, flows: impl FnOnce(&mut Story<'_>)) -> Option<Vec<Cost>> 
     p.first().cli(["settings", "set", "bandwidth_limit=200"]);
     let guests = VMS.map(|vm| Guest::start(Machine::at(&site, home, vm), data, (vm == "volume").then_some(&volume)));
     let home = Metered { host: home, node: p.first() };
-    let mut story = Story { home, away: Metered { host: away, node: r.first() }, guests, costs: Vec::new() };
+    let mut story = Scenario { home, away: Metered { host: away, node: r.first() }, guests, costs: Vec::new() };
     println!("each VM has {data} MiB");
     flows(&mut story);
     for guest in &story.guests {
@@ -234,7 +234,7 @@ fn costs_of(data: u64, flows: impl FnOnce(&mut Story<'_>)) -> Option<Vec<Cost>> 
 }
 
 /// The bounds do not depend on the VM's size, unless the operation must read the whole VM.
-fn holds_r20(data: u64) {
+fn assert_proportional_cost(data: u64) {
     let costs = costs_of(data, |story| {
         story.at_home(data);
         story.move_away(data);
@@ -268,12 +268,12 @@ fn holds_r20(data: u64) {
 
 #[test]
 fn io_and_disk_space_are_proportional_to_the_changed_data() {
-    holds_r20(DATA);
+    assert_proportional_cost(DATA);
 }
 
 #[test]
 fn same_changes_cost_no_more_on_disks_with_four_times_the_data() {
-    holds_r20(4 * DATA);
+    assert_proportional_cost(4 * DATA);
 }
 
 #[test]
@@ -281,13 +281,13 @@ fn disk_grown_during_a_batched_transfer_can_be_restored_to_an_earlier_point() {
     costs_of(DATA, |story| {
         let home = story.home.node;
         story.type_for_each(&format!("vm enable VM --to {R_CAP} --recovery-points 1"));
-        story.arrives("the first copy");
+        story.wait_for_matching_point("the first copy");
         let point = home.cli(["point", "create", "image", "--label", "before"])["point"].to_string();
         story.pause_amid_a_night();
         story.guests[1].grow("vda", 2 * DATA);
         home.cli(["settings", "set", "bandwidth_limit=200"]);
         story.type_for_each("vm resume VM");
-        story.arrives("the growth");
+        story.wait_for_matching_point("the growth");
         story.outlive_points();
         let plan = home.call(["vm", "restore", "image", "--point", &point, "--dry-run"]);
         assert_eq!(plan.code, Some(0), "{plan}");

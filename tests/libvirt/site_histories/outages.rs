@@ -9,7 +9,7 @@ use super::second_disk::SECOND;
 use super::vm::Vm;
 use crate::machine::uuid;
 use crate::stage::{LONG, allow_return, cluster};
-use crate::whole_site::until;
+use crate::whole_site::wait_for_output;
 
 const HOME: usize = 0;
 const AWAY: usize = 1;
@@ -88,7 +88,9 @@ impl History<'_> {
     fn fail_back(&mut self, side: usize) {
         let has_left = |(number, vm): (usize, &Vm)| (!self.is_protected_at_home(vm)).then_some(number);
         let moved: Vec<usize> = self.living().filter_map(has_left).collect();
-        until(self.world.clusters[side].first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+        wait_for_output(self.world.clusters[side].first(), "site failback --dry-run", |plan| {
+            plan["blockers"] == json!([])
+        });
         self.carry_out(side, "site failback --yes");
         self.living().for_each(|(_, vm)| assert!(self.is_protected_at_home(vm), "{vm:?}"));
         for vm in moved.into_iter().map(|number| &self.vms[number]) {
@@ -147,7 +149,7 @@ impl History<'_> {
     fn old_copies_are_known(&self, side: usize) {
         for (_, vm) in self.living() {
             let node = self.world.clusters[side].first();
-            until(node, &format!("vm show {}", uuid(&vm.name)), |shown| shown["phase"] == "branched");
+            wait_for_output(node, &format!("vm show {}", uuid(&vm.name)), |shown| shown["phase"] == "branched");
         }
     }
 
@@ -157,7 +159,9 @@ impl History<'_> {
         let copy = vm.running[HOME].clone().unwrap();
         self.undefine(number, &copy);
         for site in &self.world.clusters {
-            until(site.first(), &format!("vm show {name}"), |shown| shown.to_string().contains("had the VM since"));
+            wait_for_output(site.first(), &format!("vm show {name}"), |shown| {
+                shown.to_string().contains("had the VM since")
+            });
         }
         self.carry_out(AWAY, &format!("failover unplanned {name} --yes --wait"));
         assert_eq!(self.vms[number].keeper, AWAY);

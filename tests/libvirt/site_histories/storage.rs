@@ -10,7 +10,7 @@ use super::History;
 use super::files::{STRIPE, blank};
 use super::keeping::Own;
 use super::world::IMAGES;
-use crate::clustering::{Ceph, disk, has};
+use crate::clustering::{Ceph, disk, has_debian_packages};
 use crate::machine::path;
 
 const TEST: &str = "volumes in random histories";
@@ -83,7 +83,8 @@ impl History<'_> {
         fs::write(&raw, blank()).unwrap();
         let kinds = [Kind::Qcow2, Kind::Qcow2, Kind::Raw, Kind::Block, Kind::Ceph];
         let kind = kinds[self.aside(kinds.len())];
-        if kind == Kind::Ceph && self.is_whole && world.side_of(host) == 0 && has(TEST, &Ceph::PACKAGES) {
+        if kind == Kind::Ceph && self.is_whole && world.side_of(host) == 0 && has_debian_packages(TEST, &Ceph::PACKAGES)
+        {
             let hosts = &world.site.hosts()[..world.hosts_of(0).count()];
             self.storage.ceph.get_or_insert_with(|| Ceph::start(&world.site, hosts)).volume(name, &raw, "vda");
             return world.on_ceph(name);
