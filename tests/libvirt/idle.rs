@@ -4,11 +4,11 @@ use std::fs;
 
 use landfall_kit::process::eventually;
 
-use crate::life::small_vm;
 use crate::machine::{image, path, uuid};
 use crate::site::{Host, Users};
 use crate::site_with;
 use crate::stage::{LONG, MAIL, clusters, enable_replication, wait_for_new_points, wait_for_vm_show, while_paused};
+use crate::vm_lifecycle::small_vm;
 
 /// An attribute of the VM's newest mark. Each job gives it another `checkpoint`.
 fn newest_mark(host: &Host, attribute: &str) -> String {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::debian::{self, Purpose};
 use crate::machine::{Machine, image, path};
-use crate::proportions::one_host;
+use crate::scaling::one_host;
 use crate::site;
 use crate::site::Site;
 use crate::stage::{

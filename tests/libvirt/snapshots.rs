@@ -3,11 +3,11 @@
 use landfall_kit::process::{Node, eventually};
 
 use crate::job::Job;
-use crate::life::small_vm;
 use crate::machine::{Disk, Machine, image, path};
 use crate::site;
 use crate::site_histories::files::blank;
 use crate::stage::{LONG, MAIL, enable_replication, now, while_paused};
+use crate::vm_lifecycle::small_vm;
 use crate::whole_site::sites;
 
 fn typed(node: &Node, line: &str) -> String {

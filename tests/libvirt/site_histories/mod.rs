@@ -5,16 +5,16 @@
 //! `file_checks` checks the files. A seed fixes the random choices, but not how far an agent gets before it is killed.
 
 mod changes;
+mod commands;
+mod file_checks;
 pub mod files;
-mod keeping;
+mod observation;
 mod outages;
 mod permits;
-mod rewinding;
+mod rewind;
 mod second_disk;
 mod storage;
-mod verbs;
 mod vm;
-mod watching;
 mod world;
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use landfall_kit::sim::SeededRandom;
 
 use crate::machine::uuid;
 use crate::stage::LONG;
-use keeping::{File, Own};
+use file_checks::{File, Own};
 use outages::OUTAGES;
 use storage::Storage;
 use vm::Vm;

@@ -7,8 +7,8 @@ use landfall_kit::ledger::Content;
 use landfall_kit::volume::Volume;
 
 use super::History;
+use super::file_checks::Own;
 use super::files::{STRIPE, blank};
-use super::keeping::Own;
 use super::world::IMAGES;
 use crate::clustering::{Ceph, disk, has_debian_packages};
 use crate::machine::path;

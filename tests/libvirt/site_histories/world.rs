@@ -8,8 +8,8 @@ use landfall_kit::ledger::{Content, Disks};
 use landfall_kit::process::{Cluster, Node, eventually, pair_both_ways};
 use serde_json::Value;
 
+use super::file_checks::File;
 use super::files;
-use super::keeping::File;
 use super::storage::Kind;
 use crate::machine::{path, uuid};
 use crate::site::{Host, Site, Users, outcome};

@@ -3,10 +3,10 @@
 use landfall_kit::process::eventually;
 
 use crate::job::Job;
-use crate::life::small_vm;
 use crate::machine::{Machine, image, path};
 use crate::site;
 use crate::stage::{LONG, MAIL, clusters, enable_replication, while_paused};
+use crate::vm_lifecycle::small_vm;
 
 #[test]
 fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {

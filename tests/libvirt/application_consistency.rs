@@ -5,12 +5,12 @@ use std::process::Command;
 use landfall_kit::process::{Cluster, eventually};
 
 use crate::guest::System;
-use crate::life::small_vm;
 use crate::machine::path;
 use crate::site;
 use crate::site::outcome;
 use crate::stage::{LONG, MAIL, boot_mail_guest, clusters, enable_replication, wait_for_vm_show};
 use crate::trap::{Trap, Victim};
+use crate::vm_lifecycle::small_vm;
 
 /// Inspects the newest point of a kind: whether the file system needs journal recovery, and the guest's unsynced data.
 fn files(r: &Cluster, consistency: &str) -> (bool, String) {

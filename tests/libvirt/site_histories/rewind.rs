@@ -4,7 +4,7 @@ use landfall_kit::ledger::{Disks, Permit};
 use landfall_kit::process::eventually;
 
 use super::History;
-use super::verbs::Accident;
+use super::commands::Accident;
 use crate::machine::uuid;
 use crate::stage::{LONG, now, number_after};
 

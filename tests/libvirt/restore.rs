@@ -8,7 +8,7 @@ use landfall_replica::image::room::STATE_BYTES;
 use crate::debian::{self, Purpose};
 use crate::image_pool::{POOL, hang_script, in_pool};
 use crate::machine::{Disk, Machine, path, xml};
-use crate::proportions::one_host;
+use crate::scaling::one_host;
 use crate::site;
 use crate::stage::{
     LONG, MAIL, P_CAP, R_CAP, clusters, enable_replication, now, wait_for_new_points, wait_until_listed, while_paused,

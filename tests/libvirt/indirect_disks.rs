@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::clustering::{Ceph, Encrypted, has_debian_packages, iscsi};
 use crate::machine::{Machine, path, uuid, xml};
 use crate::oracle::{MIB, Oracle};
-use crate::restoring::restore;
+use crate::restore::restore;
 use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;

@@ -4,13 +4,13 @@ use landfall_kit::process::eventually;
 use landfall_kit::rounds;
 
 use crate::guest::System;
-use crate::life::small_vm;
 use crate::site;
 use crate::stage::{
     HOME, LONG, MAIL, allow_return, boot_mail_guest, clusters, enable_replication, exported_record,
     wait_for_new_points, wait_for_role, wait_for_vm_show,
 };
 use crate::trap::{Trap, Victim};
+use crate::vm_lifecycle::small_vm;
 
 /// Five steps and six victims: thirty rounds have each pair once.
 fn pairs(steps: [&str; 5], short: u64) -> impl Iterator<Item = (&str, Victim)> {

@@ -3,7 +3,6 @@
 use landfall_kit::process::{Cluster, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
 
-use crate::life::small_vm;
 use crate::machine::{Machine, image, path};
 use crate::oracle::{MIB, Oracle};
 use crate::site;
@@ -12,6 +11,7 @@ use crate::stage::{
     wait_until_sent_by, while_paused,
 };
 use crate::trap::{Failing, Trap};
+use crate::vm_lifecycle::small_vm;
 use crate::volumes::block;
 
 fn stores_bitmap(machine: &Machine<'_>) -> bool {

@@ -8,7 +8,6 @@ use landfall_kit::process::{eventually, pair_and_enable};
 use serde_json::Value;
 
 use crate::job::Job;
-use crate::life::small_vm;
 use crate::machine::{Disk, Machine, image, path};
 use crate::oracle::MIB;
 use crate::site;
@@ -18,6 +17,7 @@ use crate::stage::{
     wait_for_vm_show, wait_until_listed, while_paused,
 };
 use crate::trap::{Failing, Trap};
+use crate::vm_lifecycle::small_vm;
 
 fn taken_bytes(place: &Path) -> u64 {
     let below = fs::read_dir(place).into_iter().flatten().flatten().map(|entry| taken_bytes(&entry.path()));
