@@ -34,7 +34,7 @@ fn give((name, decode): &targets::Target, bytes: &[u8], seed: u64) {
 }
 
 #[test]
-fn samples_and_what_once_ended_a_decoder_are_borne() {
+fn decoders_do_not_panic_on_samples_or_past_crash_inputs() {
     for target in TARGETS {
         let samples = samples::of(target.0);
         assert!(!samples.is_empty(), "{} has no sample", target.0);
@@ -46,7 +46,7 @@ fn samples_and_what_once_ended_a_decoder_are_borne() {
 }
 
 #[test]
-fn mutations_of_samples_are_borne() {
+fn decoders_do_not_panic_on_mutated_samples() {
     let seed = landfall_kit::seed();
     let count = rounds(4_000, INPUTS_LONG / TARGETS.len() as u64);
     for target in TARGETS {

@@ -19,7 +19,7 @@ fn started_in(folder: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_demo_holds_and_leaves_nothing_behind() {
+fn demo_passes_and_leaves_no_files_or_processes() {
     let folder = tempfile::tempdir().unwrap();
     let begun = Instant::now();
     let demo = Command::new(env!("CARGO_BIN_EXE_landfall"))

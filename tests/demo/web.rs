@@ -76,7 +76,7 @@ fn check_verdict(host: &Path) {
 }
 
 #[test]
-fn the_web_demo_opens_on_twelve_protected_vms_with_history_and_no_findings() {
+fn web_demo_starts_with_twelve_protected_vms_with_history_and_no_findings() {
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_landfall"));
     command.args(["demo", "--web", "--fast"]).env("TMPDIR", folder.path());

@@ -24,18 +24,18 @@ fn run(example: &str) -> String {
 }
 
 #[test]
-fn an_agent_is_embedded_as_in_the_first_release() {
+fn first_release_example_still_embeds_an_agent() {
     assert!(run("released_embed_agent").starts_with("Example: owner Some("));
 }
 
 #[test]
-fn a_vm_service_of_the_first_release_is_attached() {
+fn first_release_example_still_attaches_a_custom_vm_service() {
     let printed = run("released_own_vm_service");
     assert!(printed.contains("Example_VM is Disabled on Some("), "{printed}");
 }
 
 #[test]
-fn the_examples_of_each_release_are_kept() {
+fn examples_of_every_release_are_archived_unchanged() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let git = |arguments: &[&str]| {
         let answer = Command::new("git").current_dir(&root).args(arguments).output().ok()?;

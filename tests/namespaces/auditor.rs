@@ -185,7 +185,7 @@ fn agent(name: &str, socket: PathBuf, seen: &Mutex<Seen>, stop: &AtomicBool) {
 }
 
 #[test]
-fn an_answer_while_another_acts_is_found_and_one_after_it_is_not() {
+fn auditor_flags_overlapping_leaders_but_not_consecutive_ones() {
     let begun = Instant::now();
     let at = |ms: u64| begun + Duration::from_millis(ms);
     let said = |who: &str, term, ms| (who.to_owned(), term, at(ms), at(ms + 5));

@@ -27,8 +27,8 @@ fn source(net: &Net, to: &str) -> String {
 }
 
 #[test]
-fn the_nodes_own_address_stays_where_the_caps_came_first() {
-    if !can_run("the_nodes_own_address_stays_where_the_caps_came_first") {
+fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
+    if !can_run("host_keeps_its_own_address_if_the_cap_address_was_added_first") {
         return;
     }
     let net = Net::new(&[NODE, CLIENT]);

@@ -71,8 +71,8 @@ const FAULTS: [Fault; 8] = [
 ];
 
 #[test]
-fn one_node_has_the_address_through_every_fault() {
-    if !can_run("one_node_has_the_address_through_every_fault") {
+fn at_most_one_host_holds_the_cap_address_through_every_fault() {
+    if !can_run("at_most_one_host_holds_the_cap_address_through_every_fault") {
         return;
     }
     let stage = Stage::set();

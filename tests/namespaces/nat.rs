@@ -83,7 +83,7 @@ fn there_and_home(branch: &Cluster, hub: &Cluster, routes: [&str; 2]) {
 }
 
 #[test]
-fn a_branch_finds_its_hub_by_name_comes_home_and_learns_of_a_new_node() {
+fn site_behind_nat_finds_its_peer_by_name_fails_back_and_learns_of_a_new_host() {
     let Some(net) = behind_a_router("a branch behind NAT", &["h1", "h2"], "meta l4proto udp accept") else { return };
     // Both sites use one subnet, and the hub's first node has the address of the branch's.
     let [inner, other] = [net.address("b1"), "10.77.0.99".to_owned()];
@@ -116,7 +116,7 @@ fn a_branch_finds_its_hub_by_name_comes_home_and_learns_of_a_new_node() {
 }
 
 #[test]
-fn a_branch_that_gets_only_tcp_443_out_comes_home() {
+fn site_limited_to_outbound_tcp_443_fails_over_and_back() {
     let Some(net) = behind_a_router("only TCP 443", &["h1"], "tcp dport 443 accept") else { return };
     let [inner, public] = [net.address("b1"), net.client_address("h1")].map(|address| format!("{address}:7443"));
     let hub = hub().spec(spec(&net, "h1", toml::toml! { advertise = public tcp_listen = "0.0.0.0:443" })).start();

@@ -12,7 +12,7 @@ use crate::stage::{LONG, R_CAP, clusters};
 use crate::{program, succeeds};
 
 #[test]
-fn promtool_takes_the_metrics_and_all_that_is_shipped_for_them() {
+fn promtool_accepts_the_metrics_alert_rules_and_dashboard_queries() {
     let Some(promtool) = program("the metrics", "promtool") else { return };
     let (r, p) = clusters(&["r1"]);
     let (p1, name) = (p.first(), "a \"b\" | c");
@@ -58,7 +58,7 @@ fn promtool_takes_the_metrics_and_all_that_is_shipped_for_them() {
 }
 
 #[test]
-fn the_checks_exit_with_what_they_find() {
+fn check_and_upgrade_check_exit_codes_reflect_site_health() {
     let (r, _p) = clusters(&["r1", "r2", "r3"]);
     let exits = |words: &str, code| {
         eventually(LONG, &format!("{words} to exit with {code}"), || {

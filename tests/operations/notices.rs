@@ -15,7 +15,7 @@ use crate::stage::{LANDFALL, LONG, R_CAP, WORK, replicated};
 
 #[test]
 #[allow(clippy::zombie_processes, reason = "they end with their hosts")]
-fn a_silent_site_is_reported_once_with_its_command_and_again_when_it_is_back() {
+fn unreachable_site_is_notified_once_with_its_remedy_and_again_on_recovery() {
     let (r, p, _) = replicated(&["r1", "r2", "r3"]);
     let (r1, sendmail) = (r.first(), r.folder().join("sendmail"));
     fs::write(&sendmail, "#!/bin/sh\n/bin/cat >>\"$0.box\"\n").unwrap();
@@ -59,7 +59,7 @@ fn a_silent_site_is_reported_once_with_its_command_and_again_when_it_is_back() {
 
 #[test]
 #[allow(clippy::zombie_processes, reason = "it ends with its host")]
-fn a_broken_hook_beside_working_mail_is_reported_and_retried_alone() {
+fn failing_hook_is_reported_and_retried_without_resending_mail() {
     let (r, p, _) = replicated(&["r1"]);
     let r1 = r.first();
     let hook = "#!/bin/sh\n[ -e \"$0.works\" ] && echo \"$LANDFALL_KIND $LANDFALL_VERDICT $1\" >>\"$0.box\"\n";
@@ -108,7 +108,7 @@ fn serve_like_ntfy(listener: &TcpListener) -> String {
 }
 
 #[test]
-fn the_example_hook_delivers_the_loss_of_500_vms_to_ntfy() {
+fn example_hook_delivers_an_alert_about_500_vms_to_ntfy() {
     if Command::new("curl").arg("--version").output().is_err() {
         eprintln!("skipped: curl is not installed");
         return;

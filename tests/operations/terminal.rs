@@ -52,7 +52,7 @@ fn named(shown: &str, words: &str) -> String {
 }
 
 #[test]
-fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
+fn routine_output_fits_80_columns_and_initial_replication_shows_progress() {
     let vm = workload("");
     let (r, p, _) = paired(&["r1"], &vm);
     let (r1, p1, uuid) = (r.first(), p.first(), vm.uuid().to_string());
@@ -82,7 +82,7 @@ fn by_day_everything_fits_and_a_first_copy_shows_its_progress() {
 }
 
 #[test]
-fn at_night_every_message_names_the_command_and_its_site() {
+fn failover_messages_name_the_next_command_and_the_site_to_run_it_at() {
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).node("r1").start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).node("p2").start();
     pair_and_enable(&p, &r);
@@ -113,7 +113,7 @@ fn at_night_every_message_names_the_command_and_its_site() {
 }
 
 #[test]
-fn each_step_of_the_way_home_names_the_next_one() {
+fn each_failback_step_prints_the_command_for_the_next_step() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     shows(p1, "settings set replication_enabled=true");

@@ -55,7 +55,7 @@ fn try_one(suites: &Suites, found: &Found) -> (Duration, String, Option<String>)
 }
 
 #[test]
-fn every_planted_bug_is_found() {
+fn every_planted_bug_is_found_by_its_test() {
     let (suites, table) = (Suites::build(), table());
     let mut results = each(&table, |found| try_one(&suites, found));
     results.sort_by_key(|(took, ..)| *took);
@@ -66,7 +66,7 @@ fn every_planted_bug_is_found() {
 
 /// Else a test that always fails would find everything.
 #[test]
-fn every_test_that_finds_a_bug_passes_without_it() {
+fn every_test_that_finds_a_planted_bug_passes_without_it() {
     let (suites, mut table) = (Suites::build(), table());
     let mut seen = BTreeSet::new();
     table.retain(|found| seen.insert((found.shown(), found.seeds)));
@@ -79,7 +79,7 @@ fn every_test_that_finds_a_bug_passes_without_it() {
 }
 
 #[test]
-fn every_bug_has_its_line_and_there_are_thirty() {
+fn table_lists_every_planted_bug_in_order_and_has_at_least_thirty() {
     let lines: Vec<Bug> = table().iter().map(|found| found.bug).collect();
     assert_eq!(lines, Bug::ALL, "the table has the order of the bugs");
     assert!(lines.len() >= 30, "{} bugs", lines.len());

@@ -18,7 +18,7 @@ fn cargo_tree(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn the_shipped_binary_has_no_switch() {
+fn release_binary_is_built_without_the_planted_bug_feature() {
     let shipped = features("normal,build,features");
     assert!(shipped.contains("landfall-proto"), "{shipped}");
     assert!(!shipped.contains("feature \"planted\""), "{shipped}");
@@ -27,7 +27,7 @@ fn the_shipped_binary_has_no_switch() {
 
 /// Otherwise `cargo test` and `cargo run --example` would rebuild every crate after `./test`.
 #[test]
-fn the_root_package_is_tested_with_the_features_of_the_whole_workspace() {
+fn root_package_is_tested_with_the_same_features_as_the_workspace() {
     let [root, workspace] = ["--package=landfall", "--workspace"].map(|selection| {
         let tree = cargo_tree(&[selection, "--format", "{p} {f}"]);
         tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()

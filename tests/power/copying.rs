@@ -117,7 +117,7 @@ impl Copies {
 }
 
 #[test]
-fn the_power_goes_while_a_replica_is_copied_and_its_place_has_what_was_there_or_the_copy() {
+fn power_cut_during_a_replica_copy_leaves_the_old_content_or_the_complete_copy() {
     let Some(disk) = PowerDisk::mount_or_skip("copies under power cuts") else { return };
     let (from, before) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut copies = Copies { disk, holder: Holder::new(), from, before, broken_off: 0, faults: 0 };

@@ -8,7 +8,7 @@ use crate::content;
 use crate::replica::{Holder, Said, epochs, vm};
 
 #[test]
-fn the_points_of_a_failed_over_vm_give_way_although_a_change_set_is_waiting() {
+fn failed_over_vms_points_are_pruned_on_a_full_disk_despite_a_staged_change_set() {
     let Some(disk) = PowerDisk::mount_or_skip("pruning on a full disk") else { return };
     let scratch = tempfile::tempdir().unwrap();
     for has_tried_to_commit in [false, true] {

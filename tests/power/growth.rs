@@ -56,8 +56,8 @@ impl Workload for Growing {
 }
 
 #[test]
-fn a_base_that_grows_survives_the_cuts() {
+fn growing_base_image_survives_power_cuts() {
     let cuts = PowerCuts { cuts: 4 * crate::cuts(), operations: 1..=80, ..PowerCuts::thirty(7) };
-    let Some(survived) = cuts.run("a_base_that_grows_survives_the_cuts", &mut Growing).unwrap() else { return };
+    let Some(survived) = cuts.run("growing_base_image_survives_power_cuts", &mut Growing).unwrap() else { return };
     assert!(survived.toll.pages_dropped > 0, "{survived:?}");
 }

@@ -44,7 +44,7 @@ fn check(holder: &mut Holder, location: &Path, shown: &str) -> bool {
 }
 
 #[test]
-fn an_import_survives_a_power_cut_at_every_step() {
+fn import_survives_a_power_cut_at_every_step() {
     let Some(mut disk) = PowerDisk::mount_or_skip("imports under power cuts") else { return };
     let mut holder = Holder::new();
     let lost = tempfile::tempdir().unwrap();

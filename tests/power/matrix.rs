@@ -119,12 +119,12 @@ impl Matrix {
 }
 
 #[test]
-fn the_power_goes_at_every_change_and_every_sync_fails_and_every_listed_point_restores() {
+fn listed_points_restore_after_a_power_cut_or_failed_sync_at_every_commit_step() {
     run(&CASES, 0);
 }
 
 #[test]
-fn the_same_holds_at_every_step_of_a_part() {
+fn listed_points_restore_after_a_power_cut_or_failed_sync_at_every_batch_step() {
     run(&[("first content in parts", 1), ("parts above a point", 4)], 2);
 }
 

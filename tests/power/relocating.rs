@@ -125,11 +125,11 @@ fn cut_every_step(test: &str, is_destination: bool) {
 }
 
 #[test]
-fn a_move_to_another_location_survives_power_cuts_of_the_new_disk() {
+fn storage_move_survives_power_cuts_of_the_destination_disk() {
     cut_every_step("moves under power cuts of the new disk", true);
 }
 
 #[test]
-fn a_move_to_another_location_survives_power_cuts_of_the_old_disk() {
+fn storage_move_survives_power_cuts_of_the_source_disk() {
     cut_every_step("moves under power cuts of the old disk", false);
 }

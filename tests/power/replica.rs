@@ -174,13 +174,13 @@ fn under_cuts(seed: u64, unsynced: Unsynced) -> PowerCuts {
 }
 
 #[test]
-fn every_listed_point_survives_the_cuts() {
-    survives("every_listed_point_survives_the_cuts", Holder::new());
+fn every_listed_point_survives_power_cuts() {
+    survives("every_listed_point_survives_power_cuts", Holder::new());
 }
 
 #[test]
-fn a_point_that_is_overwritten_survives_the_cuts() {
-    survives("a_point_that_is_overwritten_survives_the_cuts", Holder { keep: 0, ..Holder::new() });
+fn point_overwritten_in_place_survives_power_cuts() {
+    survives("point_overwritten_in_place_survives_power_cuts", Holder { keep: 0, ..Holder::new() });
 }
 
 fn survives(test: &str, mut holder: Holder) {
@@ -194,13 +194,13 @@ fn survives(test: &str, mut holder: Holder) {
 }
 
 #[test]
-fn every_listed_point_survives_the_cuts_under_ext4() {
+fn every_listed_point_survives_power_cuts_on_ext4() {
     // The kernel decides what is unsynced at a cut, and one round may tear no page. Every round must hold.
     for seed in SEED..SEED + ROUNDS_MAX {
         let mut holder = Holder::new();
         let cuts =
             PowerCuts { on: Medium::Ext4, cuts: crate::cuts_under_ext4(), ..under_cuts(seed, Unsynced::Nothing) };
-        let run = cuts.run("every_listed_point_survives_the_cuts_under_ext4", &mut holder);
+        let run = cuts.run("every_listed_point_survives_power_cuts_on_ext4", &mut holder);
         let Some(survived) = run.unwrap() else { return };
         println!("{} points committed, {} compared, {survived:?}", holder.committed, holder.compared);
         assert!(holder.committed > crate::cuts_under_ext4() && holder.compared > crate::cuts_under_ext4());
@@ -217,12 +217,12 @@ const ROUNDS_MAX: u64 = 12;
 /// Each kind of sync is taken out by itself; such cuts must find it. That of the block hashes is not among them: hashes
 /// that were lost are made again from the content.
 #[test]
-fn each_sync_that_is_left_out_costs_a_point() {
+fn omitting_any_kind_of_sync_loses_a_point_in_a_power_cut() {
     let file = |part: &str| Unsynced::Files(part.to_owned());
     for unsynced in [file("staged.log"), file(".qcow2"), file(".hashlog"), file("manifest"), Unsynced::Folders] {
         let found = (SEED..SEED + ROUNDS_MAX).find_map(|seed| {
             let cuts = under_cuts(seed, unsynced.clone());
-            match cuts.run("each_sync_that_is_left_out_costs_a_point", &mut Holder::new()) {
+            match cuts.run("omitting_any_kind_of_sync_loses_a_point_in_a_power_cut", &mut Holder::new()) {
                 Ok(None) => Some(String::new()),
                 Ok(Some(_)) => None,
                 Err(fault) => Some(fault),

@@ -156,10 +156,10 @@ fn under_cuts() -> PowerCuts {
 }
 
 #[test]
-fn every_acknowledged_batch_survives_the_cuts() {
+fn every_acknowledged_batch_survives_power_cuts() {
     let _alone = alone();
     let mut store = Store::new(true);
-    let Some(survived) = under_cuts().run("every_acknowledged_batch_survives_the_cuts", &mut store).unwrap() else {
+    let Some(survived) = under_cuts().run("every_acknowledged_batch_survives_power_cuts", &mut store).unwrap() else {
         return;
     };
     assert!(survived.cuts * 10 >= crate::cuts() * 9, "{survived:?}");
@@ -169,11 +169,11 @@ fn every_acknowledged_batch_survives_the_cuts() {
 }
 
 #[test]
-fn a_damaged_log_is_restored_whatever_cuts_that_short() {
+fn damaged_log_is_repaired_even_if_power_cuts_interrupt_the_repair() {
     let _alone = alone();
     let mut store = Store { damaged: true, ..Store::new(true) };
     let cuts = PowerCuts { cuts: crate::cuts(), ..PowerCuts::thirty(20_261_223) };
-    let run = cuts.run("a_damaged_log_is_restored_whatever_cuts_that_short", &mut store);
+    let run = cuts.run("damaged_log_is_repaired_even_if_power_cuts_interrupt_the_repair", &mut store);
     let Some(survived) = run.unwrap() else { return };
     assert!(store.acknowledged > crate::cuts(), "{} batches were acknowledged", store.acknowledged);
     println!("{} batches acknowledged, {survived:?}", store.acknowledged);
@@ -191,11 +191,11 @@ fn without_the_extra_sync_acknowledged_batches_are_lost() {
 }
 
 #[test]
-fn every_acknowledged_batch_survives_the_cuts_under_ext4() {
+fn every_acknowledged_batch_survives_power_cuts_on_ext4() {
     let _alone = alone();
     let mut store = Store::new(true);
     let cuts = PowerCuts { on: Medium::Ext4, cuts: crate::cuts_under_ext4(), ..PowerCuts::thirty(20_261_130) };
-    let run = cuts.run("every_acknowledged_batch_survives_the_cuts_under_ext4", &mut store);
+    let run = cuts.run("every_acknowledged_batch_survives_power_cuts_on_ext4", &mut store);
     let Some(survived) = run.unwrap() else { return };
     assert!(survived.toll.pages_dropped > 0 && survived.toll.pages_torn > 0, "{survived:?}");
     assert!(store.acknowledged > crate::cuts_under_ext4(), "{} batches were acknowledged", store.acknowledged);
@@ -203,10 +203,10 @@ fn every_acknowledged_batch_survives_the_cuts_under_ext4() {
 }
 
 #[test]
-fn without_the_extra_sync_acknowledged_batches_are_lost_under_ext4() {
+fn without_the_extra_sync_acknowledged_batches_are_lost_on_ext4() {
     let _alone = alone();
     let cuts = PowerCuts { on: Medium::Ext4, ..PowerCuts::thirty(20_261_130) };
-    match cuts.run("without_the_extra_sync_acknowledged_batches_are_lost_under_ext4", &mut Store::new(false)) {
+    match cuts.run("without_the_extra_sync_acknowledged_batches_are_lost_on_ext4", &mut Store::new(false)) {
         Ok(None) => {}
         Ok(Some(survived)) => panic!("nothing was lost: {survived:?}"),
         Err(fault) => println!("{fault}"),
@@ -217,7 +217,7 @@ fn without_the_extra_sync_acknowledged_batches_are_lost_under_ext4() {
 const FAILURE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_full_disk_fails_the_store_and_costs_nothing_that_was_acknowledged() {
+fn full_disk_fails_the_store_without_losing_acknowledged_batches() {
     let _alone = alone();
     for spare_pages in 0..12 {
         let Some(disk) = PowerDisk::mount_or_skip("a_full_disk_fails_the_store") else { return };

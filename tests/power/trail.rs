@@ -89,7 +89,7 @@ impl Workload for Trailing {
 }
 
 #[test]
-fn every_tick_survives_the_cuts_and_not_without_its_sync() {
+fn rewind_points_survive_power_cuts_only_if_the_journal_is_synced() {
     let cuts = |unsynced| PowerCuts { cuts: crate::cuts(), operations: 1..=700, unsynced, ..PowerCuts::thirty(46) };
     let (test, mut trailing) = ("every tick survives the cuts", Trailing(Holder::new()));
     let Some(survived) = cuts(Unsynced::Nothing).run(test, &mut trailing).unwrap() else { return };

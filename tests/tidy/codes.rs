@@ -85,7 +85,7 @@ pub fn page(tree: &Tree) -> String {
 }
 
 #[test]
-fn a_code_that_alerts_is_declared_where_the_alert_tracker_sees_it() {
+fn every_alerting_code_is_declared_in_the_decide_crate() {
     for (word, alert) in [landfall_cli::codes::ALERTS, landfall_agent::codes::ALERTS].concat() {
         assert_eq!(landfall_decide::codes::declared_alert(word), Some(alert), "declare `{word}` in agent/decide");
     }

@@ -16,7 +16,7 @@ fn assert_states(tree: &Tree, page: &str, texts: &[String]) {
 }
 
 #[test]
-fn the_manual_states_the_limits_of_the_store() {
+fn manual_states_the_same_limits_as_the_store() {
     let rows = [
         ("Hosts per site (including witnesses)", limits::MEMBERS),
         ("Paired sites per site", limits::PEERS),
@@ -29,7 +29,7 @@ fn the_manual_states_the_limits_of_the_store() {
 }
 
 #[test]
-fn the_manual_states_the_clock_tolerances_of_the_code() {
+fn manual_states_the_same_clock_tolerances_as_the_code() {
     let tree = Tree::here();
     let texts = [
         format!("| More than {} s |", CLOCK_SKEW_MAX.as_secs()),

@@ -114,7 +114,7 @@ fn first_word(text: &str) -> Option<&str> {
 }
 
 #[test]
-fn every_metric_is_on_its_page() {
+fn metrics_reference_page_is_up_to_date() {
     let tree = Tree::here();
     let expected = page(&tree).unwrap();
     if std::env::var_os("LANDFALL_WRITE_DOCS").is_some() {
@@ -124,7 +124,7 @@ fn every_metric_is_on_its_page() {
 }
 
 #[test]
-fn a_new_metric_gets_a_row_with_its_type_and_labels() {
+fn new_metric_gets_a_reference_row_with_its_type_and_labels() {
     let source = r#"
         const TABLE: [Metric; 1] = [("c", "Third.", |vm| size(vm))];
         fn write() {
@@ -145,7 +145,7 @@ fn a_new_metric_gets_a_row_with_its_type_and_labels() {
 }
 
 #[test]
-fn a_metric_whose_declaration_cannot_be_read_is_an_error() {
+fn unparsable_metric_declaration_is_an_error() {
     for call in [r#"self.write_scalar(NAME, "Help.", None);"#, r#"self.write_family("a", "Help.", unknown);"#] {
         assert!(rows(call).is_err(), "{call}");
     }

@@ -22,12 +22,12 @@ fn runs(node: &Node) {
 }
 
 #[test]
-fn clusters_of_different_versions_replicate_fail_over_and_come_back() {
+fn sites_of_different_versions_replicate_fail_over_and_fail_back() {
     fail_over_and_back(&partners("paired sites of different versions"));
 }
 
 #[test]
-fn every_earlier_release_replicates_fails_over_and_comes_back() {
+fn every_earlier_release_replicates_fails_over_and_fails_back() {
     fail_over_and_back(&earlier("paired sites of earlier releases"));
 }
 
@@ -50,7 +50,7 @@ fn fail_over_and_back(programs: &[PathBuf]) {
 }
 
 #[test]
-fn a_site_fails_back_between_versions_and_through_an_upgrade() {
+fn site_fails_back_between_versions_and_across_an_upgrade() {
     let Some(old) = partners_below(Level::OWN, "a failback between versions").pop() else { return };
     for is_home_older in [true, false] {
         let program = |is_older| if is_older { old.as_path() } else { Path::new(NEW) };
@@ -79,7 +79,7 @@ fn a_site_fails_back_between_versions_and_through_an_upgrade() {
 }
 
 #[test]
-fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
+fn frequency_of_5_seconds_is_refused_until_the_paired_site_is_upgraded() {
     let Some(old) = before_level_4("a frequency of seconds") else { return };
     let r = one(&old, "Cluster-R", "r.example.test", "r1");
     let p = one(Path::new(NEW), "Cluster-P", "p.example.test", "p1");
@@ -101,7 +101,7 @@ fn a_frequency_of_seconds_is_refused_until_the_peer_is_upgraded() {
 }
 
 #[test]
-fn a_node_that_is_too_old_is_refused_at_join_and_gets_nothing_it_cannot_read() {
+fn outdated_host_is_refused_at_join_and_receives_no_data_it_cannot_read() {
     partners_below(Level::OWN, "hosts that are too old").iter().for_each(|old| too_old(old));
 }
 
@@ -137,7 +137,7 @@ fn change_back(node: &Node) {
 }
 
 #[test]
-fn an_outside_address_reaches_a_peer_once_that_is_upgraded() {
+fn outside_address_is_sent_to_a_paired_site_once_that_site_is_upgraded() {
     let Some(old) = before_level_4("an outside address") else { return };
     let r = one(Path::new(NEW), "Cluster-R", "r.example.test", "r1");
     let p = one(&old, "Cluster-P", "p.example.test", "p1");

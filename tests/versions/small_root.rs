@@ -15,7 +15,7 @@ const TEST: &str = "an older holder and a small root";
 const BYTES: usize = 24 << 20;
 
 #[test]
-fn an_older_holder_gets_its_first_copy_and_a_larger_change_names_the_upgrade() {
+fn old_replica_host_gets_initial_replication_and_an_oversized_change_advises_upgrade() {
     let Some(old) = partners_below(feature::PARTS, TEST).pop() else { return };
     if !std::process::Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
         return say_skipped(TEST, "only root can mount a small file system");

@@ -30,37 +30,37 @@ fn points(node: &Node) -> Vec<Value> {
 }
 
 #[test]
-fn what_the_first_release_has_stored_opens_whole() {
+fn data_stored_in_format_1_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-1.tar.gz"));
 }
 
 #[test]
-fn what_the_second_release_has_stored_opens_whole() {
+fn data_stored_in_format_3_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-3.tar.gz"));
 }
 
 #[test]
-fn what_the_third_release_has_stored_opens_whole() {
+fn data_stored_in_format_4_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-4.tar.gz"));
 }
 
 #[test]
-fn what_the_fourth_release_has_stored_opens_whole() {
+fn data_stored_in_format_5_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-5.tar.gz"));
 }
 
 #[test]
-fn what_the_fifth_release_has_stored_opens_whole() {
+fn data_stored_in_format_6_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-6.tar.gz"));
 }
 
 #[test]
-fn what_the_sixth_release_has_stored_opens_whole() {
+fn data_stored_in_format_7_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-7.tar.gz"));
 }
 
 #[test]
-fn what_the_seventh_release_has_stored_opens_whole() {
+fn data_stored_in_format_8_opens_intact() {
     opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-8.tar.gz"));
 }
 

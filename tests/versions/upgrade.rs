@@ -26,7 +26,7 @@ fn orders(nodes: &[&'static str]) -> Vec<Vec<&'static str>> {
 }
 
 #[test]
-fn a_cluster_is_upgraded_in_any_order_while_its_replica_goes_on() {
+fn replication_continues_through_a_rolling_upgrade_in_any_host_order() {
     let programs = partners("upgrades in any order");
     // The founder owns the CAP at first: upgraded first, and last.
     let short = [vec!["r1", "rw", "r3", "r2"], vec!["r3", "r2", "rw", "r1"]];
@@ -35,7 +35,7 @@ fn a_cluster_is_upgraded_in_any_order_while_its_replica_goes_on() {
 }
 
 #[test]
-fn every_earlier_release_is_upgraded() {
+fn every_earlier_release_can_be_upgraded() {
     earlier("upgrades from earlier releases").iter().for_each(|old| upgraded(old, &NODES));
 }
 

@@ -152,7 +152,7 @@ async fn story(folder: &Path) {
 }
 
 #[test]
-fn a_vm_that_is_read_in_instants_is_replicated_whatever_its_hypervisor_knows() {
+fn vm_read_through_nbd_views_is_replicated_with_and_without_change_tracking() {
     if !has_qemu_nbd("VMs that are read in instants") {
         return;
     }

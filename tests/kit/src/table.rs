@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ratio_above_one_is_worse_for_times_and_for_rates() {
+    fn ratio_above_one_means_worse_than_baseline_for_times_and_rates() {
         let time = Row::figure("locate", Unit::Micros, 150.0).over(75.0).aim(Aim::TimesFloor(1.5));
         let rate = Row::figure("copy", Unit::MibPerSecond, 500.0).over(1000.0).aim(Aim::Value(400.0));
         assert_eq!((time.ratio(), rate.ratio()), (Some(2.0), Some(2.0)));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_values_that_were_measured() {
+    fn quantile_returns_a_measured_value_without_interpolation() {
         assert_eq!((quantile(&[1.0, 2.0, 10.0], 0.5), quantile(&[1.0, 2.0, 10.0], 0.99)), (2.0, 10.0));
         assert_eq!(quantile(&[], 0.5), 0.0);
     }

@@ -43,20 +43,20 @@ fn failed_over() -> Ledger {
 }
 
 #[test]
-fn a_move_needs_every_write_and_a_vm_that_is_off() {
+fn planned_move_requires_all_writes_and_a_stopped_source_vm() {
     assert_eq!(start(&mut stopped(), AWAY, disks(&[1, 3], &[2])), Ok(Arrival::Moved));
     assert!(start(&mut stopped(), AWAY, disks(&[1], &[2])).unwrap_err().contains("what it wrote"));
     assert!(start(&mut running(), AWAY, disks(&[1, 3], &[2])).unwrap_err().contains("runs twice"));
 }
 
 #[test]
-fn disks_of_two_moments_are_no_state() {
+fn disks_from_two_different_moments_are_rejected() {
     assert_eq!(running().time_of(0, &disks(&[1], &[2])), Ok(at(20)));
     assert!(running().time_of(0, &disks(&[1, 3], &[])).is_err());
 }
 
 #[test]
-fn going_back_is_held_against_its_time_and_its_announcement() {
+fn restore_is_checked_against_the_requested_time_and_the_reported_loss() {
     let restored = |before, content| {
         let mut ledger = stopped();
         ledger.permit(0, Permit::Restore { before: Some(at(before)) });
@@ -69,7 +69,7 @@ fn going_back_is_held_against_its_time_and_its_announcement() {
 }
 
 #[test]
-fn an_old_copy_starts_only_if_it_is_chosen_or_its_host_could_not_know() {
+fn old_copy_may_start_only_if_chosen_or_its_host_is_unaware_of_the_failover() {
     let old_copy = |could_know, permit: Option<Permit>| {
         let mut ledger = failed_over();
         ledger.stopped(0, HOME.host, Stopper::Other);
@@ -85,7 +85,7 @@ fn an_old_copy_starts_only_if_it_is_chosen_or_its_host_could_not_know() {
 }
 
 #[test]
-fn a_discard_excuses_only_what_its_branch_alone_has() {
+fn discarding_a_branch_permits_losing_only_the_writes_unique_to_it() {
     let mut ledger = failed_over();
     ledger.wrote(0, HOME.host, "vdb", at(120));
     ledger.discard(0, &disks(&[1, 3], &[2]));
@@ -93,7 +93,7 @@ fn a_discard_excuses_only_what_its_branch_alone_has() {
 }
 
 #[test]
-fn a_vm_that_landfall_has_stopped_is_owed_a_start() {
+fn vm_stopped_by_landfall_must_be_started_again() {
     let mut ledger = stopped();
     assert_eq!(ledger.owed_a_start(), ["db"]);
     start(&mut ledger, AWAY, disks(&[1, 3], &[2])).unwrap();
@@ -102,7 +102,7 @@ fn a_vm_that_landfall_has_stopped_is_owed_a_start() {
 }
 
 #[test]
-fn a_start_has_all_that_a_reachable_point_has_of_its_lineage() {
+fn start_must_include_all_writes_of_a_reachable_point_in_the_same_lineage() {
     let mut ledger = failed_over();
     let older = disks(&[1], &[2]);
     let newest = disks(&[1, 4], &[2]);
@@ -114,7 +114,7 @@ fn a_start_has_all_that_a_reachable_point_has_of_its_lineage() {
 }
 
 #[test]
-fn what_a_restore_has_replaced_returns_only_by_a_time_before_that_restore() {
+fn state_replaced_by_a_restore_is_restorable_only_by_a_time_before_that_restore() {
     let restored_again = |before| {
         let mut ledger = stopped();
         ledger.permit(0, Permit::Restore { before: Some(at(15)) });
@@ -128,7 +128,7 @@ fn what_a_restore_has_replaced_returns_only_by_a_time_before_that_restore() {
 }
 
 #[test]
-fn a_restore_drops_only_a_disk_that_its_plan_has_named() {
+fn restore_may_drop_a_disk_only_if_its_plan_names_the_disk() {
     let restored = |plan| {
         let mut ledger = failed_over();
         let mut grown = ledger.disks(0).clone();
@@ -144,7 +144,7 @@ fn a_restore_drops_only_a_disk_that_its_plan_has_named() {
 }
 
 #[test]
-fn an_outdated_version_replaces_production_only_if_a_person_chooses_it() {
+fn outdated_version_replaces_production_only_if_the_operator_chooses_it() {
     let moved = |permit: Option<Permit>| {
         let mut ledger = failed_over();
         [HOME, AWAY].into_iter().for_each(|place| ledger.stopped(0, place.host, Stopper::Landfall));

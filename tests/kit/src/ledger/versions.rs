@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_that_is_chosen_while_it_runs_counts_and_the_other_is_barred() {
+    fn choosing_a_running_old_copy_makes_it_current_and_blocks_the_other_version() {
         let mut ledger = running();
         assert!(ledger.chosen(0, 1, NOW).is_err());
         ledger.permit(0, Permit::Failover { site: 1, before: None });
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_no_longer_left_out_must_move_with_its_writes() {
+    fn disk_that_is_no_longer_excluded_must_move_with_its_writes() {
         let mut ledger = running();
         ledger.wrote_unreplicated(NOW);
         assert_eq!(ledger.disks(0), &vda(&[1]));

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_over_a_name_is_all_or_nothing() {
+    fn rename_over_an_existing_file_is_atomic_across_a_power_cut() {
         for seed in 0..100 {
             let left = names_after(seed, 0.5, |names| {
                 names.put(ROOT, "log".as_ref(), 2);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn two_names_change_places_or_do_not() {
+    fn exchange_of_two_names_is_atomic_across_a_power_cut() {
         let seen: BTreeSet<bool> = (0..100)
             .map(|seed| {
                 let mut names = Names::new(ROOT);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_was_not_synced_can_be_lost_and_one_that_was_cannot() {
+    fn power_cut_can_lose_an_unsynced_directory_entry_but_not_a_synced_one() {
         let lost = (0..100).filter(|&seed| names_after(seed, 0.5, |names| names.put(ROOT, "a".as_ref(), 2)).is_empty());
         assert!((20..80).contains(&lost.count()));
         let synced = |names: &mut Names| {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn syncing_one_folder_saves_no_names_in_another() {
+    fn syncing_a_directory_does_not_persist_entries_of_another() {
         let left = names_after(1, 0.0, |names| {
             names.put(ROOT, "sub".as_ref(), 2);
             names.add_folder(2);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_between_folders_is_durable_once_either_is_synced() {
+    fn move_between_directories_is_durable_once_either_is_synced() {
         let left = names_after(1, 0.0, |names| {
             names.put(ROOT, "sub".as_ref(), 2);
             names.add_folder(2);

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_survives_every_cut_and_the_rest_only_some() {
+    fn synced_pages_survive_every_power_cut_and_unsynced_pages_only_some() {
         let (mut kept, mut lost, mut torn) = (0, 0, 0);
         for seed in 0..200 {
             let mut file = Contents::default();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_sync_a_second_one_saves_nothing() {
+    fn retrying_a_failed_sync_does_not_persist_the_data() {
         let mut file = Contents::default();
         file.write(0, b"gone");
         file.fail_sync();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shrunken_file_reads_zeros_where_it_grows_again() {
+    fn truncated_file_reads_zeros_after_it_is_extended() {
         let mut file = Contents::default();
         file.write(0, &[3; 2 * PAGE]);
         file.resize(100);

@@ -68,7 +68,7 @@ impl Workload for Log {
 }
 
 #[test]
-fn a_log_that_syncs_survives_thirty_cuts_and_one_that_does_not_is_caught() {
+fn synced_log_survives_power_cuts_and_an_unsynced_log_is_detected() {
     let test = "a_log_that_syncs_survives_thirty_cuts";
     let Some(survived) = PowerCuts::thirty(7).run(test, &mut Log { synced: true }).unwrap() else { return };
     assert!(survived.cuts >= 25 && survived.toll.pages_dropped + survived.toll.pages_torn > 0, "{survived:?}");
@@ -125,7 +125,7 @@ impl Workload for Sealed {
 }
 
 #[test]
-fn a_sealed_file_is_whole_after_thirty_cuts_and_each_sync_left_out_is_caught() {
+fn atomic_file_write_survives_power_cuts_and_each_omitted_sync_is_detected() {
     let test = "a_sealed_file_is_whole_after_thirty_cuts";
     let right = &mut Sealed { sync_data: true, sync_names: true };
     let Some(survived) = PowerCuts::thirty(11).run(test, right).unwrap() else { return };
@@ -137,7 +137,7 @@ fn a_sealed_file_is_whole_after_thirty_cuts_and_each_sync_left_out_is_caught() {
 }
 
 #[test]
-fn a_failed_sync_is_reported_once_and_what_it_was_to_save_is_lost() {
+fn failed_sync_is_reported_once_and_its_data_is_lost() {
     let Some(mut disk) = PowerDisk::mount_or_skip("a_failed_sync_is_reported_once") else { return };
     let path = disk.path().join("a");
     let mut file = File::create(&path).unwrap();
@@ -154,7 +154,7 @@ fn a_failed_sync_is_reported_once_and_what_it_was_to_save_is_lost() {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_until_there_is_room() {
+fn full_disk_refuses_writes_until_space_is_freed() {
     let Some(disk) = PowerDisk::mount_or_skip("a_full_disk_refuses_writes") else { return };
     disk.limit(Some(64 << 10));
     let mut file = File::create(disk.path().join("a")).unwrap();
@@ -166,8 +166,8 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
 }
 
 #[test]
-fn a_hung_disk_answers_once_it_is_released() {
-    let Some(disk) = PowerDisk::mount_or_skip("a_hung_disk_answers_once_it_is_released") else { return };
+fn hung_disk_blocks_writes_until_it_is_released() {
+    let Some(disk) = PowerDisk::mount_or_skip("hung_disk_blocks_writes_until_it_is_released") else { return };
     let file = File::create(disk.path().join("a")).unwrap();
     disk.hang(true);
     let begun = Instant::now();
@@ -182,8 +182,8 @@ fn a_hung_disk_answers_once_it_is_released() {
 }
 
 #[test]
-fn what_a_killed_process_had_synced_is_there_after_the_cut() {
-    let test = "power::tests::what_a_killed_process_had_synced_is_there_after_the_cut";
+fn data_synced_by_a_killed_process_survives_a_power_cut() {
+    let test = "power::tests::data_synced_by_a_killed_process_survives_a_power_cut";
     if let Some(folder) = role() {
         let mut log = File::create(Path::new(&folder).join("log")).unwrap();
         sync_folder(Path::new(&folder)).unwrap();

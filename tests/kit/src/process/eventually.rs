@@ -96,7 +96,7 @@ fn wait<T: Outcome>(
 }
 
 #[test]
-fn only_costly_looks_of_a_long_wait_get_rarer() {
+fn polling_backs_off_only_for_slow_checks_in_a_long_wait() {
     let millis = |(waited, took)| pause(Duration::from_millis(waited), Duration::from_millis(took)).as_millis();
     assert_eq!([(100, 15), (800, 15), (60_000, 500), (60_000, 1)].map(millis), [20, 80, 150, 20]);
 }

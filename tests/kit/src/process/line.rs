@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_carries_what_it_can_and_loses_the_rest() {
+    fn simulated_link_limits_the_rate_and_drops_excess_datagrams() {
         let line = Line { rate: 1e6, round_trip: Duration::from_millis(40), loss: 0.0 };
         let (mut way, now) = (Way::new(line, 1), Instant::now());
         // 1,250 bytes with their headers take 10 ms of 1 Mbit/s.

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_bound_for_as_long_as_anybody_has_a_copy_of_its_socket() {
+    fn port_stays_bound_while_a_duplicate_of_its_socket_is_open() {
         let mut pair = PortPair::take().unwrap();
         let copy = pair.held[0].try_clone().unwrap();
         pair.held.clear();

@@ -80,7 +80,7 @@ fn lives(id: u32) -> bool {
 }
 
 #[test]
-fn two_clusters_are_formed_and_paired_by_the_lines_of_the_quick_start() {
+fn clusters_are_formed_and_paired_with_the_quick_start_commands() {
     let (r_binary, p_binary) = (Binary::new(), Binary::new());
     let r = Cluster::of(r_binary.path(), "Cluster-R", "r.test").node("r1").node("r2").witness("rw").start();
     let p = Cluster::of(p_binary.path(), "Cluster-P", "p.test").node("p1").start();
@@ -104,7 +104,7 @@ fn two_clusters_are_formed_and_paired_by_the_lines_of_the_quick_start() {
 }
 
 #[test]
-fn a_failure_is_taken_apart_and_a_call_that_hangs_is_ended() {
+fn cli_error_is_parsed_and_a_hung_command_is_killed() {
     let binary = Binary::new();
     let cluster = binary.one_node();
     let failure = cluster.first().try_cli(["node", "remove", "x"]).unwrap_err();
@@ -116,7 +116,7 @@ fn a_failure_is_taken_apart_and_a_call_that_hangs_is_ended() {
 }
 
 #[test]
-fn an_agent_is_killed_stopped_and_started_again_at_its_own_ports_while_the_vm_service_goes_on() {
+fn agent_can_be_stopped_killed_and_restarted_on_its_ports_while_vm_service_runs() {
     let binary = Binary::new();
     let cluster = binary.one_node();
     let node = cluster.first();
@@ -152,7 +152,7 @@ fn dropping_a_cluster_leaves_no_process_and_no_file() {
 }
 
 #[test]
-fn a_test_that_is_killed_leaves_no_process() {
+fn killed_test_leaves_no_process() {
     if let Some(file) = role() {
         let binary = Binary::new();
         let cluster = binary.one_node();
@@ -166,7 +166,7 @@ fn a_test_that_is_killed_leaves_no_process() {
     }
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("members");
-    let name = "process::tests::a_test_that_is_killed_leaves_no_process";
+    let name = "process::tests::killed_test_leaves_no_process";
     let mut test: Command = rerun(name, &file.display().to_string());
     let mut test = test.env("TMPDIR", folder.path()).spawn().unwrap();
     let members = eventually(SOON, "the inner test to start its agent", || fs::read_to_string(&file));
@@ -178,7 +178,7 @@ fn a_test_that_is_killed_leaves_no_process() {
 }
 
 #[test]
-fn no_two_pairs_share_a_port_and_a_dropped_pair_is_free_again() {
+fn port_pairs_never_overlap_and_a_dropped_pair_is_reusable() {
     let pairs: Vec<PortPair> = (0..50).map(|_| PortPair::take().unwrap()).collect();
     let ports: BTreeSet<u16> =
         pairs.iter().flat_map(|pair| [pair.control().port(), pair.control().port() + 1]).collect();
@@ -190,7 +190,7 @@ fn no_two_pairs_share_a_port_and_a_dropped_pair_is_free_again() {
 }
 
 #[test]
-fn a_vm_folder_is_what_its_document_says_and_its_guest_writes() {
+fn vm_folder_matches_its_vm_toml_and_its_guest_writes() {
     let folder = tempfile::tempdir().unwrap();
     let vm = VmFolder::new("VM_Workload").disk("vda", 5 << 20, 1).adapter("eth0", "synthetic", "52:54:00:aa:bb:01");
     let vm = vm.writing(5);
@@ -214,6 +214,6 @@ fn a_vm_folder_is_what_its_document_says_and_its_guest_writes() {
 
 #[test]
 #[should_panic(expected = "still waiting for rain: nothing yet")]
-fn waiting_ends_at_its_deadline_with_what_was_waited_for() {
+fn eventually_panics_at_its_deadline_and_names_the_condition() {
     eventually(Duration::from_millis(30), "rain", || None::<()>);
 }

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_skewed_clock_gains_and_a_set_wall_clock_moves_alone() {
+    fn skewed_clock_runs_fast_and_wall_offset_leaves_monotonic_time_unchanged() {
         crate::sim::run(async {
             let (good, fast) = (SimClock::new(), SimClock::with_skew(500_000));
             tokio::time::sleep(Duration::from_secs(100)).await;

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_falls_into_a_pause_waits_for_the_next_turn() {
+    fn throttled_node_defers_events_to_its_next_time_slice() {
         let next = |millis| Share::FIVE_PERCENT.next(Duration::from_millis(millis)).as_millis();
         assert_eq!([next(0), next(4), next(5), next(99), next(100), next(1207)], [0, 4, 100, 100, 100, 1300]);
     }

@@ -189,7 +189,7 @@ fn story(seed: u64) -> (Trace, usize) {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_bytes_and_another_seed_others() {
+fn same_seed_replays_identical_traffic_and_different_seeds_differ() {
     let mut digests = std::collections::BTreeSet::new();
     let (mut lost, mut twice, mut cut, mut damaged) = (0, 0, 0, 0);
     let seeds = crate::rounds(50, 2_000);
@@ -210,7 +210,7 @@ fn the_same_seed_gives_the_same_bytes_and_another_seed_others() {
 }
 
 #[test]
-fn a_one_way_cut_lets_the_other_way_through() {
+fn one_way_partition_still_delivers_in_the_other_direction() {
     run(async {
         let net = SimNet::new(1, Weather::CALM);
         tokio::spawn(echo(server(1, &net)));
@@ -231,7 +231,7 @@ fn a_one_way_cut_lets_the_other_way_through() {
 }
 
 #[test]
-fn a_node_with_a_share_of_a_processor_is_heard_and_hears_in_its_turns() {
+fn cpu_throttled_node_answers_only_in_its_time_slices() {
     let asked_of = |share: Option<Share>| {
         run(async {
             let net = SimNet::new(5, Weather::CALM);
@@ -254,7 +254,7 @@ fn a_node_with_a_share_of_a_processor_is_heard_and_hears_in_its_turns() {
 }
 
 #[test]
-fn a_floating_address_reaches_the_node_that_has_it_and_nobody_else() {
+fn floating_address_reaches_only_the_node_that_holds_it() {
     run(async {
         let net = SimNet::new(1, Weather::CALM);
         let cap: IpAddr = Ipv4Addr::new(10, 0, 0, 100).into();
@@ -269,7 +269,7 @@ fn a_floating_address_reaches_the_node_that_has_it_and_nobody_else() {
 }
 
 #[test]
-fn an_address_is_bound_once_and_only_by_its_node() {
+fn address_can_be_bound_only_once_and_only_by_its_node() {
     run(async {
         let net = SimNet::new(1, Weather::CALM);
         let node = net.node(SERVER);

@@ -62,7 +62,7 @@ fn true_history(seed: u64, clients: u64, calls: usize, lost: f64) -> Vec<Line> {
 }
 
 #[test]
-fn true_histories_are_linearizable() {
+fn valid_register_histories_are_linearizable() {
     for seed in 0..100 {
         assert!(is_linearizable(&true_history(seed, 6, 200, 0.02)), "seed {seed}");
     }
@@ -70,7 +70,7 @@ fn true_histories_are_linearizable() {
 }
 
 #[test]
-fn a_read_of_a_value_that_was_never_written_is_found_in_every_history() {
+fn read_of_a_value_never_written_is_not_linearizable() {
     for seed in 0..100 {
         let mut history = true_history(seed, 6, 200, 0.02);
         let read = history.iter_mut().rev().find(|entry| matches!(entry.answer, Some((Value(_), _)))).unwrap();
@@ -80,7 +80,7 @@ fn a_read_of_a_value_that_was_never_written_is_found_in_every_history() {
 }
 
 #[test]
-fn a_read_of_an_older_value_is_found() {
+fn stale_read_is_not_linearizable() {
     let history = [line(Write(1), 0, Done, 1), line(Write(2), 2, Done, 3), line(Read, 4, Value(1), 5)];
     assert_eq!(check::<Register>(&history), Verdict::Not { explained: 2 });
     // While the second write was under way both values were right, but not the newer one first.
@@ -96,13 +96,13 @@ fn a_read_of_an_older_value_is_found() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn lost_write_is_not_linearizable() {
     let history = [line(Write(1), 0, Done, 1), line(Write(2), 2, Done, 3), line(Read, 4, Value(0), 5)];
     assert!(!is_linearizable(&history));
 }
 
 #[test]
-fn two_winners_of_one_replacement_are_found() {
+fn two_successful_compare_and_swaps_of_one_value_are_not_linearizable() {
     let history = [line(Replace(0, 1), 0, Done, 10), line(Replace(0, 2), 1, Done, 9)];
     assert!(!is_linearizable(&history));
     let history = [line(Replace(0, 1), 0, Done, 10), line(Replace(0, 2), 1, Refused, 9)];
@@ -110,7 +110,7 @@ fn two_winners_of_one_replacement_are_found() {
 }
 
 #[test]
-fn an_unanswered_write_may_have_happened_late_or_never_but_not_twice() {
+fn unanswered_write_may_take_effect_late_or_never_but_not_twice() {
     let write = unanswered(Write(7), 0);
     assert!(is_linearizable(&[write.clone(), line(Read, 10, Value(0), 11), line(Read, 20, Value(7), 21)]));
     assert!(is_linearizable(&[write.clone(), line(Read, 10, Value(0), 11)]));
@@ -126,7 +126,7 @@ fn an_unanswered_write_may_have_happened_late_or_never_but_not_twice() {
 }
 
 #[test]
-fn a_history_has_each_call_with_its_key_and_the_times_of_its_ends() {
+fn history_records_each_call_with_its_key_start_and_end() {
     let history: History<&str, RegisterCall, RegisterAnswer> = History::default();
     history.begin("one", Write(1)).answered(Done);
     let read = history.begin("other", Read);
@@ -153,7 +153,7 @@ fn can_be_ordered(left: &[Line], state: u64) -> bool {
 }
 
 #[test]
-fn the_search_agrees_with_the_definition_on_ten_thousand_small_histories() {
+fn search_agrees_with_brute_force_on_ten_thousand_small_histories() {
     let mut random = ChaCha12Rng::seed_from_u64(3);
     let mut linearizable = 0;
     for number in 0..10_000 {
