@@ -1,7 +1,7 @@
-//! Every decoder that reads what somebody else wrote, given its samples and a bounded number of mutations of them.
+//! Feeds samples and a bounded number of mutations to every decoder of untrusted input.
 //!
-//! The decoders are those of `fuzz/src/targets.rs`, which libFuzzer runs for longer (fuzz/README.md). A failure prints the
-//! seed and keeps the bytes; put them into `fuzz/crashes/<target>/` with the mend.
+//! The decoders are those of `fuzz/src/targets.rs`, which libFuzzer runs for longer (fuzz/README.md). A failure prints
+//! the seed and saves the input; add that to `fuzz/crashes/<target>/` with the fix.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
@@ -18,13 +18,13 @@ use rand_chacha::ChaCha8Rng;
 
 use targets::TARGETS;
 
-/// The longest mutation: past it the bounds are what is tested, which they are elsewhere.
+/// The longest mutation. Longer inputs only exercise the size limits, which other tests cover.
 const LENGTH_MAX: usize = 64 * 1024;
 
 /// Inputs of the long form, over all decoders.
 const INPUTS_LONG: u64 = 1_000_000_000;
 
-/// Gives `bytes` to a decoder; what ends it is kept.
+/// Passes `bytes` to a decoder, and saves an input that makes it panic.
 fn give((name, decode): &targets::Target, bytes: &[u8], seed: u64) {
     if catch_unwind(AssertUnwindSafe(|| decode(bytes))).is_err() {
         let kept = std::env::temp_dir().join(format!("landfall-{name}-{}", blake3::hash(bytes).to_hex()));
@@ -73,7 +73,7 @@ fn mutate(bytes: &mut Vec<u8>, samples: &[Vec<u8>], random: &mut ChaCha8Rng) {
         0 if rest > 0 => bytes[at] ^= 1 << random.random_range(0..8),
         1 if rest > 0 => bytes[at] = random.random(),
         2 => {
-            // A number that is odd in some width, in either order of bytes.
+            // A boundary value of some integer width, in either byte order.
             let number = ODD[random.random_range(0..ODD.len())];
             let width = [1, 2, 4, 8][random.random_range(0..4)].min(rest);
             let number = if random.random() { number.to_le_bytes() } else { number.to_be_bytes() };

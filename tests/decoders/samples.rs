@@ -1,4 +1,4 @@
-//! What decoders begin with: golden bytes, files of the product, and what once ended one of them.
+//! Seed inputs for the decoders: golden bytes, product files, and past crash inputs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -190,7 +190,7 @@ fn frames_of_the_lan() -> Vec<Vec<u8>> {
     ips.into_iter().flat_map(|ip| [frame::announcement(mac, ip), frame::probe(mac, ip)]).collect()
 }
 
-/// Everything that `target` begins with.
+/// All seed inputs of `target`.
 pub fn of(target: &str) -> Vec<Vec<u8>> {
     let mut samples = match target {
         "frame" => vec![fs::read(root().join("proto/tests/golden/control_request.bin")).unwrap()],
@@ -223,7 +223,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
     samples
 }
 
-/// Writes the samples where cargo-fuzz looks for what to begin with.
+/// Writes the samples to cargo-fuzz's corpus directory.
 pub fn write(target: &str, samples: &[Vec<u8>]) {
     let folder = root().join("fuzz/corpus").join(target);
     fs::create_dir_all(&folder).unwrap();

@@ -32,7 +32,7 @@ fn demo_passes_and_leaves_no_files_or_processes() {
     println!("the demo took {:.1} s", begun.elapsed().as_secs_f64());
     let steps = (0..).take_while(|step| printed.contains(&format!("\n{step}. "))).count();
     assert_eq!(steps, STEPS, "the number of steps:\n{printed}");
-    // Wherever the lines of a narrow page end.
+    // Ignores where the lines are wrapped.
     let words: Vec<&str> = printed.split_whitespace().collect();
     assert!(words.join(" ").contains("nothing was sent again"), "the second copy is not mentioned:\n{printed}");
     let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().flatten().map(|entry| entry.path()).collect();

@@ -13,7 +13,7 @@ use std::process::Command;
 #[path = "released/ask_cap_47ecfc9.rs"]
 mod ask_cap_47ecfc9;
 
-/// Runs an example, which must end well, and returns what it printed.
+/// Runs an example, which must succeed, and returns its output.
 fn run(example: &str) -> String {
     // target/<profile>/deps/<this program>
     let own = std::env::current_exe().unwrap();

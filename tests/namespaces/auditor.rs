@@ -1,4 +1,4 @@
-//! Asks every kernel who has the address, and every agent whether it acts, all the time.
+//! Continuously polls every kernel for the CAP address, and every agent for whether it acts as leader.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -81,7 +81,7 @@ impl Auditor {
         seen.holders.iter().find(gone).map(|(at, _)| *at)
     }
 
-    /// Fails where two ever had the address, or two ever acted.
+    /// Fails if two nodes ever held the address or acted as leader at the same time.
     #[track_caller]
     pub fn check(&self) {
         let seen = self.seen.lock().unwrap();
@@ -192,6 +192,6 @@ fn auditor_flags_overlapping_leaders_but_not_consecutive_ones() {
     let first = [said("r1", 1, 0), said("r1", 1, 100)];
     assert!(overlaps(&[&first[..], &[said("r2", 2, 200)]].concat()).is_empty());
     assert_eq!(overlaps(&[&first[..], &[said("r2", 2, 50)]].concat()).len(), 1);
-    // Nobody knows what became of the first after its last word.
+    // The first node's state after its last answer is unknown.
     assert!(overlaps(&[&first[..], &[said("r2", 2, 99)]].concat()).is_empty());
 }

@@ -1,4 +1,5 @@
-//! The CAP's address beside the node's own ones: it takes none of them along, and no connection of the node begins at it.
+//! The CAP address next to a node's own addresses: removing it removes no other, and it is not used as a source
+//! address.
 
 use landfall_kit::process::{Cluster, NodeSpec, eventually};
 
@@ -34,7 +35,7 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
     let net = Net::new(&[NODE, CLIENT]);
     let (own, own_v6) = (net.client_address(NODE), net.client_address_v6(NODE));
     let (client, client_v6) = (net.client_address(CLIENT), net.client_address_v6(CLIENT));
-    // Debian's default: where the first address of a subnet goes, the others go as well.
+    // Debian's default: deleting the first address of a subnet also deletes the others.
     for interface in ["all", CLIENTS] {
         net.set_kernel(NODE, &format!("net/ipv4/conf/{interface}/promote_secondaries"), "0");
     }
@@ -80,7 +81,7 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
     eventually(LONG, "the CAP's addresses to be gone", gone);
     own_stand();
 
-    // What an older version had added, and left behind.
+    // An address that an older version left behind.
     net.ip(NODE, &["addr", "add", ADDRESS, "dev", CLIENTS, "valid_lft", "600", "preferred_lft", "600"]);
     s.first().start();
     eventually(LONG, "the CAP's address", || holds(&net, &format!("{cap}/32")));

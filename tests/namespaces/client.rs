@@ -1,5 +1,5 @@
-//! A client that knows the CAP's address: it knocks there with a new connection all the time, and places and locates through
-//! the product's broker client. It places through another one as well, which knows the agents' own addresses instead.
+//! A client that keeps opening new connections to the CAP address, and places and locates replicas through the
+//! product's broker client. A second broker client places replicas through the agents' own addresses.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,15 +30,14 @@ use crate::stage::ADDRESS_V6;
 
 /// The client's CAP.
 pub const CAP: &str = "asker.contoso.test";
-/// How long a question may take on a machine with other work: an owner's death, its successor's claim, and the address's
-/// way there. What the longest took is printed.
+/// The request timeout on a busy machine. It covers the leader's death, its successor's claim, and the address's move.
 const DEADLINE: Duration = crate::LONG;
-/// How long one knock may take.
+/// The timeout of one connection attempt.
 const KNOCK: Duration = Duration::from_millis(250);
-/// The pause between two knocks, and between two questions.
+/// The pause between two connection attempts, and between two requests.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What came of asking.
+/// The recorded results.
 #[derive(Default)]
 struct Told {
     /// When a new connection to the address was made, and which node was there.

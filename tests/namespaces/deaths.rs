@@ -1,4 +1,4 @@
-//! How long it takes until the others know that a node is dead.
+//! Measures how long the other nodes take to detect a dead node.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! What is done to the owner, and that nobody else has its address before it is gone from there.
+//! Injects faults on the leader, and checks that no other node takes the CAP address before the leader has lost it.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::{LONG, can_run, deaths, half_and_longest, rounds};
 /// The kernel's lifetime, the second that it may be late, a quarter of the lease, and what a sample may be off.
 const GONE_WITHIN: Duration = Duration::from_millis(1000 + 1000 + 500 + 100);
 
-/// A fault of the owner, and its end.
+/// A fault on the leader, and its repair.
 struct Fault {
     name: &'static str,
     /// Whether the address goes because the kernel ends it: nobody is there to take it away.
@@ -20,7 +20,7 @@ struct Fault {
     heal: fn(&Stage, &Node),
 }
 
-/// Losses come last: a node that was lost often is given nothing.
+/// Node losses come last, because a node that is lost often is quarantined.
 const FAULTS: [Fault; 8] = [
     Fault {
         name: "told to give it away",
@@ -158,7 +158,7 @@ fn an_owner_without_packet_sockets_is_found_as_soon(stage: &Stage) {
     eprintln!("owner without packet sockets: the address answered {took:.2?} after it had moved");
 }
 
-/// A client that hears neither of the first two announcements finds the address by a later one.
+/// A client that misses the first two announcements finds the address through a later one.
 fn an_announcement_that_is_lost_is_made_again(stage: &Stage) {
     let owner = stage.whole();
     let since = Instant::now();
@@ -176,7 +176,7 @@ fn an_announcement_that_is_lost_is_made_again(stage: &Stage) {
     stage.whole();
 }
 
-/// Another machine that has an address of the CAP: an alarm, announcements, no resignation.
+/// If another machine has a CAP address, the leader raises an alarm and announces the address, but does not resign.
 fn another_machine_with_the_address_is_told_of_and_the_owner_stays(stage: &Stage, owner: &Node, address: &str) {
     let term = owner.cli(["broker", "status"])["term"].clone();
     stage.net.claim(INTRUDER, "add", address);

@@ -1,10 +1,11 @@
-//! The CAP's address in real kernels: three agents, each in a network namespace of its own, on a network of their own and
-//! one where clients are, and whatever can be done to them. All the while an auditor asks every kernel every 10 ms who has
-//! the address, and every agent whether it acts; and a client places and locates through the address alone.
-//! `nat` puts a branch behind a router instead.
+//! The CAP address in real kernels. Three agents run in separate network namespaces, with a cluster network and a
+//! client network, under injected faults. An auditor polls every kernel for the address every 10 ms, and every agent
+//! for whether it acts as leader. A client places and locates replicas through the address alone. `nat` instead puts a
+//! site behind a NAT router.
 //!
-//! Needs root and network namespaces; elsewhere each test says loudly that it is skipped (`LANDFALL_NEED_NETNS` makes that
-//! a failure). The long form repeats the faults twenty times, and prints how long the address was away.
+//! Needs root and network namespaces. Without them each test reports that it is skipped, or fails if
+//! `LANDFALL_NEED_NETNS` is set. The long form repeats the faults twenty times, and prints how long the address was
+//! unavailable.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod auditor;
@@ -22,7 +23,7 @@ use landfall_kit::say_skipped;
 
 /// The program under test.
 const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
-/// For what includes an election or a start on a machine with other work.
+/// The timeout for steps that include an election or a start on a busy machine.
 const LONG: Duration = Duration::from_secs(60);
 
 /// How often each fault is done.
@@ -30,13 +31,13 @@ fn rounds() -> usize {
     landfall_kit::rounds(1, 20) as usize
 }
 
-/// What half of `times` are no longer than, and the longest.
+/// The median and the maximum of `times`.
 fn half_and_longest(mut times: Vec<Duration>) -> String {
     times.sort();
     format!("{:.2?} / {:.2?}", times[times.len() / 2], times[times.len() - 1])
 }
 
-/// Whether `test` can run; says so where it cannot.
+/// Returns true if `test` can run; otherwise reports it as skipped.
 fn can_run(test: &str) -> bool {
     let can = net::works();
     if !can {

@@ -1,4 +1,4 @@
-//! A branch behind a router that forwards nothing and draws its ports at random: there and home, over UDP and over TCP.
+//! Failover and failback of a branch site behind NAT with random ports and no port forwarding, over UDP and TCP.
 
 use std::process::Command;
 

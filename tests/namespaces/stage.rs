@@ -57,8 +57,7 @@ impl Stage {
         stage
     }
 
-    /// Waits until every agent answers, one of them has the address and says so, and the client's questions are answered;
-    /// the holder.
+    /// Waits until every agent answers, one of them holds the address, and the client gets answers. Returns that node.
     pub fn whole(&self) -> &Node {
         self.r.start_agents();
         self.r.wait_formed();
@@ -121,7 +120,7 @@ impl Stage {
     }
 }
 
-/// Gives the CAP from `owner` to `name`, which an operator vouches for: who is lost often is quarantined, and not given it.
+/// Moves the CAP from `owner` to `name`, overriding the quarantine of a node that was lost often.
 pub fn give(owner: &Node, name: &str) {
     owner.cli(["node", "restore", name]);
     let given = || owner.try_cli(["broker", "move", name]).map_err(|failure| failure.to_string());

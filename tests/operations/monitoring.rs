@@ -1,4 +1,4 @@
-//! Metrics, their rules and their dashboard, as Prometheus's own tool judges them; `check` and `cluster upgrade --check`.
+//! Checks the metrics, alert rules and dashboard with `promtool`. Also tests `check` and `cluster upgrade --check`.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

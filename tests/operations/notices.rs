@@ -1,4 +1,4 @@
-//! Word on trouble from a site of three nodes, each with its `landfall notify`.
+//! Notifications from a site of three hosts, each of which runs `landfall notify`.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -45,7 +45,7 @@ fn unreachable_site_is_notified_once_with_its_remedy_and_again_on_recovery() {
     let command = format!("`landfall failover unplanned {WORK} --wait`");
     eventually(LONG, "the mail", || mails(&command) > 0 && mails(R_CAP) > 0);
 
-    // Only the committed record can tell the next owner what is over.
+    // The next leader can learn only from the committed record which alerts to resolve.
     let owner = r.owner_seen_by("r1").unwrap();
     eventually(LONG, "the record", || r.node(&owner).events().iter().any(|event| event["kind"] == "notified"));
     r1.cli(["broker", "move", if owner == "r1" { "r2" } else { "r1" }]);

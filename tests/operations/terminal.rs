@@ -1,4 +1,4 @@
-//! What a person reads and types on a terminal of 80 columns, by day and at night.
+//! Interactive use on an 80-column terminal, in normal operation and in a disaster.
 
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
@@ -123,7 +123,7 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
         named(&eventually(LONG, words, || has(shows(node, line), &[words])), words)
     };
 
-    // Only the agent is lost: the old copy runs on, and somebody has to choose.
+    // Only the agent is lost, so the old copy keeps running and the operator must choose a version.
     p1.kill_agent();
     let started = confirmed(r1, &format!("failover unplanned {WORK} --wait"));
     assert!(shows(r1, "status").contains("0 received, 0 not replicated, 1 failed over"));

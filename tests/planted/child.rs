@@ -15,7 +15,7 @@ use super::table::Found;
 /// How long a test may take. The slowest needs about two minutes unoptimized, while another runs beside it.
 const DEADLINE: Duration = Duration::from_secs(600);
 
-/// How often it is looked whether it has ended.
+/// How often the process is polled for its exit.
 const LOOK: Duration = Duration::from_millis(10);
 
 /// Lines of a test's output that are shown where it did not end as it should.
@@ -53,7 +53,7 @@ pub fn run(suites: &Suites, found: &Found, bug: Option<Bug>) -> Run {
     let mut command = Command::new(&program.path);
     command.args([found.test, "--exact", "--test-threads=1"]).current_dir(&program.folder);
     command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output.try_clone().unwrap());
-    // A failure here is no news: nothing is written down, made smaller, or looked for in more cases than usual.
+    // The failure is expected, so it is not persisted or shrunk, and no extra cases are run.
     for variable in ["LANDFALL_LONG", "LANDFALL_SEEDS", "PROPTEST_CASES", "RUST_BACKTRACE", VARIABLE] {
         command.env_remove(variable);
     }

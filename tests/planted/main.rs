@@ -40,7 +40,7 @@ fn each<T: Sync, R: Send>(work: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R> {
     done.into_inner().unwrap()
 }
 
-/// What a bug's test came to: a line of the report, and what is wrong with it.
+/// Runs a bug's test, and returns a line for the report and any problem.
 fn try_one(suites: &Suites, found: &Found) -> (Duration, String, Option<String>) {
     let run = child::run(suites, found, Some(found.bug));
     let name = found.bug.name();
@@ -64,7 +64,7 @@ fn every_planted_bug_is_found_by_its_test() {
     assert!(wrong.is_empty(), "{} of {} bugs are not found:\n{}", wrong.len(), table.len(), wrong.join("\n\n"));
 }
 
-/// Else a test that always fails would find everything.
+/// Otherwise a test that always fails would appear to find every bug.
 #[test]
 fn every_test_that_finds_a_planted_bug_passes_without_it() {
     let (suites, mut table) = (Suites::build(), table());

@@ -1,6 +1,6 @@
-//! Power cuts under a node that copies a replica from another one: at each change of the disk and each sync of it, into an
-//! empty place and over an older copy. What has its place is whole, whatever was cut off, and nothing that was there before
-//! is lost; the next copy is right, and change sets land in it.
+//! Power cuts at each disk write and sync while a node copies a replica from another, into an empty location or over an
+//! older copy. The installed replica is always complete, nothing that existed before is lost, the next copy is correct,
+//! and change sets apply to it.
 
 use std::fs;
 use std::path::Path;
@@ -72,7 +72,7 @@ impl Copies {
         self.disk.cut(seed + 1);
         self.disk.restore().unwrap();
         let place = self.disk.path().join("replica");
-        // What was there is there, or the copy is: neither is lost, nor is half of the one in place of the other.
+        // Either the old content or the copy is present, never a mixture.
         if before > 0 || done.is_ok() {
             let listed = if done.is_ok() { last } else { before };
             let said = Said { staged: listed, listed };

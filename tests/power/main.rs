@@ -1,11 +1,11 @@
-//! Power cuts under what must survive them: the store of the consensus log, a replica's folder, and one that is copied.
+//! Power cuts under the consensus log's store, a replica's folder, and a replica that is being copied.
 //!
-//! The disk is `landfall_kit::power`, a file system that keeps after a cut what was synced, and of the rest what chance
-//! decides. Each subject is cut thirty times (twenty times beneath an ext4 that stands on it, a thousand times in the long
-//! form) at drawn moments, remounted, opened and checked against what it had acknowledged. And each test shows that it can
-//! fail: with a sync taken out, the same cuts lose something.
+//! The disk is `landfall_kit::power`, a file system that keeps synced data after a cut, and a random part of the rest.
+//! Each subject is cut at random moments: thirty times, twenty times under ext4, or a thousand times in the long form.
+//! It is then remounted, opened and checked against what it acknowledged. Each test also proves that it can fail: with
+//! a sync omitted, the same cuts lose data.
 //!
-//! Needs FUSE, so root; elsewhere each test says loudly that it is skipped (`LANDFALL_NEED_FUSE` makes that a failure).
+//! Needs FUSE, and so root. Without it each test reports that it is skipped, or fails if `LANDFALL_NEED_FUSE` is set.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod content;

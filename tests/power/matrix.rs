@@ -1,7 +1,7 @@
-//! The crash matrix on a disk that loses its power: a commit is done again and again over the same folder, and each time
-//! the power goes at another change of the disk, or another sync fails, once, and loses what it was to save. After each
-//! the power goes (again), every listed point is restored and compared, nothing that was said to be staged or listed is
-//! lost, and the next change set lands.
+//! The crash matrix under power loss. A commit is repeated on the same folder; each time the power is cut at a
+//! different disk write, or a different sync fails and loses its data. After a further cut, every listed point is
+//! restored and compared, nothing that was reported as staged or listed may be lost, and the next change set must
+//! apply.
 //!
 //! The matrix of `agent/replica/src/folder` has the same for full disks, errors from a step on and kills. The short form
 //! takes some of the changes, `LANDFALL_LONG=1` takes all.
@@ -89,7 +89,7 @@ impl Matrix {
             Fault::Power(_) => self.counts.cuts += 1,
             Fault::Sync(_) => self.counts.failed_syncs += 1,
         }
-        // What is on the disk is what counts, whatever was answered.
+        // Only the disk's content counts, whatever the commit returned.
         self.disk.cut(seed + 1);
         self.disk.restore().unwrap();
         let folder = self.disk.path();

@@ -32,7 +32,7 @@ pub fn epochs() -> Epochs {
     Epochs { assignment: Epoch::from_number(7), cluster: Fingerprint([1; 32]), sender: SenderEpoch::from_number(3) }
 }
 
-/// The newest points that the store has spoken of.
+/// The newest points that the store has acknowledged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Said {
     /// `finish` returned: it may have been acknowledged to the sender.
@@ -211,11 +211,11 @@ fn every_listed_point_survives_power_cuts_on_ext4() {
     panic!("no round of cuts has both dropped and torn a page");
 }
 
-/// Rounds of cuts until a sync that is left out must have been found.
+/// The most rounds of cuts needed to detect an omitted sync.
 const ROUNDS_MAX: u64 = 12;
 
-/// Each kind of sync is taken out by itself; such cuts must find it. That of the block hashes is not among them: hashes
-/// that were lost are made again from the content.
+/// Each kind of sync is omitted in turn, and the cuts must detect it. The sync of the block hashes is exempt, because
+/// lost hashes are rebuilt from the content.
 #[test]
 fn omitting_any_kind_of_sync_loses_a_point_in_a_power_cut() {
     let file = |part: &str| Unsynced::Files(part.to_owned());

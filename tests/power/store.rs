@@ -15,8 +15,8 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 use tokio::runtime::Runtime;
 
-/// One store at a time: sled's threads are shared by every store of a process, and a store whose disk has gone dark has
-/// been seen to keep another one's writes waiting for ever. A node has one store.
+/// One store at a time, as on a node. All stores of a process share sled's threads, and a store whose disk has lost
+/// power can block another store's writes forever.
 static ONE_STORE: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
@@ -29,7 +29,7 @@ const TOGETHER: u64 = 4;
 /// Keys of one batch.
 const KEYS: u8 = 5;
 
-/// What the store has said, and what was asked of it.
+/// What was submitted to the store, and what it acknowledged.
 #[derive(Default)]
 struct Said {
     /// Batches that were acknowledged.

@@ -1,4 +1,5 @@
-//! Power cuts while a trail is written, shortened and replayed: no tick of a listed point is lost, and each restores.
+//! Power cuts while a rewind journal is written, pruned and replayed. No rewind point of a listed point is lost, and
+//! each restores.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use rand_chacha::ChaCha12Rng;
 use crate::content;
 use crate::replica::{Holder, Said, vm};
 
-/// The trail gives way after so many ticks.
+/// The journal is pruned after this many rewind points.
 const TICKS: u64 = 8;
 
 #[derive(Debug)]

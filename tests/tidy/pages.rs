@@ -1,4 +1,4 @@
-//! What the manual keeps to: its links lead somewhere, and it uses the words of its readers.
+//! Rules for the manual: its links resolve, and it uses its readers' terms.
 
 use std::path::{Component, Path, PathBuf};
 

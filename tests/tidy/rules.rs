@@ -1,4 +1,4 @@
-//! The rules. Each returns its breaches.
+//! The rules. Each returns its violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 

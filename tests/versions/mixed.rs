@@ -116,7 +116,7 @@ fn too_old(old: &Path) {
     let refused = stranger.first().try_cli(["cluster", "join", &token]).unwrap_err();
     assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
 
-    // Back to the older program after the level was raised: it says no, and its disk is as it was.
+    // After the level was raised, the older program refuses to start and leaves its data unchanged.
     r2.end_agent();
     r2.install(old);
     r2.start();

@@ -1,4 +1,4 @@
-//! A sender with little room, whose holder takes no parts until it is upgraded.
+//! A sender with little disk space, whose replica host accepts no batches until it is upgraded.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,7 +11,7 @@ use landfall_proto::feature;
 use crate::stage::{LONG, NEW, WORK, change, goes_on, partners_below, quick};
 
 const TEST: &str = "an older holder and a small root";
-/// Twice what the sender has room for.
+/// Twice the sender's free space.
 const BYTES: usize = 24 << 20;
 
 #[test]

@@ -9,14 +9,14 @@ use landfall_kit::{rounds, say_skipped};
 use landfall_proto::level::Level;
 use serde_json::Value;
 
-/// For what includes an election or a first copy on a machine with other work.
+/// The timeout for steps that include an election or initial replication on a busy machine.
 pub const LONG: Duration = Duration::from_secs(120);
 /// This version.
 pub const NEW: &str = env!("CARGO_BIN_EXE_landfall");
 /// The VM that is replicated all the while.
 pub const WORK: &str = "Workload";
 
-/// The older programs, the newest last; none, and a word of it, where there are none.
+/// The older programs, newest last. Reports the test as skipped if there are none.
 pub fn released(test: &str) -> Vec<PathBuf> {
     let named = std::env::var_os("LANDFALL_RELEASED").unwrap_or_default();
     let mut programs: Vec<PathBuf> =
@@ -102,7 +102,7 @@ pub fn goes_on(node: &Node) {
     node.wait_for_new_points(LONG, WORK);
 }
 
-/// Ends a node's agent and VM service in good order and starts them with `program`. Its guests go on.
+/// Cleanly stops a node's agent and VM service, and restarts them with `program`. Its guests keep running.
 pub fn change(node: &Node, program: impl Into<PathBuf>) {
     node.end_agent();
     node.kill_with_argument("vm-service");

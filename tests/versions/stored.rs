@@ -1,4 +1,4 @@
-//! A node's folder as each format has stored it is opened whole by this version.
+//! This version opens a node's folder in every earlier format without loss.
 //!
 //! `stored-N.tar.gz` has the folder of a cluster of one: its data, a VM of its own, and the replica of another cluster's VM
 //! with its points. For a new format, the program that writes it makes the next one:
@@ -71,7 +71,7 @@ fn opens(stored: &Path) {
     let expected = std::fs::read_to_string(node.folder().join("points.json")).unwrap();
     node.start();
     node.wait_ready();
-    // Its certificate ended long ago.
+    // Its certificate expired long ago.
     eventually(LONG, "the host to own its CAP again", || match cluster.owner_seen_by("r1") {
         Some(owner) if owner == "r1" => Ok(()),
         owner => Err(format!("{owner:?}")),
@@ -97,7 +97,7 @@ fn store_a_folder() {
     let program = released("storing a folder").pop().expect("LANDFALL_RELEASED names the program that stores");
     let stored = PathBuf::from(std::env::var_os("LANDFALL_STORED").expect("LANDFALL_STORED names the file to write"));
     let stored = std::path::absolute(stored).unwrap();
-    // Two months ago, so that every certificate is over.
+    // Two months ago, so that every certificate has expired.
     let clock = ["LD_PRELOAD", "FAKETIME", "FAKETIME_DONT_FAKE_MONOTONIC"]
         .into_iter()
         .zip([

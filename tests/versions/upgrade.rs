@@ -1,4 +1,4 @@
-//! A cluster that is upgraded node by node while it keeps a replica.
+//! A rolling upgrade of a cluster that stores a replica.
 
 use std::path::Path;
 
@@ -57,7 +57,7 @@ fn upgraded(old: &Path, order: &[&str]) {
         refuses_level_4(r.node(before[0]), last);
     }
     moves(&r);
-    // Until the level is raised each node may go back.
+    // Until the level is raised, each node may be downgraded.
     let back = r.node(before[0]);
     change(back, old);
     r.wait_formed();

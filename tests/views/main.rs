@@ -1,5 +1,5 @@
-//! VMs whose disks are read from a server, an instant at a time: as a hypervisor shows them that keeps parts of an image in
-//! memory. Two agents in this program, one of them with a VM service of the test's own over a real `qemu-nbd`.
+//! VMs whose disks are read through point-in-time views over NBD, as with a hypervisor that caches parts of an image.
+//! Two agents run in this process, one with a custom VM service over a real `qemu-nbd`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod tracked;
@@ -51,7 +51,7 @@ async fn agent(folder: &Path, name: &str, service: Arc<Tracked>) -> Agent {
     agent
 }
 
-/// Looks until `look` is ok.
+/// Polls until `look` succeeds.
 async fn until(what: &str, look: impl AsyncFn() -> Result<(), String>) {
     let begun = Instant::now();
     while let Err(last) = look().await {
@@ -92,7 +92,7 @@ async fn story(folder: &Path) {
     r.authorization_add(serde_json::from_value::<Authorization>(entry).unwrap()).await.unwrap();
     let vm = tracked::vm().id;
 
-    // The guest writes while its disk is copied. Another program holds the copy up, which is said.
+    // The guest writes during initial replication. Another program delays the copy, which is reported.
     let enable: VmEnable = serde_json::from_value(json!({ "to": "r.test", "frequency_seconds": 30 })).unwrap();
     hypervisor.be_busy(1, u32::MAX);
     until("the VM to be enabled", async || {
@@ -121,7 +121,7 @@ async fn story(folder: &Path) {
     let asked = hypervisor.asked();
     assert!(asked[asked.len() - 3..].iter().all(|asked| asked.known), "each cycle asks by a mark that is known");
 
-    // Somebody else works on the VM: nothing has failed, and the next point comes once it is free.
+    // Another program uses the VM. That is not a failure, and the next point follows once the VM is free.
     let failed = failures(&p).await;
     hypervisor.be_busy(0, 1);
     // Before the write: on a loaded machine, writing and hashing the disk can take longer than the patience lasts.

@@ -1,5 +1,5 @@
-//! A hypervisor in small: a qcow2 image that its guest writes, instants of it behind `qemu-nbd`, and persistent bitmaps that
-//! say what was written since a mark.
+//! A minimal hypervisor: a qcow2 image that its guest writes, point-in-time views served by `qemu-nbd`, and persistent
+//! bitmaps of the writes since a mark.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -15,7 +15,7 @@ pub fn random_bytes(length: usize, seed: u64) -> Vec<u8> {
     out
 }
 
-/// A clock that goes on by a millisecond with every look.
+/// A clock that advances by a millisecond on each read.
 #[derive(Debug, Default)]
 pub struct StepClock(AtomicU64);
 
@@ -29,7 +29,7 @@ impl Clock for StepClock {
     }
 }
 
-/// Runs `test` with the path of qemu-img, or says loudly that it could not be run.
+/// Runs `test` with the path of qemu-img, or reports it as skipped.
 pub fn with_qemu_img(what: &str, test: impl FnOnce(&Path)) {
     let path = Path::new("qemu-img");
     match Command::new(path).arg("--version").output() {

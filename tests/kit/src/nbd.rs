@@ -1,20 +1,20 @@
-//! A disk image that a real `qemu-nbd` shows on a unix socket, as QEMU shows one instant of a VM.
+//! A disk image that a real `qemu-nbd` serves on a Unix socket, as QEMU serves a point-in-time view of a VM.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A running `qemu-nbd`; it ends with this.
+/// A running `qemu-nbd`, which is stopped on drop.
 pub struct QemuNbd {
     pid: Pid,
     /// Where it listens.
     pub socket: PathBuf,
-    /// The name of what it shows.
+    /// The export name.
     pub export: String,
 }
 
-/// Whether `qemu-nbd` and what writes images for it are installed; says loudly where not.
+/// Returns true if `qemu-nbd` and the image tools are installed; otherwise reports the test as skipped.
 pub fn has_qemu_nbd(what: &str) -> bool {
     let there = |program| Command::new(program).arg("--version").output().is_ok_and(|output| output.status.success());
     let all = ["qemu-nbd", "qemu-img", "qemu-io"].into_iter().all(there);
@@ -31,7 +31,7 @@ pub fn qemu(program: &str, arguments: &[&str]) {
 }
 
 impl QemuNbd {
-    /// Shows `image` for reading on `socket`, with `bitmap` as its context `qemu:dirty-bitmap:BITMAP`.
+    /// Serves `image` read-only on `socket`, with `bitmap` as the context `qemu:dirty-bitmap:BITMAP`.
     pub fn show(socket: &Path, image: &Path, format: &str, bitmap: Option<&str>) -> Self {
         let (shown, pid) = (|path: &Path| path.to_str().unwrap().to_owned(), socket.with_extension("pid"));
         let (at, noted, image) = (shown(socket), shown(&pid), shown(image));

@@ -1,11 +1,11 @@
-//! Saying that a test was skipped, so that people hear it.
+//! Reports skipped tests visibly.
 
 use std::io::Write;
 
-/// Says that `what` (a test, or some) is skipped, and what it `needs`, on the process's own stderr: `eprintln!` writes to
-/// where the test harness keeps the words of a test that passes.
+/// Reports that `what` is skipped, and what it `needs`. Writes directly to stderr, because the test harness captures
+/// `eprintln!` and hides it when a test passes.
 pub fn say_skipped(what: &str, needs: &str) {
-    // One write, so that tests that run beside it do not come between. Nobody is left to tell where stderr is closed.
+    // A single write, so that concurrent tests do not interleave. A closed stderr is ignored.
     drop(std::io::stderr().write_all(format!("\n*** SKIPPED {what}: {needs}\n").as_bytes()));
     // `./test` counts these, because a test that is skipped passes.
     if let Some(list) = std::env::var_os("LANDFALL_SKIPPED") {

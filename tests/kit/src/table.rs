@@ -1,4 +1,4 @@
-//! Figures beside their floors: what the same machine does, in the same run, without the product.
+//! Measurements next to their baselines (floors): what the same machine does in the same run without the product.
 
 use std::fmt;
 
@@ -43,7 +43,7 @@ impl Unit {
     }
 }
 
-/// What a figure should come to.
+/// The target for a measurement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Aim {
     /// At most this many times the floor's cost.
@@ -93,7 +93,7 @@ impl Row {
         Some(if self.unit.more_is_better() { floor / figure } else { figure / floor })
     }
 
-    /// Whether the aim is met; `None` where there is none, or nothing to hold against it.
+    /// Whether the target is met, or `None` if there is no target or nothing to compare.
     pub fn is_met(&self) -> Option<bool> {
         match self.aim? {
             Aim::TimesFloor(most) => Some(self.ratio()? <= most),

@@ -6,18 +6,18 @@ use std::process::Command;
 
 use tempfile::NamedTempFile;
 
-/// A loop device full of zeroes. It goes when nothing has it open any more, so also after a test that was killed.
+/// A loop device full of zeroes. It is removed when its last user closes it, even if the test is killed.
 #[derive(Debug)]
 pub struct Volume {
     /// Its path.
     pub device: String,
-    /// What it shows. A write to this passes the device, as one of another host does.
+    /// The backing file. A write to it bypasses the device, like a write from another host.
     pub storage: NamedTempFile,
     _open: File,
 }
 
 impl Volume {
-    /// One of `bytes`; none, said loudly, where `test` may not make one.
+    /// Creates a device of `bytes`, or reports `test` as skipped if that is not permitted.
     pub fn new(test: &str, bytes: u64) -> Option<Self> {
         let file = NamedTempFile::new().expect("a temporary file");
         file.as_file().set_len(bytes).expect("a temporary file");

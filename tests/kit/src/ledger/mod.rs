@@ -1,6 +1,7 @@
-//! The oracle of a history of sites, simulated or real: every write of every VM, and what each VM may start with.
+//! The test oracle for simulated and real site histories: it records every write, and which states each VM may start
+//! from.
 //!
-//! The history says what it sees and what its commands permit. The ledger knows nothing of Landfall's own records.
+//! The test reports what it observes and what its commands permit. The ledger does not use Landfall's own records.
 //!
 //! - A VM or a point holds a state that the VM has had, never a mixture of two.
 //! - A VM starts with all that it wrote. Only a command that says so sets it back, and no further than it announces.
@@ -60,7 +61,7 @@ struct Moment {
     since: Duration,
 }
 
-/// One line of a VM's life. A VM has several after an unplanned failover.
+/// One line of a VM's history. A VM has several after an unplanned failover.
 #[derive(Clone, Debug)]
 struct Version {
     site: usize,
@@ -81,9 +82,9 @@ struct Left {
 struct Vm {
     name: String,
     moments: Vec<Moment>,
-    /// The last one counts: every other one is an old copy.
+    /// The last one is authoritative; all others are old copies.
     versions: Vec<Version>,
-    /// Since when the version that counts is at its site.
+    /// Since when the authoritative version has been at its site.
     arrived_at: Duration,
     left: Vec<Left>,
     permits: Vec<Permit>,
@@ -197,7 +198,7 @@ impl Ledger {
         version.is_owed_a_start = by == Stopper::Landfall;
     }
 
-    /// The site of the version that counts, and since when it is there.
+    /// The site of the authoritative version, and since when it has been there.
     pub fn counts_at(&self, vm: usize) -> (usize, Duration) {
         let vm = &self.vms[vm];
         (vm.versions.last().map_or(0, |version| version.site), vm.arrived_at)
@@ -253,7 +254,7 @@ impl Ledger {
     }
 }
 
-/// Disks in a few words: how many writes each has, and its last ones.
+/// Summarizes disks: the number of writes on each, and the last ones.
 pub fn shown(disks: &Disks) -> String {
     let of_disk = |(target, content): (&String, &Content)| {
         let last: Vec<_> = content.iter().skip(content.len().saturating_sub(3)).collect();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Disks, Ledger, Left, Place, Stopper, Version, Vm, content_of, shown};
 
-/// What a command allows that is otherwise a fault.
+/// What a command permits that would otherwise be a violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permit {
     /// An unplanned failover: the VM may start at `site` from a point, also while it runs elsewhere.
@@ -37,7 +37,7 @@ pub struct Start {
     pub disks: Disks,
     /// When.
     pub at: Duration,
-    /// Whether its host has had the time and the lines to learn that the VM had gone to another site.
+    /// Whether its host has had the time and the connectivity to learn that the VM moved to another site.
     pub could_know: bool,
     /// Whether a failover may have started it. Otherwise it is known to be its host's own VM.
     pub may_be_failed_over: bool,
@@ -66,7 +66,7 @@ pub enum Arrival {
 }
 
 impl Vm {
-    /// Makes `version` the one that counts. The versions that are off at its site end.
+    /// Makes `version` authoritative, and ends the stopped versions at its site.
     fn pass_to(&mut self, version: Version, at: Duration) {
         let ended = self.versions.extract_if(.., |other| other.site == version.site && other.runs_on.is_none());
         self.left.extend(ended.map(|other| Left { site: other.site, head: other.head }));
@@ -84,13 +84,13 @@ impl Vm {
 }
 
 impl Ledger {
-    /// A command is about to be typed that allows this.
+    /// Grants a permit for a command that is about to run.
     pub fn permit(&mut self, vm: usize, permit: Permit) {
         self.vms[vm].permits.push(permit);
         self.vms[vm].is_given_up |= permit == Permit::Return;
     }
 
-    /// Takes back a permit whose command was refused.
+    /// Revokes a permit whose command was refused.
     pub fn revoke(&mut self, vm: usize, permit: Permit) {
         let permits = &mut self.vms[vm].permits;
         if let Some(at) = permits.iter().rposition(|given| *given == permit) {
@@ -103,7 +103,7 @@ impl Ledger {
         self.vms[vm].permits.retain(is_open);
     }
 
-    /// Judges a start. After an error the ledger is of no more use.
+    /// Checks a start. After an error the ledger must not be used again.
     pub fn started(&mut self, number: usize, start: &Start) -> Result<Arrival, String> {
         if let Some(arrival) = self.go_on(number, start)? {
             return Ok(arrival);

@@ -1,4 +1,4 @@
-//! The ledger refuses each fault that it is there for, and accepts the same history once a command permits it.
+//! The ledger rejects each violation, and accepts the same history once a command permits it.
 
 use super::*;
 

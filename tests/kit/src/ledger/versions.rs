@@ -1,11 +1,11 @@
-//! What happens to the versions of a VM without a start: a choice, a disk that is left out, a fire.
+//! Changes to a VM's versions without a start: an operator's choice, an excluded disk, destroyed storage.
 
 use std::time::Duration;
 
 use super::{Content, Disks, Ledger, Left, Version, Write};
 
 impl Ledger {
-    /// What the version that counts holds, whether it runs or not.
+    /// The content of the authoritative version, whether it runs or not.
     pub fn disks(&self, vm: usize) -> &Disks {
         let vm = &self.vms[vm];
         &vm.moments[vm.versions.last().map_or(0, |version| version.head)].disks

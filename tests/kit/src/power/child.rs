@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-/// Says in the child which part it plays.
+/// The environment variable that gives the child its role.
 const ROLE: &str = "LANDFALL_KIT_ROLE";
 
 /// A command that runs the test called `test` (its full name) of this test binary again, as `role`.
@@ -14,7 +14,7 @@ pub fn rerun(test: &str, role: &str) -> Command {
     command
 }
 
-/// Which part this process plays; `None` in the test itself.
+/// The role of this process, or `None` in the test itself.
 pub fn role() -> Option<String> {
     std::env::var(ROLE).ok()
 }

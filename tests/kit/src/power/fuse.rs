@@ -1,4 +1,4 @@
-//! The disk as the kernel asks for it: one answer per request.
+//! The FUSE request handlers of the disk.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const KEEP_SIZE: i32 = 1;
 const PUNCH_HOLE: i32 = 2;
 const ZERO_RANGE: i32 = 16;
 
-/// One mount of a disk: what it is asked after the next one is made is an error.
+/// One mount of a disk. Its requests fail once a newer mount exists.
 pub(super) struct Mounted {
     disk: Arc<Disk>,
     life: u64,
@@ -266,8 +266,8 @@ impl Filesystem for Mounted {
 
     /// Closing a file saves nothing.
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        // "Not known": the kernel never asks again. Else a process that is killed while it serves its own disk waits for
-        // ever, at its end, for its own answer to the closing of a file.
+        // "Not implemented", so the kernel never asks again. Otherwise a killed process that serves its own disk would
+        // wait forever for its own reply when its files are closed.
         reply.error(Errno::ENOSYS);
     }
 

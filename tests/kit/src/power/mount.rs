@@ -55,7 +55,7 @@ impl PowerDisk {
         Ok(disk)
     }
 
-    /// Mounts an empty disk, or says loudly on stderr that `test` is skipped because this machine has no FUSE.
+    /// Mounts an empty disk, or reports `test` as skipped if this machine has no FUSE.
     ///
     /// Where `LANDFALL_NEED_FUSE` is set, a machine without it fails the test instead.
     pub fn mount_or_skip(test: &str) -> Option<Self> {
@@ -111,7 +111,7 @@ impl PowerDisk {
         self.disk.fail_sync(nth);
     }
 
-    /// Makes the disk answer some syncs without carrying them out: what a test shows with them, it must lose without.
+    /// Makes the disk acknowledge some syncs without performing them, to prove that a test depends on them.
     pub fn leave_out(&self, unsynced: Unsynced) {
         self.disk.leave_out(unsynced);
     }
@@ -141,7 +141,7 @@ impl PowerDisk {
         self.disk.syncs()
     }
 
-    /// What all cuts so far have cost: a test that lost nothing has shown nothing.
+    /// The total losses of all cuts so far. A test in which nothing was lost proves nothing.
     pub fn toll(&self) -> Toll {
         self.disk.toll()
     }

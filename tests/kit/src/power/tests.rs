@@ -1,4 +1,4 @@
-//! The disk under small workloads of known behaviour: those that sync survive, those that do not are caught.
+//! Runs small workloads of known behavior on the disk: those that sync survive, and those that do not are detected.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -61,7 +61,7 @@ impl Workload for Log {
                 return Err(format!("{number} is damaged"));
             }
         }
-        // Cuts may leave records that nobody was told of; they are taken away so that numbers stay in step.
+        // A cut may leave unacknowledged records. They are removed to keep the numbering consistent.
         let file = OpenOptions::new().write(true).open(folder.join("log")).map_err(|fault| fault.to_string())?;
         file.set_len(next * 300).and_then(|()| file.sync_all()).map_err(|fault| fault.to_string())
     }

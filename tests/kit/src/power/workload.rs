@@ -1,4 +1,4 @@
-//! Many power cuts under a workload, each followed by a check of what the workload had been promised.
+//! Repeated power cuts under a workload, each followed by a check of the acknowledged data.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -9,7 +9,7 @@ use rand_chacha::ChaCha12Rng;
 use super::disk::{Toll, Unsynced};
 use super::{Medium, PowerDisk};
 
-/// Something that writes to a folder and remembers what it was told is durable.
+/// A workload that writes to a folder and records what was acknowledged as durable.
 pub trait Workload {
     /// What was acknowledged: kept outside the folder, so that no cut touches it.
     type Acknowledged: Default;
@@ -41,7 +41,7 @@ pub struct PowerCuts {
     pub unsynced: Unsynced,
 }
 
-/// What a series of cuts came to.
+/// The result of a series of cuts.
 #[derive(Clone, Debug, Default)]
 pub struct Survived {
     /// Cuts that fell while the workload was writing.
@@ -73,7 +73,7 @@ impl PowerCuts {
                 disk.cut_after(random.random_range(self.operations.clone()), random.random());
                 workload.write(disk.path(), &mut random, &mut acknowledged);
                 survived.cuts += u64::from(disk.is_dark());
-                // A workload that was done first loses its power now: nothing may hang on its having more to do.
+                // If the workload finished first, cut the power now: the check must not depend on unfinished work.
                 disk.cut(random.random());
                 disk.restore().map_err(|fault| format!("cut {done} of seed {}: remount: {fault}", self.seed))?;
                 workload

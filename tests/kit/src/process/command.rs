@@ -1,4 +1,4 @@
-//! One call of the command line, with what it printed taken apart.
+//! One CLI invocation and its parsed output.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -13,11 +13,10 @@ use serde_json::Value;
 
 use super::eventually::dawdle;
 
-/// How long a call may take unless the test says otherwise: more than any timeout that tests give in a call, since this one
-/// ends a hang and nothing else.
+/// The default timeout. It exceeds every timeout that tests pass to a command, since it only ends a hang.
 pub(super) const CALL_MAX: Duration = Duration::from_secs(180);
 
-/// What a call came to.
+/// The result of a call.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The arguments.
@@ -37,9 +36,9 @@ pub struct Answer {
 pub struct Failure {
     /// The exit code.
     pub exit: i32,
-    /// The stable word.
+    /// The stable error code.
     pub code: String,
-    /// The sentence.
+    /// The error message.
     pub message: String,
     /// The field at fault.
     pub field: Option<String>,
@@ -85,7 +84,7 @@ impl Answer {
             let value: Value = serde_json::from_str(line.trim()).ok()?;
             Some(value.get("error")?.clone())
         });
-        // The error may also span lines, after other talk.
+        // The error may span several lines, and follow other output.
         let error = error.or_else(|| {
             let start = self.stderr.find("{\n").or_else(|| self.stderr.find('{'))?;
             let value: Value = serde_json::from_str(self.stderr[start..].trim()).ok()?;

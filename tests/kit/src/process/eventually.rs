@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The shortest and the longest pause between two looks: both are short beside every deadline.
+/// The shortest and longest pause between two checks. Both are short compared with every deadline.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
@@ -22,7 +22,7 @@ pub(super) fn dawdle() {
     }
 }
 
-/// What a look at a condition can come to: done, or not yet and why.
+/// The result of checking a condition: done, or the reason why not yet.
 pub trait Outcome {
     /// What is there once it is done.
     type Value;
@@ -51,12 +51,12 @@ impl<T, E: fmt::Display> Outcome for Result<T, E> {
     }
 }
 
-/// Looks again and again until `look` is true, some or ok, and returns what it found.
+/// Calls `look` until it returns true, `Some` or `Ok`, and returns the value.
 ///
 /// # Panics
 ///
-/// When `deadline` has passed, with `what` was waited for and what the last look said. One look is always made after
-/// the deadline, so that a machine that stood still for a while fails nothing.
+/// After `deadline`, with `what` and the last result. One check always follows the deadline, so that a stalled machine
+/// does not fail the test.
 #[track_caller]
 pub fn eventually<T: Outcome>(deadline: Duration, what: &str, look: impl FnMut() -> T) -> T::Value {
     wait(deadline, what, look, pause)
@@ -68,7 +68,7 @@ pub fn as_soon_as<T: Outcome>(deadline: Duration, what: &str, look: impl FnMut()
     wait(deadline, what, look, |_, _| PAUSE)
 }
 
-/// A look that starts the command line costs 10 ms of a processor, so such looks get rarer as the wait gets longer.
+/// A check that runs the CLI costs 10 ms of CPU time, so such checks back off during a long wait.
 fn pause(waited: Duration, look_took: Duration) -> Duration {
     (waited / 10).min(look_took * 10).clamp(PAUSE, PAUSE_MAX)
 }

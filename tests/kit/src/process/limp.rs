@@ -1,4 +1,4 @@
-//! A process that gets a small part of a core: a sick machine that is neither up nor down.
+//! Throttles processes to a small share of a core, to simulate a degraded host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,11 @@ use std::process;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Where the kernel divides processor time: its second way of control groups, and its first.
+/// The CPU controller's paths for cgroup v2 and v1.
 const UNIFIED: &str = "/sys/fs/cgroup";
 const DIVIDED: &str = "/sys/fs/cgroup/cpu";
 
-/// In which time the part is counted: the kernel's usual one.
+/// The kernel's default quota period.
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// Keeps processes at a part of a core for as long as it exists.
@@ -21,7 +21,7 @@ pub struct Limp {
 }
 
 impl Limp {
-    /// Gives `processes` together `percent` of one core from now on; `None` where this machine lets us divide nothing.
+    /// Limits `processes` to a total of `percent` of one core. Returns `None` if this machine does not allow it.
     pub fn new(processes: &[u32], percent: u32) -> Option<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("landfall-{}-{}", process::id(), COUNT.fetch_add(1, Ordering::SeqCst));

@@ -1,21 +1,21 @@
-//! A line between two sites: what goes over it takes time, waits its turn, and is sometimes lost.
+//! A simulated link between two sites, with latency, queueing and packet loss.
 
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-/// What a datagram's IP and UDP headers take of the line.
+/// The size of a datagram's IP and UDP headers.
 const HEADERS: usize = 28;
-/// What a router keeps for a line that is busy; later datagrams are lost.
+/// The router's queue. Datagrams that do not fit are dropped.
 const QUEUE: Duration = Duration::from_millis(50);
 
-/// What a line is like, the same in both directions.
+/// The properties of a link, which are the same in both directions.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Line {
     /// Bits a second.
     pub rate: f64,
-    /// From one end to the other and back.
+    /// The round-trip time.
     pub round_trip: Duration,
     /// The chance that a datagram is lost.
     pub loss: f64,

@@ -1,4 +1,4 @@
-//! Two clusters that know each other.
+//! Pairs two clusters.
 
 use super::cluster::Cluster;
 use super::node::Node;

@@ -1,4 +1,4 @@
-//! The way to a port of a node, on which what one node says to another can be lost or late.
+//! A UDP relay in front of a node's port, which can drop or delay the traffic between nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +14,7 @@ use super::node::{Node, NodeSpec};
 const DATAGRAM_MAX: usize = 65_535;
 /// What the kernel keeps for a socket at the end of a [`Line`].
 const SOCKET_BUFFER: usize = 8 << 20;
-/// How often a thread that hears nothing looks whether it is still wanted.
+/// How often an idle thread checks whether it should exit.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// The longest datagram that says nothing but what has arrived: a short header (10 or 11 bytes), an ACK frame of one range (5 to
@@ -24,14 +24,14 @@ const ACKNOWLEDGEMENT_MAX: usize = 36;
 /// One of the two ports of an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// What agents and peers tell each other.
+    /// Control traffic between agents and paired sites.
     Control,
-    /// What carries disks.
+    /// Disk data.
     Data,
 }
 
-/// Stands in front of one port of one node: the others dial it. Agents dial from the port that they listen at, so that it
-/// knows who says what to whom; what they say it cannot read.
+/// Relays one port of one node; the other nodes connect to the relay. Agents send from the port on which they listen,
+/// so the relay can identify each sender, but it cannot decrypt the traffic.
 ///
 /// To cut the way from one node to another, cut it at both: [`Relay::lose_from`] where the other is, for what is said on
 /// connections that came from the one, and [`Relay::lose_to`] where the one is, for what it answers on those of the other.
@@ -129,23 +129,22 @@ impl Relay {
         });
     }
 
-    /// What `node` says on its own connections is lost from now on.
+    /// Drops what `node` sends on its own connections from now on.
     pub fn lose_from(&self, node: &Node) {
         self.lock().lost_from.insert(self.address(node));
     }
 
-    /// What is answered to `node` is lost from now on.
+    /// Drops the replies to `node` from now on.
     pub fn lose_to(&self, node: &Node) {
         self.lock().lost_to.insert(self.address(node));
     }
 
-    /// What is answered to `node` is lost from now on, but not that its questions have arrived: it goes on asking on the
-    /// connection that it has, for as long as that takes.
+    /// Drops the replies to `node` from now on, but not the ACKs, so it keeps waiting on its existing connection.
     pub fn leave_unanswered(&self, node: &Node) {
         self.lock().unanswered.insert(self.address(node));
     }
 
-    /// What is answered to `node` is lost once it is more than so many bytes.
+    /// Drops the replies to `node` after this many bytes.
     pub fn stop_to_after(&self, node: &Node, bytes: usize) {
         self.lock().left.insert(self.address(node), bytes);
     }
@@ -155,7 +154,7 @@ impl Relay {
         self.lock().left.get(&self.address(node)) == Some(&0)
     }
 
-    /// Nothing is lost any more.
+    /// Stops dropping traffic.
     pub fn heal(&self) {
         let mut inner = self.lock();
         (inner.lost_from, inner.lost_to, inner.unanswered, inner.left) = Default::default();

@@ -1,4 +1,4 @@
-//! The harness itself, over a stand-in for the binary: a shell script that keeps to the same command line.
+//! Tests of the harness, against a shell script that imitates the binary's command line.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! What a primary asks for that only places replicas, and never sends any.
+//! A placement request for a primary that only places replicas and never sends data.
 
 use landfall_proto::client::ReplicaRequest;
 use landfall_proto::id::VmId;

@@ -24,7 +24,7 @@ const PAYLOAD_MAX: usize = 1472;
 /// Where ports that nobody asked for begin, as on a real machine.
 const FIRST_FREE_PORT: u16 = 49_152;
 
-/// How a way between two nodes treats datagrams. Chances are between 0 and 1.
+/// How a link between two nodes treats datagrams. Probabilities are between 0 and 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Weather {
     /// The least time on the way.
@@ -52,7 +52,7 @@ impl Weather {
         damage: 0.0,
     };
 
-    /// A bad wide-area way: 1-6 ms, 5 % lost, 1 % twice, 2 % held back, 0.1 % damaged.
+    /// A bad WAN link: 1-6 ms, 5 % lost, 1 % duplicated, 2 % delayed, 0.1 % corrupted.
     pub const ROUGH: Self = Self {
         delay: Duration::from_millis(1),
         jitter: Duration::from_millis(5),
@@ -83,7 +83,7 @@ struct Wire {
     trace: Trace,
 }
 
-/// A way that carries one datagram after the other, at a fixed rate.
+/// A link with a fixed rate.
 #[derive(Debug)]
 struct Narrow {
     bytes_a_second: u32,
@@ -128,12 +128,12 @@ impl SimNet {
         Arc::new(SimNode { net: self.clone(), address })
     }
 
-    /// Changes the weather on every way that has none of its own.
+    /// Sets the conditions of every link that has none of its own.
     pub fn set_weather(&self, weather: Weather) {
         self.lock().weather = weather;
     }
 
-    /// Gives the way from one node to another its own weather.
+    /// Sets the conditions of the link from one node to another.
     pub fn set_way(&self, from: IpAddr, to: IpAddr, weather: Weather) {
         self.lock().ways.insert((from, to), weather);
     }

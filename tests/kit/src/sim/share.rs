@@ -1,4 +1,4 @@
-//! A node with little processor time, as the others see it.
+//! Simulates a node with little CPU time.
 
 use std::time::Duration;
 

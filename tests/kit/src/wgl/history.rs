@@ -1,4 +1,4 @@
-//! Writing a history down while it happens.
+//! Records a history of concurrent calls.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

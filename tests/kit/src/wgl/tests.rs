@@ -1,4 +1,4 @@
-//! The checker over histories of known kind: true ones, and true ones with a violation planted.
+//! Runs the checker on valid histories, and on valid histories with a planted violation.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
@@ -137,7 +137,7 @@ fn history_records_each_call_with_its_key_start_and_end() {
     assert_eq!(entries, [("one", 0, Some((Done, 1))), ("other", 2, Some((Value(3), 4))), ("one", 3, None)]);
 }
 
-/// The definition itself: tries every order of the calls that are left.
+/// The brute-force definition: tries every order of the remaining calls.
 fn can_be_ordered(left: &[Line], state: u64) -> bool {
     if left.iter().all(|entry| entry.answer.is_none()) {
         return true;
