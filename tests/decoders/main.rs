@@ -25,7 +25,7 @@ const LENGTH_MAX: usize = 64 * 1024;
 const INPUTS_LONG: u64 = 1_000_000_000;
 
 /// Passes `bytes` to a decoder, and saves an input that makes it panic.
-fn give((name, decode): &targets::Target, bytes: &[u8], seed: u64) {
+fn feed((name, decode): &targets::Target, bytes: &[u8], seed: u64) {
     if catch_unwind(AssertUnwindSafe(|| decode(bytes))).is_err() {
         let kept = std::env::temp_dir().join(format!("landfall-{name}-{}", blake3::hash(bytes).to_hex()));
         fs::write(&kept, bytes).unwrap();
@@ -38,7 +38,7 @@ fn decoders_do_not_panic_on_samples_or_past_crash_inputs() {
     for target in TARGETS {
         let samples = samples::of(target.0);
         assert!(!samples.is_empty(), "{} has no sample", target.0);
-        samples.iter().for_each(|sample| give(target, sample, 0));
+        samples.iter().for_each(|sample| feed(target, sample, 0));
         if std::env::var_os("LANDFALL_WRITE_CORPUS").is_some() {
             samples::write(target.0, &samples);
         }
@@ -57,7 +57,7 @@ fn decoders_do_not_panic_on_mutated_samples() {
             for _ in 0..random.random_range(1..=4) {
                 mutate(&mut bytes, &samples, &mut random);
             }
-            give(target, &bytes, seed);
+            feed(target, &bytes, seed);
         }
         println!("{}: {} samples, {count} mutations", target.0, samples.len());
     }

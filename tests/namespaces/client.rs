@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// The recorded results.
 #[derive(Default)]
-struct Told {
+struct Results {
     /// When a new connection to the address was made, and which node was there.
     knocks: Vec<(Instant, String)>,
     /// How often one to the IPv6 address was.
@@ -53,7 +53,7 @@ struct Told {
 
 /// The client; it stops when it is dropped.
 pub struct Client {
-    told: Arc<Mutex<Told>>,
+    told: Arc<Mutex<Results>>,
     asks: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -69,7 +69,7 @@ impl Client {
     /// Pairs with the cluster that made `code`, from `namespace`, and knocks at `at`. [`Client::send_encoded`] begins the rest.
     pub fn start(namespace: String, code: String, at: SocketAddr, agents: Vec<SocketAddr>) -> Self {
         let (told, asks, stop) =
-            (Arc::<Mutex<Told>>::default(), Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+            (Arc::<Mutex<Results>>::default(), Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
         let (paired, is_paired) = mpsc::channel();
         let (to, may_ask, until) = (Arc::clone(&told), Arc::clone(&asks), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
@@ -139,7 +139,7 @@ impl Drop for Client {
     }
 }
 
-async fn knock(endpoint: &Endpoint, target: &Target, told: &Mutex<Told>, stop: &AtomicBool) {
+async fn knock(endpoint: &Endpoint, target: &Target, told: &Mutex<Results>, stop: &AtomicBool) {
     let six = Target { address: format!("[{ADDRESS_V6}]:7443").parse().expect("an address"), ..target.clone() };
     let mut round = 0_u32;
     while !stop.load(Ordering::Relaxed) {
@@ -163,7 +163,7 @@ async fn knock(endpoint: &Endpoint, target: &Target, told: &Mutex<Told>, stop: &
     }
 }
 
-async fn locate(broker: &BrokerClient, told: &Mutex<Told>, asks: &AtomicBool, stop: &AtomicBool) {
+async fn locate(broker: &BrokerClient, told: &Mutex<Results>, asks: &AtomicBool, stop: &AtomicBool) {
     let mut vm = None;
     while !stop.load(Ordering::Relaxed) {
         sleep(PAUSE).await;
@@ -189,8 +189,8 @@ async fn locate(broker: &BrokerClient, told: &Mutex<Told>, asks: &AtomicBool, st
 
 async fn place(
     broker: &BrokerClient,
-    told: &Mutex<Told>,
-    placed: fn(&mut Told) -> &mut Vec<(Instant, Duration)>,
+    told: &Mutex<Results>,
+    placed: fn(&mut Results) -> &mut Vec<(Instant, Duration)>,
     asks: &AtomicBool,
     stop: &AtomicBool,
 ) {

@@ -6,10 +6,10 @@ use landfall_kit::process::{Node, entry, eventually};
 
 use crate::net::{CLIENTS, OWN};
 use crate::stage::{NODES, Stage};
-use crate::{LONG, half_and_longest, rounds};
+use crate::{LONG, median_and_max, rounds};
 
 /// Nodes that have nothing to do with the CAP lose their power, one after the other.
-pub fn are_found(stage: &Stage) {
+pub fn check_detection(stage: &Stage) {
     let (mut suspected, mut down) = (Vec::new(), Vec::new());
     for round in 0..rounds() {
         let owner = stage.whole();
@@ -27,8 +27,8 @@ pub fn are_found(stage: &Stage) {
     }
     stage.whole();
     let count = suspected.len();
-    eprintln!("of {count} hosts that died both others missed each after {} (p50 / max),", half_and_longest(suspected));
-    eprintln!("and the owner held it for dead after {}", half_and_longest(down));
+    eprintln!("of {count} hosts that died both others missed each after {} (p50 / max),", median_and_max(suspected));
+    eprintln!("and the owner held it for dead after {}", median_and_max(down));
 }
 
 /// What `asked` lists as the state of `node`.

@@ -6,7 +6,7 @@ use landfall_kit::process::{Node, eventually};
 
 use crate::net::{CLIENTS, OWN};
 use crate::stage::{ADDRESS, ADDRESS_V6, INTRUDER, Moved, NODES, OUTSIDE, PLAIN, Stage, give};
-use crate::{LONG, can_run, deaths, half_and_longest, rounds};
+use crate::{LONG, can_run, deaths, median_and_max, rounds};
 
 /// The kernel's lifetime, the second that it may be late, a quarter of the lease, and what a sample may be off.
 const GONE_WITHIN: Duration = Duration::from_millis(1000 + 1000 + 500 + 100);
@@ -81,15 +81,15 @@ fn at_most_one_host_holds_the_cap_address_through_every_fault() {
         let moves = (0..rounds()).map(|_| fail(&stage, fault)).collect();
         figures.push((fault.name, moves));
     }
-    an_owner_without_packet_sockets_is_found_as_soon(&stage);
-    an_announcement_that_is_lost_is_made_again(&stage);
+    check_leader_without_packet_sockets(&stage);
+    check_lost_announcement_is_repeated(&stage);
     let (v4, v6) = ("10.78.0.50/32", format!("{ADDRESS_V6}/128"));
-    another_machine_with_the_address_is_told_of_and_the_owner_stays(&stage, stage.whole_without(PLAIN), v4);
+    check_address_conflict(&stage, stage.whole_without(PLAIN), v4);
     let owner = stage.whole_with(PLAIN);
     for address in [v4, &v6] {
-        another_machine_with_the_address_is_told_of_and_the_owner_stays(&stage, owner, address);
+        check_address_conflict(&stage, owner, address);
     }
-    deaths::are_found(&stage);
+    deaths::check_detection(&stage);
     stage.auditor.check();
     let (placed, located) = stage.client.check();
     let (samples, answers) = stage.auditor.counts();
@@ -133,7 +133,7 @@ fn fail(stage: &Stage, fault: &Fault) -> Moved {
 const LEARNED_WITHIN: Duration = Duration::from_secs(3);
 
 /// CAP_NET_ADMIN is enough to tell clients of both families where the address is.
-fn an_owner_without_packet_sockets_is_found_as_soon(stage: &Stage) {
+fn check_leader_without_packet_sockets(stage: &Stage) {
     let owner = stage.whole_without(PLAIN);
     let learned = |node: &str| {
         let (at, right) = (stage.net.learned(OUTSIDE, ADDRESS_V6), stage.net.link_address(node));
@@ -159,7 +159,7 @@ fn an_owner_without_packet_sockets_is_found_as_soon(stage: &Stage) {
 }
 
 /// A client that misses the first two announcements finds the address through a later one.
-fn an_announcement_that_is_lost_is_made_again(stage: &Stage) {
+fn check_lost_announcement_is_repeated(stage: &Stage) {
     let owner = stage.whole();
     let since = Instant::now();
     stage.net.unplug(OUTSIDE, CLIENTS);
@@ -177,7 +177,7 @@ fn an_announcement_that_is_lost_is_made_again(stage: &Stage) {
 }
 
 /// If another machine has a CAP address, the leader raises an alarm and announces the address, but does not resign.
-fn another_machine_with_the_address_is_told_of_and_the_owner_stays(stage: &Stage, owner: &Node, address: &str) {
+fn check_address_conflict(stage: &Stage, owner: &Node, address: &str) {
     let term = owner.cli(["broker", "status"])["term"].clone();
     stage.net.claim(INTRUDER, "add", address);
     for node in NODES {
@@ -201,7 +201,7 @@ fn print(figures: &[(&str, Vec<Moved>)]) {
         "| owner | count | address elsewhere p50 / max | answers there p50 / max | Place p50 / max | through any agent |"
     );
     for (name, moves) in figures {
-        let of = |pick: fn(&Moved) -> Duration| half_and_longest(moves.iter().map(pick).collect());
+        let of = |pick: fn(&Moved) -> Duration| median_and_max(moves.iter().map(pick).collect());
         let (held, answered, placed) = (of(|m| m.held), of(|m| m.answered), of(|m| m.placed));
         let by_agents = of(|m| m.placed_by_agents);
         eprintln!("| {name} | {} | {held} | {answered} | {placed} | {by_agents} |", moves.len());

@@ -32,7 +32,7 @@ fn rounds() -> usize {
 }
 
 /// The median and the maximum of `times`.
-fn half_and_longest(mut times: Vec<Duration>) -> String {
+fn median_and_max(mut times: Vec<Duration>) -> String {
     times.sort();
     format!("{:.2?} / {:.2?}", times[times.len() / 2], times[times.len() - 1])
 }

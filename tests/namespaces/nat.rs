@@ -57,7 +57,7 @@ fn until(node: &Node, what: &str, command: &[&str], holds: impl Fn(&Value) -> bo
 }
 
 /// Pairs, replicates, and takes the VM to the hub and home. `routes` are those of the sender there and back.
-fn there_and_home(branch: &Cluster, hub: &Cluster, routes: [&str; 2]) {
+fn fail_over_and_back(branch: &Cluster, hub: &Cluster, routes: [&str; 2]) {
     let (b1, h1, show) = (branch.first(), hub.first(), ["vm", "show", VM]);
     pair(branch, hub);
     for (node, other) in [(b1, hub), (h1, branch)] {
@@ -105,7 +105,7 @@ fn site_behind_nat_finds_its_peer_by_name_fails_back_and_learns_of_a_new_host() 
     hub.start_agents();
     let (h1, h2) = (hub.first(), hub.node("h2"));
     h1.cli(["cluster", "init", "--name", hub.name(), "--cap", hub.cap()]);
-    there_and_home(&branch, &hub, ["outside", "heard"]);
+    fail_over_and_back(&branch, &hub, ["outside", "heard"]);
 
     h2.cli(["cluster", "join", h1.cli(["token", "create"])["token"].as_str().unwrap()]);
     until(branch.first(), "the new host", &["peer", "list"], |peers| peers[0]["members"][1]["outside"].is_string());
@@ -121,5 +121,5 @@ fn site_limited_to_outbound_tcp_443_fails_over_and_back() {
     let [inner, public] = [net.address("b1"), net.client_address("h1")].map(|address| format!("{address}:7443"));
     let hub = hub().spec(spec(&net, "h1", toml::toml! { advertise = public tcp_listen = "0.0.0.0:443" })).start();
     let b1 = spec(&net, "b1", toml::toml! { advertise = inner });
-    there_and_home(&Cluster::of(LANDFALL, "Branch", "branch.example.test").spec(b1).start(), &hub, ["tcp", "tcp"]);
+    fail_over_and_back(&Cluster::of(LANDFALL, "Branch", "branch.example.test").spec(b1).start(), &hub, ["tcp", "tcp"]);
 }

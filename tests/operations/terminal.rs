@@ -17,7 +17,7 @@ fn terminal(node: &Node, line: &str) -> Child {
 }
 
 /// What a command shows if `keys` are typed once it has shown `cue`. Every line must fit, unless it is one word or command.
-fn typed(node: &Node, line: &str, cue: &str, keys: &str) -> String {
+fn run_with_input(node: &Node, line: &str, cue: &str, keys: &str) -> String {
     let (mut child, mut shown) = (terminal(node, line), Vec::new());
     let (mut input, mut output, mut byte) = (child.stdin.take().unwrap(), child.stdout.take().unwrap(), [0]);
     while !shown.ends_with(cue.as_bytes()) && output.read_exact(&mut byte).is_ok() {
@@ -35,7 +35,7 @@ fn typed(node: &Node, line: &str, cue: &str, keys: &str) -> String {
 }
 
 fn shows(node: &Node, line: &str) -> String {
-    typed(node, line, "", "")
+    run_with_input(node, line, "", "")
 }
 
 /// `shown`, as an error unless it has all `parts`, wherever its lines end.
@@ -56,7 +56,7 @@ fn routine_output_fits_80_columns_and_initial_replication_shows_progress() {
     let vm = workload("");
     let (r, p, _) = paired(&["r1"], &vm);
     let (r1, p1, uuid) = (r.first(), p.first(), vm.uuid().to_string());
-    let waited = typed(p1, &format!("vm enable {WORK} --to cluster-r --limit 2 --wait"), " left", "\x03");
+    let waited = run_with_input(p1, &format!("vm enable {WORK} --to cluster-r --limit 2 --wait"), " left", "\x03");
     assert!(waited.contains("initial replication: ") && waited.contains("the agent continues"));
     has(shows(p1, "vm list"), &["/s, about"]).unwrap();
     p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
@@ -108,8 +108,8 @@ fn failover_messages_name_the_next_command_and_the_site_to_run_it_at() {
     all_name_it(r1, &["failover planned VM", "vm start VM"]);
     let whole_site = format!("`landfall site failover {P_CAP}`");
     eventually(LONG, "status", || has(shows(r1, "status"), &[&whole_site, &format!("({R_CAP})")]));
-    assert!(typed(r1, &command, "): ", "yes\n").contains("not 'yes'") && guests(r1) == 0);
-    assert!(typed(r1, &command, "): ", &format!("{WORK}\n")).contains("has written after") && guests(r1) == 1);
+    assert!(run_with_input(r1, &command, "): ", "yes\n").contains("not 'yes'") && guests(r1) == 0);
+    assert!(run_with_input(r1, &command, "): ", &format!("{WORK}\n")).contains("has written after") && guests(r1) == 1);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     let (r1, p1) = (r.first(), p.first());
     shows(p1, "settings set replication_enabled=true");
     assert!(shows(p1, "authorization add Cluster-R").starts_with(R_CAP));
-    let confirmed = |node: &Node, line: &str| typed(node, line, "): ", &format!("{WORK}\n"));
+    let confirmed = |node: &Node, line: &str| run_with_input(node, line, "): ", &format!("{WORK}\n"));
     let advised = |node: &Node, line: &str, words: &str| {
         named(&eventually(LONG, words, || has(shows(node, line), &[words])), words)
     };

@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 use landfall_replica::folder::{Import, ReplicaStore};
 
 use crate::matrix::{Fault, every, put};
-use crate::replica::{Holder, KEEP, Said, vm};
+use crate::replica::{Acked, Holder, KEEP, vm};
 
 /// What is copied, and what is in its place before: nothing, points that are all at the other node as well, points of which
 /// none is.
@@ -75,14 +75,14 @@ impl Copies {
         // Either the old content or the copy is present, never a mixture.
         if before > 0 || done.is_ok() {
             let listed = if done.is_ok() { last } else { before };
-            let said = Said { staged: listed, listed };
+            let said = Acked { staged: listed, listed };
             self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
         } else if place.exists() {
-            let said = Said { staged: last, listed: last };
+            let said = Acked { staged: last, listed: last };
             self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
         }
         copy(self.from.path(), self.disk.path()).unwrap_or_else(|refusal| panic!("{shown}, again: {refusal}"));
-        let mut said = Said { staged: last, listed: last };
+        let mut said = Acked { staged: last, listed: last };
         self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}, again: {fault}"));
         let next = self.holder.receive(self.disk.path(), last + 1, &mut said);
         next.unwrap_or_else(|refusal| panic!("{shown}, next: {refusal}"));
@@ -101,9 +101,9 @@ impl Copies {
 
     fn case(&mut self, name: &str, last: u64, before: u64) {
         (self.from, self.before) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        self.holder.receive(self.from.path(), last, &mut Said::default()).unwrap();
+        self.holder.receive(self.from.path(), last, &mut Acked::default()).unwrap();
         if before > 0 {
-            self.holder.receive(self.before.path(), before, &mut Said::default()).unwrap();
+            self.holder.receive(self.before.path(), before, &mut Acked::default()).unwrap();
         }
         self.lay(before);
         let (changes, syncs) = (self.disk.operations(), self.disk.syncs());

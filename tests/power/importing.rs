@@ -11,7 +11,7 @@ use landfall_replica::folder::Manifest;
 use landfall_replica::internal::{check_foreign_folder, claim_folder, read_record, write_record};
 
 use crate::matrix::{Fault, put};
-use crate::replica::{Holder, Said, epochs, vm};
+use crate::replica::{Acked, Holder, epochs, vm};
 
 const NEWEST: u64 = 4;
 /// The replica's epoch at the new installation, which is lower than the one in the folder.
@@ -39,7 +39,9 @@ fn check(holder: &mut Holder, location: &Path, shown: &str) -> bool {
     // The new record marks the folder as this installation's, in which the old epoch would lock out every sender.
     let epoch = Manifest::load(&folder.join("manifest")).unwrap().unwrap().epoch;
     assert!(epoch == EPOCH || (!is_new && epoch == epochs().assignment), "{shown}: epoch {epoch}");
-    holder.check(location, &Said { staged: NEWEST, listed: NEWEST }).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
+    holder
+        .check(location, &Acked { staged: NEWEST, listed: NEWEST })
+        .unwrap_or_else(|fault| panic!("{shown}: {fault}"));
     is_new
 }
 
@@ -49,7 +51,7 @@ fn import_survives_a_power_cut_at_every_step() {
     let mut holder = Holder::new();
     let lost = tempfile::tempdir().unwrap();
     let template = lost.path().join("replica");
-    holder.receive(lost.path(), NEWEST, &mut Said::default()).unwrap();
+    holder.receive(lost.path(), NEWEST, &mut Acked::default()).unwrap();
     write_record(&template, &record_of(1)).unwrap();
 
     let folder = disk.path().join("replica");

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use landfall_kit::power::{PowerDisk, Workload};
 
-use crate::replica::{Holder, Said};
+use crate::replica::{Acked, Holder};
 
 /// A commit that has something to do: the point that it lists. Every third stays and two older ones are kept, so that the
 /// points before say what is left for it: see the names.
@@ -82,7 +82,7 @@ impl Matrix {
             Fault::Power(at) => self.disk.cut_after(at, seed),
             Fault::Sync(nth) => self.disk.fail_sync(nth),
         }
-        let mut said = Said { staged: last - 1, listed: last - 1 };
+        let mut said = Acked { staged: last - 1, listed: last - 1 };
         let done = self.holder.receive(self.disk.path(), last, &mut said);
         self.counts.refused += u64::from(done.is_err());
         match fault {
@@ -103,10 +103,10 @@ impl Matrix {
     fn case(&mut self, name: &str, last: u64) {
         self.template = tempfile::tempdir().unwrap();
         fs::create_dir(self.template.path().join("replica")).unwrap();
-        self.holder.receive(self.template.path(), last - 1, &mut Said::default()).unwrap();
+        self.holder.receive(self.template.path(), last - 1, &mut Acked::default()).unwrap();
         put(&self.template.path().join("replica"), self.disk.path());
         let (changes, syncs) = (self.disk.operations(), self.disk.syncs());
-        self.holder.receive(self.disk.path(), last, &mut Said::default()).unwrap();
+        self.holder.receive(self.disk.path(), last, &mut Acked::default()).unwrap();
         let (changes, syncs) = (self.disk.operations() - changes, self.disk.syncs() - syncs);
         println!("{name}: {changes} changes of the disk, {syncs} syncs among them");
         assert!(syncs > 5 && changes > syncs, "{name}");

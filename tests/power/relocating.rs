@@ -12,7 +12,7 @@ use landfall_replica::folder::{ReplicaStore, leftover};
 use landfall_replica::internal::{Relocation, RelocationStep, clean_up, has_arrived};
 
 use crate::matrix::{Fault, every};
-use crate::replica::{Holder, Said, vm};
+use crate::replica::{Acked, Holder, vm};
 
 /// The newest point before the move, and the older one on which the branch is based.
 const NEWEST: u64 = 4;
@@ -49,7 +49,7 @@ impl Moves {
             fs::create_dir(location).unwrap();
             File::open(location.parent().unwrap()).unwrap().sync_all().unwrap();
         }
-        self.holder.receive(&self.old, NEWEST, &mut Said::default()).unwrap();
+        self.holder.receive(&self.old, NEWEST, &mut Acked::default()).unwrap();
         let mut store = ReplicaStore::open(&self.old.join("replica"), vm()).unwrap();
         let root = store.manifest().point(BRANCH_BASE).unwrap().root;
         store.hold_point(PromotionId(7), PointName { sequence: BRANCH_BASE, root }).unwrap();
@@ -61,7 +61,7 @@ impl Moves {
     }
 
     /// Moves the replica as the agent does. A change set arrives just after the switch, before the clean-up.
-    fn relocate(&mut self, said: &mut Said) -> Result<(), Refusal> {
+    fn relocate(&mut self, said: &mut Acked) -> Result<(), Refusal> {
         let from = self.old.join("replica");
         let to = self.new.join("replica");
         leftover::clear(&self.new, leftover::REMOVED)?;
@@ -77,7 +77,7 @@ impl Moves {
         clean_up(&to, &from, vm())
     }
 
-    fn check(&mut self, said: &Said, images: &[Vec<u8>], shown: &str) {
+    fn check(&mut self, said: &Acked, images: &[Vec<u8>], shown: &str) {
         let location = if self.has_arrived() { self.new.clone() } else { self.old.clone() };
         self.holder.check(&location, said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
         assert!(branch_images(&location.join("replica")) == images, "{shown}: the branch has changed");
@@ -90,7 +90,7 @@ impl Moves {
             Fault::Power(at) => self.disk.cut_after(at, seed),
             Fault::Sync(nth) => self.disk.fail_sync(nth),
         }
-        let mut said = Said { staged: NEWEST, listed: NEWEST };
+        let mut said = Acked { staged: NEWEST, listed: NEWEST };
         drop(self.relocate(&mut said));
         self.disk.cut(seed + 1);
         self.disk.restore().unwrap();
@@ -116,7 +116,7 @@ fn cut_every_step(test: &str, is_destination: bool) {
     let mut moves = Moves { disk, holder: Holder::new(), old, new, stayed: 0, arrived: 0 };
     assert!(!moves.prepare().is_empty());
     let (changes, syncs) = (moves.disk.operations(), moves.disk.syncs());
-    moves.relocate(&mut Said::default()).unwrap();
+    moves.relocate(&mut Acked::default()).unwrap();
     let (changes, syncs) = (moves.disk.operations() - changes, moves.disk.syncs() - syncs);
     let is_tried = |at: &u64| at.is_multiple_of(every(CHANGES_SHORT) as u64) || *at == 1 || at + LAST_CHANGES > changes;
     (1..=changes).filter(is_tried).for_each(|at| moves.survive(Fault::Power(at)));

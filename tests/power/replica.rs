@@ -34,7 +34,7 @@ pub fn epochs() -> Epochs {
 
 /// The newest points that the store has acknowledged.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Said {
+pub struct Acked {
     /// `finish` returned: it may have been acknowledged to the sender.
     pub staged: u64,
     /// `commit` returned.
@@ -59,7 +59,7 @@ impl Holder {
         Self { scratch: tempfile::tempdir().unwrap(), committed: 0, compared: 0, keep: KEEP, parts: 0 }
     }
 
-    fn commit(&mut self, store: &mut ReplicaStore, said: &mut Said) -> Result<(), Refusal> {
+    fn commit(&mut self, store: &mut ReplicaStore, said: &mut Acked) -> Result<(), Refusal> {
         store.commit()?;
         said.listed = store.manifest().newest().map_or(0, |point| point.sequence);
         self.committed += 1;
@@ -67,11 +67,11 @@ impl Holder {
     }
 
     /// Takes points until the newest is `last`, or something fails.
-    pub fn receive(&mut self, folder: &Path, last: u64, said: &mut Said) -> Result<(), Refusal> {
+    pub fn receive(&mut self, folder: &Path, last: u64, said: &mut Acked) -> Result<(), Refusal> {
         self.receive_into(&mut ReplicaStore::open(&folder.join("replica"), vm())?, last, said)
     }
 
-    pub fn receive_into(&mut self, store: &mut ReplicaStore, last: u64, said: &mut Said) -> Result<(), Refusal> {
+    pub fn receive_into(&mut self, store: &mut ReplicaStore, last: u64, said: &mut Acked) -> Result<(), Refusal> {
         let epochs = epochs();
         store.set_recovery_points(self.keep)?;
         loop {
@@ -100,13 +100,13 @@ impl Holder {
 }
 
 impl Workload for Holder {
-    type Acknowledged = Said;
+    type Acknowledged = Acked;
 
-    fn write(&mut self, folder: &Path, _: &mut ChaCha12Rng, said: &mut Said) {
+    fn write(&mut self, folder: &Path, _: &mut ChaCha12Rng, said: &mut Acked) {
         let _ = self.receive(folder, u64::MAX, said);
     }
 
-    fn check(&mut self, folder: &Path, said: &Said) -> Result<(), String> {
+    fn check(&mut self, folder: &Path, said: &Acked) -> Result<(), String> {
         let shown = |refusal: Refusal| refusal.to_string();
         let store = ReplicaStore::open(&folder.join("replica"), vm()).map_err(shown)?;
         if let Some(fault) = store.fault() {

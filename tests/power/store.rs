@@ -31,7 +31,7 @@ const KEYS: u8 = 5;
 
 /// What was submitted to the store, and what it acknowledged.
 #[derive(Default)]
-struct Said {
+struct Progress {
     /// Batches that were acknowledged.
     durable: Vec<u64>,
     /// Batches that were ever given to the store: after a cut one of the last may be there or not, but whole.
@@ -86,9 +86,9 @@ fn batch(number: u64) -> Batch {
 }
 
 impl Workload for Store {
-    type Acknowledged = Said;
+    type Acknowledged = Progress;
 
-    fn write(&mut self, folder: &Path, random: &mut ChaCha12Rng, said: &mut Said) {
+    fn write(&mut self, folder: &Path, random: &mut ChaCha12Rng, said: &mut Progress) {
         // Before there is a journal, nothing was acknowledged and nothing can be restored.
         let (log, journal) = (folder.join("store/db"), folder.join("store/journal"));
         if self.damaged && journal.exists() && damage(&log, random).is_err() {
@@ -121,7 +121,7 @@ impl Workload for Store {
         }
     }
 
-    fn check(&mut self, folder: &Path, said: &Said) -> Result<(), String> {
+    fn check(&mut self, folder: &Path, said: &Progress) -> Result<(), String> {
         let store = self.open(folder).map_err(|error| format!("the store does not open: {error}"))?;
         for number in 0..said.asked {
             let there = (0..KEYS).map(|at| store.get(&key(number, at)).map_err(|error| error.to_string()));
@@ -221,7 +221,7 @@ fn full_disk_fails_the_store_without_losing_acknowledged_batches() {
     let _alone = alone();
     for spare_pages in 0..12 {
         let Some(disk) = PowerDisk::mount_or_skip("a_full_disk_fails_the_store") else { return };
-        let (mut workload, mut said) = (Store::new(true), Said::default());
+        let (mut workload, mut said) = (Store::new(true), Progress::default());
         let store = workload.open(disk.path()).unwrap();
         disk.limit(Some((40 + spare_pages * 7) * 4096));
         let failure = workload.runtime.block_on(async {

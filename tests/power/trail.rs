@@ -14,7 +14,7 @@ use landfall_replica::folder::pins::Wants;
 use rand_chacha::ChaCha12Rng;
 
 use crate::content;
-use crate::replica::{Holder, Said, vm};
+use crate::replica::{Acked, Holder, vm};
 
 /// The journal is pruned after this many rewind points.
 const TICKS: u64 = 8;
@@ -43,7 +43,7 @@ fn make(store: &mut ReplicaStore, tick: u64) -> Result<(), Refusal> {
 struct Trailing(Holder);
 
 impl Trailing {
-    fn receive(&mut self, folder: &Path, said: &mut Said) -> Result<(), Refusal> {
+    fn receive(&mut self, folder: &Path, said: &mut Acked) -> Result<(), Refusal> {
         let mut store = open(folder)?;
         loop {
             let last = newest(&store);
@@ -58,13 +58,13 @@ impl Trailing {
 }
 
 impl Workload for Trailing {
-    type Acknowledged = Said;
+    type Acknowledged = Acked;
 
-    fn write(&mut self, folder: &Path, _: &mut ChaCha12Rng, said: &mut Said) {
+    fn write(&mut self, folder: &Path, _: &mut ChaCha12Rng, said: &mut Acked) {
         let _ = self.receive(folder, said);
     }
 
-    fn check(&mut self, folder: &Path, said: &Said) -> Result<(), String> {
+    fn check(&mut self, folder: &Path, said: &Acked) -> Result<(), String> {
         let mut store = open(folder).map_err(|refusal| refusal.to_string())?;
         let (last, all) = (newest(&store), Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows: ROWS_MAX });
         let rows = store.trail().figures(all, &store.sound_points(), u64::MAX).rows;

@@ -6,8 +6,8 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_proto::level::Level;
 
 use crate::stage::{
-    LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, earlier, goes_on, partners, partners_below, quick,
-    replicate,
+    LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, earlier, partners, partners_below, quick, replicate,
+    wait_for_new_points,
 };
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
@@ -43,7 +43,7 @@ fn fail_over_and_back(programs: &[PathBuf]) {
         p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
         runs(r1);
         r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
-        goes_on(p1);
+        wait_for_new_points(p1);
         r1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
         runs(p1);
     }
@@ -62,7 +62,7 @@ fn site_fails_back_between_versions_and_across_an_upgrade() {
         for is_upgraded in [false, true] {
             p1.lose();
             eventually(LONG, "the failover", || r1.try_cli(["site", "failover", p.cap(), "--yes"]));
-            goes_on(r1);
+            wait_for_new_points(r1);
             p1.start();
             p1.wait_ready();
             eventually(LONG, "the failback to begin", || r1.try_cli(["site", "failback", "--yes", "--no-wait"]));
@@ -73,7 +73,7 @@ fn site_fails_back_between_versions_and_across_an_upgrade() {
             let ended = eventually(LONG, "its end", || state().filter(|state| state != "running").ok_or("it runs"));
             assert_eq!(ended, "succeeded", "{}", r1.cli(["site", "status", "last"]));
             runs(p1);
-            goes_on(r1);
+            wait_for_new_points(r1);
         }
     }
 }
@@ -97,7 +97,7 @@ fn frequency_of_5_seconds_is_refused_until_the_paired_site_is_upgraded() {
     change(r.first(), NEW);
     eventually(LONG, "the frequency to be accepted", || p1.try_cli(set));
     assert_eq!(r.first().cli(["vm", "show", WORK])["frequency_seconds"], 5);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn outside_address_is_sent_to_a_paired_site_once_that_site_is_upgraded() {
         let peers = p1.cli(["peer", "list"]);
         if peers[0]["position"] != before { Ok(()) } else { Err(peers.to_string()) }
     });
-    goes_on(r1);
+    wait_for_new_points(r1);
     change(p1, NEW);
     p1.wait_for(LONG, "the upgraded peer to get the address", ["peer", "list"], |peers| {
         peers[0]["members"][0]["outside"] == outside.as_str()

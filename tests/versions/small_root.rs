@@ -8,7 +8,7 @@ use landfall_kit::process::{Cluster, VmFolder, eventually, pair_and_enable};
 use landfall_kit::say_skipped;
 use landfall_proto::feature;
 
-use crate::stage::{LONG, NEW, WORK, change, goes_on, partners_below, quick};
+use crate::stage::{LONG, NEW, WORK, change, partners_below, quick, wait_for_new_points};
 
 const TEST: &str = "an older holder and a small root";
 /// Twice the sender's free space.
@@ -34,7 +34,7 @@ fn old_replica_host_gets_initial_replication_and_an_oversized_change_advises_upg
     let write = |seed| File::options().write(true).open(&disk).unwrap().write_all(&random_bytes(BYTES, seed)).unwrap();
     write(2);
     eventually(LONG, "the VM to be enabled", || p.first().try_cli(["vm", "enable", WORK, "--to", r.cap()]));
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 
     p.first().cli(["vm", "pause", WORK]);
     eventually(LONG, "the pause", || p.first().cli(["vm", "show", WORK])["activity"] == "paused");
@@ -45,7 +45,7 @@ fn old_replica_host_gets_initial_replication_and_an_oversized_change_advises_upg
         if fault.contains("upgrade every host of r.example.test") { Ok(()) } else { Err(fault) }
     });
     change(r.first(), NEW);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     let exported = r.folder().join("exported");
     r.first().cli(["point", "export", WORK, exported.to_str().unwrap()]);
     assert!(fs::read(exported.join("vda.raw")).unwrap() == fs::read(&disk).unwrap());

@@ -93,12 +93,12 @@ pub fn replicate(p: &Cluster, r: &Cluster) {
     p.first().wait_for(LONG, "the VM to run", ["vm", "show", WORK], |shown| shown["vm_state"] == "running");
     let points = ["--frequency", "30", "--recovery-points", "3"];
     p.first().cli(["vm", "enable", WORK, "--to", r.cap(), "--timeout", "55s"].into_iter().chain(points));
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 }
 
 /// Waits for two points that are newer than those listed now: the first may have been on its way.
 #[track_caller]
-pub fn goes_on(node: &Node) {
+pub fn wait_for_new_points(node: &Node) {
     node.wait_for_new_points(LONG, WORK);
 }
 

@@ -31,40 +31,40 @@ fn points(node: &Node) -> Vec<Value> {
 
 #[test]
 fn data_stored_in_format_1_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-1.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-1.tar.gz"));
 }
 
 #[test]
 fn data_stored_in_format_3_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-3.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-3.tar.gz"));
 }
 
 #[test]
 fn data_stored_in_format_4_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-4.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-4.tar.gz"));
 }
 
 #[test]
 fn data_stored_in_format_5_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-5.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-5.tar.gz"));
 }
 
 #[test]
 fn data_stored_in_format_6_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-6.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-6.tar.gz"));
 }
 
 #[test]
 fn data_stored_in_format_7_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-7.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-7.tar.gz"));
 }
 
 #[test]
 fn data_stored_in_format_8_opens_intact() {
-    opens(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-8.tar.gz"));
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-8.tar.gz"));
 }
 
-fn opens(stored: &Path) {
+fn assert_opens_intact(stored: &Path) {
     let cluster = Cluster::of(NEW, "Cluster-R", "r.example.test").spec(quick("r1")).create();
     let node = cluster.first();
     tar(&["-xzf", stored.to_str().unwrap(), "-C", node.folder().to_str().unwrap()]);

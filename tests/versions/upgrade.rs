@@ -6,7 +6,7 @@ use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 use landfall_kit::rounds;
 
 use crate::stage::{
-    LEVEL, LONG, NEW, WORK, at_level, change, earlier, goes_on, partners, quick, replicate, settled_level,
+    LEVEL, LONG, NEW, WORK, at_level, change, earlier, partners, quick, replicate, settled_level, wait_for_new_points,
 };
 
 const NODES: [&str; 4] = ["r1", "r2", "r3", "rw"];
@@ -50,7 +50,7 @@ fn upgraded(old: &Path, order: &[&str]) {
     for node in before {
         change(r.node(node), NEW);
         r.wait_formed();
-        goes_on(r.first());
+        wait_for_new_points(r.first());
         at_level(r.node(node), level);
     }
     if level < 4 {
@@ -61,7 +61,7 @@ fn upgraded(old: &Path, order: &[&str]) {
     let back = r.node(before[0]);
     change(back, old);
     r.wait_formed();
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     change(back, NEW);
     change(r.node(last), NEW);
     at_level(back, LEVEL);
@@ -74,11 +74,11 @@ fn upgraded(old: &Path, order: &[&str]) {
     assert!(back.cli(["authorization", "list"])[0]["trusted"].is_null(), "what was stored before is not trusted");
     assert_eq!(back.cli(TRUST)["trusted"], true);
     // The primary's cluster still runs the older program.
-    goes_on(r.first());
+    wait_for_new_points(r.first());
     moves(&r);
     change(p.first(), NEW);
     at_level(p.first(), LEVEL);
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 }
 
 /// What came with level 4 is refused at `node`, and the refusal names the node `last` that is behind.
@@ -101,5 +101,5 @@ fn moves(r: &Cluster) {
     let to = ["r1", "r2", "r3"].into_iter().find(|node| *node != from).unwrap();
     r.first().cli(["vm", "move", WORK, "--to", to, "--timeout", "55s"]);
     eventually(LONG, "the replica to be there", || if at(r) == to { Ok(()) } else { Err(at(r)) });
-    goes_on(r.first());
+    wait_for_new_points(r.first());
 }
