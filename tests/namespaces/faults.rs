@@ -6,7 +6,7 @@ use landfall_kit::process::{Node, eventually};
 
 use crate::net::{CLIENTS, OWN};
 use crate::stage::{ADDRESS, ADDRESS_V6, INTRUDER, Moved, NODES, OUTSIDE, PLAIN, Stage, give};
-use crate::{LONG, can_run, deaths, median_and_max, rounds};
+use crate::{LONG, can_run, failure_detection, median_and_max, rounds};
 
 /// The kernel's lifetime, the second that it may be late, a quarter of the lease, and what a sample may be off.
 const GONE_WITHIN: Duration = Duration::from_millis(1000 + 1000 + 500 + 100);
@@ -89,7 +89,7 @@ fn at_most_one_host_holds_the_cap_address_through_every_fault() {
     for address in [v4, &v6] {
         check_address_conflict(&stage, owner, address);
     }
-    deaths::check_detection(&stage);
+    failure_detection::check_detection(&stage);
     stage.auditor.check();
     let (placed, located) = stage.client.check();
     let (samples, answers) = stage.auditor.counts();

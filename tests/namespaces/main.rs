@@ -9,10 +9,10 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod auditor;
-mod beside;
 mod client;
-mod deaths;
+mod failure_detection;
 mod faults;
+mod host_addresses;
 mod nat;
 mod net;
 mod stage;

@@ -17,8 +17,8 @@ mod matrix;
 mod own_disks;
 mod relocating;
 mod replica;
+mod rewind_journal;
 mod store;
-mod trail;
 
 /// How many cuts.
 fn cuts() -> u64 {
