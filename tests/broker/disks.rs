@@ -51,7 +51,7 @@ fn grow(image: &Path, bytes: u64) {
 }
 
 #[test]
-fn a_disk_that_grows_comes_or_goes_is_followed_and_old_points_keep_what_they_had() {
+fn grown_added_and_removed_disks_are_replicated_and_old_points_keep_their_size() {
     let (r, p, folder) = branch_office();
     enable(p.first(), BRANCH);
     let first = has_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", 1 << 20)], "first");
@@ -92,7 +92,7 @@ fn health(p: &Cluster) -> Result<(BTreeMap<String, String>, String), String> {
 }
 
 #[test]
-fn a_disk_that_has_grown_is_no_reason_to_worry_unless_it_cannot_be_followed() {
+fn grown_disk_is_a_warning_and_becomes_critical_if_the_resize_cannot_commit() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).witness("pw").start();
     join_up(&p, &r);
@@ -131,7 +131,7 @@ fn a_disk_that_has_grown_is_no_reason_to_worry_unless_it_cannot_be_followed() {
 }
 
 #[test]
-fn an_excluded_disk_is_in_no_form_at_the_replica() {
+fn excluded_disk_is_absent_from_the_replica() {
     let (r, p, folder) = branch_office();
     let p1 = p.first();
     for (bad, told) in [(&["vdx"][..], "vda, vdb"), (&["vda", "vdb"], "at least one")] {
@@ -158,7 +158,7 @@ fn an_excluded_disk_is_in_no_form_at_the_replica() {
 
 /// The qcow2 image is what a replica's node has made of a raw disk: no other program is needed for it.
 #[test]
-fn a_qcow2_disk_is_replicated_as_its_guest_sees_it() {
+fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -191,7 +191,7 @@ fn a_qcow2_disk_is_replicated_as_its_guest_sees_it() {
 
 /// The VM has no command, so that nothing but the committed state says what its image is where it has never been.
 #[test]
-fn a_raw_disk_with_an_image_on_it_stays_raw_on_the_node_that_the_vm_moves_to() {
+fn raw_disk_with_a_qcow2_header_stays_raw_after_the_vm_migrates() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
     join_up(&p, &r);

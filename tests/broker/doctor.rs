@@ -28,7 +28,7 @@ fn finds(node: &Node, expected: &[&str]) -> Value {
 }
 
 #[test]
-fn a_doctor_finds_nothing_where_all_is_well_and_what_is_broken_from_either_side() {
+fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_hosts() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -11,7 +11,7 @@ fn left_behind(node: &Node) -> Result<Vec<String>, String> {
 }
 
 #[test]
-fn the_other_half_of_a_replication_that_was_ended_ends_by_itself_once_its_cluster_is_reached() {
+fn disable_while_replica_site_is_down_completes_there_when_it_returns() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -29,7 +29,7 @@ fn excused(asked: &Node, node: &Node) -> usize {
 }
 
 #[test]
-fn a_node_that_comes_and_goes_gets_nothing_new_until_an_operator_vouches_for_it() {
+fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -38,7 +38,7 @@ fn has_certificate_of(node: &Node, next: &Value) {
 }
 
 #[test]
-fn a_node_that_joins_in_the_middle_of_a_rotation_is_of_the_new_ca_and_trusts_both_until_its_end() {
+fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     let r = replicas().node("r1").node("r2").start();
     let q = primaries(&["q1"]).start();
     pair(&q, &r);
@@ -113,7 +113,7 @@ fn followed_by(line: &CaLine, step: Succession) -> CaLine {
 }
 
 #[test]
-fn a_ca_that_the_pinned_one_has_not_signed_is_not_followed_and_that_is_told() {
+fn new_peer_ca_not_signed_by_the_pinned_ca_is_rejected_with_a_warning() {
     let (p, r) = one_to_one();
     let (r1, p1) = (r.first(), p.first());
     let before = pinned(r1, P_CAP).unwrap();

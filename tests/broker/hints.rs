@@ -45,7 +45,7 @@ fn shown(node: &Node) -> Result<Value, String> {
 }
 
 #[test]
-fn a_restored_or_replaced_image_costs_only_what_differs() {
+fn restored_or_replaced_image_sends_only_the_differing_blocks() {
     let (r, p, disk) = replicated(&["p1"]);
     let (p1, r1) = (p.first(), r.first());
     let older = disk.with_extension("older");
@@ -78,7 +78,7 @@ fn a_restored_or_replaced_image_costs_only_what_differs() {
 }
 
 #[test]
-fn zeroes_do_not_count_in_what_a_point_has_changed() {
+fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_point() {
     let r = replicas().node("r1").start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).node("p1").start();
     join_up(&p, &r);
@@ -98,7 +98,7 @@ fn zeroes_do_not_count_in_what_a_point_has_changed() {
 }
 
 #[test]
-fn a_block_that_changed_elsewhere_and_changed_back_is_sent_by_whoever_sent_it_first() {
+fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_a_stale_index() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
     join_up(&p, &r);
@@ -142,7 +142,7 @@ const LARGE: u64 = 12 * MIB;
 const AGAIN: u64 = 4 * MIB;
 
 #[test]
-fn a_change_set_that_is_cut_off_goes_on_where_it_was_durable() {
+fn interrupted_change_set_resumes_from_its_durable_offset() {
     let (r, p, disk) = replicated(&["p1"]);
     let (p1, r1) = (p.first(), r.first());
     for (turn, cut) in [(&r, "holder"), (&p, "sender")].into_iter().enumerate() {

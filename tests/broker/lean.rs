@@ -54,7 +54,7 @@ fn cost(p: &Node, r: &Node, change: impl FnOnce()) -> (u64, u64) {
 }
 
 #[test]
-fn only_what_changed_travels_and_compressed_where_it_gets_smaller() {
+fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -36,7 +36,7 @@ fn wire(node: &Node, vm: &str, least: u64) -> u64 {
 }
 
 #[test]
-fn a_limit_is_neither_ignored_nor_too_tight_and_is_followed_in_the_middle_of_a_copy() {
+fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
     join_up(&p, &r);
@@ -88,7 +88,7 @@ fn a_limit_is_neither_ignored_nor_too_tight_and_is_followed_in_the_middle_of_a_c
 }
 
 #[test]
-fn a_slow_change_set_keeps_no_other_vm_from_its_cycles() {
+fn slow_change_set_does_not_block_replication_of_other_vms() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -47,7 +47,7 @@ fn nobody_else_is_accused(r: &Cluster, slow: &Node) {
 }
 
 #[test]
-fn an_owner_that_limps_accuses_nobody_and_the_cluster_goes_on() {
+fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = one_to(&r);
     let slow = r.node(&owner(r.first()));

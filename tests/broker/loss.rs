@@ -15,7 +15,7 @@ use crate::stage::{
 const PLACE_MAX: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_lost_holder_is_replaced_and_a_lost_owner_too() {
+fn lost_replica_host_and_lost_leader_are_both_replaced() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -34,7 +34,7 @@ fn a_lost_holder_is_replaced_and_a_lost_owner_too() {
 
 /// Between the first byte and the first acknowledgement nothing can be lost, so nobody waits for the node to return.
 #[test]
-fn a_holder_that_dies_within_the_initial_copy_is_replaced_at_once() {
+fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

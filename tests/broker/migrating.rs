@@ -12,7 +12,7 @@ use crate::stage::{
 const MIGRATION_MAX: u64 = DISKS[0].1 / 50;
 
 #[test]
-fn a_primary_migrates_without_a_copy_and_on_two_nodes_at_once_it_is_a_conflict() {
+fn migrated_vm_needs_no_full_copy_and_a_vm_on_two_hosts_is_a_conflict() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2", "p3"]).create();
     let [p1, p2, p3] = ["p1", "p2", "p3"].map(|name| p.node(name));

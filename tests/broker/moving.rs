@@ -10,7 +10,7 @@ use crate::stage::{
 const CHANGES_MAX: u64 = DISKS[0].1 / 4;
 
 #[test]
-fn a_moved_replica_is_followed_by_its_notice() {
+fn primary_follows_a_moved_replica_after_the_move_notice() {
     let r = replicas().node("r1").node("r2").start();
     moved_and_followed(&r);
     let told = r.nodes().iter().any(|node| events(&r, node.name()).iter().any(|event| event == "replica_moved"));
@@ -18,7 +18,7 @@ fn a_moved_replica_is_followed_by_its_notice() {
 }
 
 #[test]
-fn a_primary_that_gets_no_notice_finds_its_moved_replica_by_itself() {
+fn primary_finds_a_moved_replica_without_the_move_notice() {
     let quiet = |name| testing(name, "drop_moved_notices", true.into());
     let r = replicas().spec(quiet("r1")).spec(quiet("r2")).start();
     moved_and_followed(&r);
@@ -71,7 +71,7 @@ fn moved_and_followed(r: &Cluster) {
 }
 
 #[test]
-fn any_agent_may_be_killed_while_a_replica_moves() {
+fn replica_move_completes_when_source_or_destination_agent_is_killed() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let _primary = one_to(&r);
     let mut listed = goes_on(r.first(), WORK);

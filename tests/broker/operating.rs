@@ -9,7 +9,7 @@ use crate::stage::{
 };
 
 #[test]
-fn a_node_of_two_may_be_switched_off_once_the_other_one_has_every_copy() {
+fn drained_host_may_be_powered_off_once_the_other_host_has_every_copy() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -35,7 +35,7 @@ fn a_node_of_two_may_be_switched_off_once_the_other_one_has_every_copy() {
 }
 
 #[test]
-fn a_vm_that_was_made_anew_is_not_taken_for_the_one_that_is_replicated() {
+fn recreated_vm_with_the_name_of_a_replicated_vm_makes_the_name_ambiguous() {
     let (p, r) = one_to_one();
     let p1 = p.first();
     let old = text(&p1.cli(["vm", "show", WORK])["uuid"]);
@@ -96,7 +96,7 @@ fn left_files_are_listed_and_removed(r: &Cluster, ended: &str, replicated: &str)
 }
 
 #[test]
-fn what_would_stop_is_told_and_a_storage_location_must_be_there() {
+fn authorization_removal_lists_affected_vms_and_unknown_storage_is_rejected() {
     let (p, r) = one_to_one();
     let r1 = r.first();
     let would_stop = r1.cli(["authorization", "remove", P_CAP, "--dry-run"]);
@@ -118,7 +118,7 @@ fn what_would_stop_is_told_and_a_storage_location_must_be_there() {
 }
 
 #[test]
-fn a_data_port_that_is_closed_is_found_before_anything_is_sent() {
+fn enable_is_refused_before_placement_if_the_data_port_is_closed() {
     let mut spec = quick("r1");
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:9".into());
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).start();
@@ -135,7 +135,7 @@ fn a_data_port_that_is_closed_is_found_before_anything_is_sent() {
 }
 
 #[test]
-fn a_vm_is_enabled_right_after_pairing_with_a_site_that_can_only_be_called_back() {
+fn enable_works_right_after_pairing_with_a_site_that_accepts_no_connections() {
     let mut spec = quick("r1");
     spec.config.extend(toml::toml! { advertise = "127.0.0.1:9" data_advertise = "127.0.0.1:10" });
     let (r, p) = (replicas().spec(spec).start(), primaries(&["p1"]).start());

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::stage::{P_CAP, R_CAP, WORK, enable, primaries, put, replicas, workload};
 
 #[test]
-fn two_commands_set_up_both_ways_and_doctor_names_a_missing_way_home() {
+fn pairing_with_authorize_allows_replication_and_doctor_flags_missing_failback() {
     let (r, p) = (replicas().node("r1").start(), primaries(&["p1"]).start());
     let (r1, p1) = (r.first(), p.first());
     let invited = r1.cli(["peer", "invite", "--authorize"]);

@@ -18,7 +18,7 @@ const RESUMED_WITHIN: Duration = Duration::from_secs(5);
 const QUIET_LOOKS: u32 = 40;
 
 #[test]
-fn a_vm_paused_at_either_side_sends_nothing_through_restarts_and_moves_and_then_only_what_changed() {
+fn pause_at_either_site_survives_restarts_and_moves_and_resume_sends_only_changes() {
     let r = replicas().node("r1").node("r2").start();
     let p = primaries(&["p1", "p2"]).start();
     join_up(&p, &r);
@@ -31,7 +31,7 @@ fn a_vm_paused_at_either_side_sends_nothing_through_restarts_and_moves_and_then_
 }
 
 #[test]
-fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
+fn timed_pause_expires_automatically_but_does_not_end_an_indefinite_pause() {
     let (p, r) = one_to_one();
     let p1 = p.first();
     let shown = p1.cli(["vm", "pause", WORK, "--for", "10s", "--wait"]);
@@ -48,7 +48,7 @@ fn a_timed_pause_ends_without_its_script_and_shortens_no_other() {
 }
 
 #[test]
-fn a_refusal_that_is_over_is_not_shown_during_the_long_copy_that_follows() {
+fn resolved_pause_error_is_cleared_during_a_long_initial_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -66,7 +66,7 @@ fn a_refusal_that_is_over_is_not_shown_during_the_long_copy_that_follows() {
 }
 
 #[test]
-fn the_replicas_site_does_not_say_that_a_vm_is_free() {
+fn pause_with_wait_is_refused_at_the_replica_site() {
     let (_p, r) = one_to_one();
     let failure = r.first().try_cli(["vm", "pause", WORK, "--wait"]).unwrap_err();
     assert_eq!(failure.code, "is_replica_here", "{failure}");
@@ -74,7 +74,7 @@ fn the_replicas_site_does_not_say_that_a_vm_is_free() {
 }
 
 #[test]
-fn a_vm_that_is_enabled_again_without_options_keeps_its_points() {
+fn reenabling_without_options_keeps_the_recovery_point_count() {
     let (p, _r) = one_to_one();
     let p1 = p.first();
     for (options, kept) in [(&[][..], 4), (&["--recovery-points", "0"], 0)] {
@@ -86,7 +86,7 @@ fn a_vm_that_is_enabled_again_without_options_keeps_its_points() {
 }
 
 #[test]
-fn a_site_that_is_set_up_again_deletes_no_points_and_waits_for_a_silent_holder() {
+fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_host() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let mut p = one_to(&r);
     let enable = ["vm", "enable", WORK, "--to", R_CAP];
@@ -114,7 +114,7 @@ fn a_site_that_is_set_up_again_deletes_no_points_and_waits_for_a_silent_holder()
 }
 
 #[test]
-fn a_first_copy_waits_for_its_time_and_a_lost_index_for_its_window() {
+fn initial_replication_waits_for_its_start_time_and_resync_obeys_auto_resync() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -18,7 +18,7 @@ use crate::stage::{
 const SMALL: u64 = 20;
 
 #[test]
-fn a_primary_is_authorized_placed_where_the_vm_service_runs_and_stopped_with_its_entry() {
+fn replication_needs_authorization_and_placement_avoids_stopped_vm_services() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

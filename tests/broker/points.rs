@@ -12,7 +12,7 @@ use crate::stage::{
 const LOOKS: u64 = 3;
 
 #[test]
-fn every_listed_point_is_an_instant_and_the_newest_is_the_stopped_vms_disks() {
+fn listed_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -66,7 +66,7 @@ fn all_are_instants(r: &Cluster, look: u64) -> u64 {
 }
 
 #[test]
-fn a_standalone_server_is_a_primary_and_a_replica_at_once() {
+fn standalone_host_is_both_primary_and_replica_host() {
     let r = replicas().node("r1").node("r2").start();
     // A cluster of one needs no CAP: its connection point is its own name.
     let fqdn = "s1.contoso.test";

@@ -26,7 +26,7 @@ fn listed(node: &Node) -> Vec<Value> {
 }
 
 #[test]
-fn older_points_are_an_interval_apart_and_the_newest_is_always_the_last_change_set() {
+fn older_points_are_an_interval_apart_and_the_newest_never_regresses() {
     let r = replicas().spec(testing("r1", "point_interval_ms", (APART.as_millis() as i64).into())).start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -63,7 +63,7 @@ fn older_points_are_an_interval_apart_and_the_newest_is_always_the_last_change_s
 }
 
 #[test]
-fn a_flipped_bit_is_named_its_points_are_refused_and_the_newest_is_compared_with_the_primary() {
+fn verify_locates_a_flipped_bit_marks_points_damaged_and_triggers_a_resync() {
     let (p, r) = replicated();
     let r1 = r.first();
 
@@ -106,7 +106,7 @@ fn a_flipped_bit_is_named_its_points_are_refused_and_the_newest_is_compared_with
 }
 
 #[test]
-fn a_node_reads_its_points_back_by_itself_and_finds_what_is_damaged() {
+fn background_scrub_finds_damaged_points() {
     let (p, r) = replicated();
     let r1 = r.first();
     r1.pause_replica(WORK, p.first());
@@ -125,7 +125,7 @@ fn a_node_reads_its_points_back_by_itself_and_finds_what_is_damaged() {
 }
 
 #[test]
-fn a_replica_whose_points_are_all_young_is_read_back_by_the_age_of_its_files() {
+fn scrub_is_due_by_the_age_of_the_files_even_if_all_points_are_recent() {
     let (_p, r) = replicated();
     let r1 = r.first();
     let shown = || r1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string());

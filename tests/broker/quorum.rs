@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::stage::{LONG, P_CAP, R_CAP, SOON, WORK, join_up, number, owner, primaries, replicas, text};
 
 #[test]
-fn two_nodes_and_a_witness_decide_without_any_one_and_never_without_two() {
+fn two_hosts_and_a_witness_keep_quorum_after_one_loss_but_not_after_two() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -43,7 +43,7 @@ fn lists(node: &Node, member: &Node, address: &str) {
 }
 
 #[test]
-fn a_replica_server_that_moves_is_found_by_its_primary() {
+fn primary_finds_a_replica_host_whose_address_changed() {
     let (p, r) = one_to_one();
     let (p1, r1) = (p.first(), r.first());
     goes_on(r1, WORK);
@@ -77,7 +77,7 @@ fn a_replica_server_that_moves_is_found_by_its_primary() {
 }
 
 #[test]
-fn a_tcp_port_that_was_added_after_udp_was_blocked_is_found_by_peer_connect() {
+fn peer_connect_finds_a_tcp_port_added_after_udp_was_blocked() {
     // The command tries this port too. Here it stays silent.
     let Ok(_usual) = TcpListener::bind("127.0.0.44:443") else {
         return landfall_kit::say_skipped("peer connect over TCP", "it needs port 443 of loopback");
@@ -108,7 +108,7 @@ fn a_tcp_port_that_was_added_after_udp_was_blocked_is_found_by_peer_connect() {
 }
 
 #[test]
-fn a_member_that_moves_finds_the_others_and_where_all_move_one_is_told() {
+fn one_host_can_change_its_address_but_changing_all_needs_cluster_connect() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let [r1, r2, rw] = ["r1", "r2", "rw"].map(|name| r.node(name));
     move_to(r2, "127.0.0.7");

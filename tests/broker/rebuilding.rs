@@ -78,7 +78,7 @@ fn a_lost_replica_is_rebuilt_and_its_labelled_point_survives_when_the_old_disk_r
 }
 
 #[test]
-fn points_that_reappear_before_the_primary_has_sent_anything_complete_the_replica() {
+fn points_on_remounted_storage_complete_a_replica_that_awaits_its_rebuild() {
     let (p, r) = one_to_one();
     let r1 = r.first();
     let point = goes_on(r1, WORK);

@@ -20,7 +20,7 @@ fn in_sync(node: &Node, copies: usize) {
 }
 
 #[test]
-fn one_of_two_nodes_goes_on_alone_and_the_other_can_only_join_anew() {
+fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     let r = replicas().node("r1").node("r2").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -14,7 +14,7 @@ const MISSED: u64 = 2_000;
 const WRITERS: u64 = 8;
 
 #[test]
-fn a_node_comes_back_after_compaction_and_after_it_was_wiped() {
+fn host_catches_up_after_log_compaction_and_rejoins_after_a_wipe() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     missed_two_thousand_commits(&r);
     wiped_and_replaced(&r);
@@ -22,7 +22,7 @@ fn a_node_comes_back_after_compaction_and_after_it_was_wiped() {
 
 /// Of two voters one is a majority's half: it must not be cut off with its vote. The owner has to give the CAP away first.
 #[test]
-fn a_voter_that_lives_can_be_replaced_and_the_cluster_goes_on() {
+fn running_voter_is_replaced_without_losing_quorum() {
     let r = replicas().node("r1").node("r2").start();
     let (owner, other) = (r.node(&crate::stage::owner(r.first())), r.data_nodes());
     let other = other.into_iter().find(|node| node.name() != owner.name()).unwrap();

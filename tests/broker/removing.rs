@@ -9,7 +9,7 @@ use crate::intruder::Intruder;
 use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, join_up, primaries, put, replicas, workload};
 
 #[test]
-fn a_removed_node_of_the_primaries_is_refused_and_the_others_go_on() {
+fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2", "p3"]).start();
     join_up(&p, &r);

@@ -28,7 +28,7 @@ fn names(folder: &Path) -> Vec<String> {
 
 /// What a node does that boots before the file system of its replicas is mounted.
 #[test]
-fn a_holder_whose_storage_is_not_mounted_says_so_and_goes_on_once_it_is() {
+fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
     let (p, r) = one_to_one();
     let (r1, p1) = (r.first(), p.first());
     goes_on(r1, WORK);
@@ -67,7 +67,7 @@ fn a_holder_whose_storage_is_not_mounted_says_so_and_goes_on_once_it_is() {
 /// One replica's files are lost; its neighbour on the same node stays where it is. A session that is opened at the old
 /// holder afterwards is told that the replica is elsewhere, whatever assignment it believes in.
 #[test]
-fn a_replica_whose_files_are_lost_gets_a_new_home_and_its_neighbour_stays() {
+fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     let r = replicas().node("r1").node("r2").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -116,7 +116,7 @@ fn newest_at(r: &Cluster, vm: &str) -> u64 {
 }
 
 #[test]
-fn a_holder_that_returns_in_time_takes_its_replica_back() {
+fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -153,7 +153,7 @@ fn a_holder_that_returns_in_time_takes_its_replica_back() {
 }
 
 #[test]
-fn a_chosen_node_that_dies_before_the_primary_connects_is_not_waited_for() {
+fn replica_host_lost_before_the_first_connection_is_replaced_without_waiting() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -14,7 +14,7 @@ use crate::stage::{LONG, SOON, findings, number, owner, replicas, text};
 const NOBODY_FOR: Duration = Duration::from_secs(15);
 
 #[test]
-fn a_node_whose_data_folder_was_put_back_does_not_vote_and_joins_anew() {
+fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     restarts_raise_no_alarm(&r);
     let lead = r.node(&owner(r.first()));

@@ -33,7 +33,7 @@ pub fn follows(node: &Node, cap: &str, ca: &Value) {
 }
 
 #[test]
-fn a_rotation_of_the_ca_stops_nothing_and_survives_the_death_of_any_agent() {
+fn ca_rotation_survives_agent_kills_and_replication_continues() {
     let r = replicas().node("r1").node("r2").node("r3").witness("rw").start();
     let p = primaries(&["p1", "p2"]).start();
     let q = named_primaries("Cluster-Q", Q_CAP, &["q1"]).start();

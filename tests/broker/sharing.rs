@@ -21,7 +21,7 @@ fn says_over_quota(node: &Node, size: &str) {
 }
 
 #[test]
-fn a_primary_over_its_quota_waits_alone_and_goes_on_with_a_larger_one() {
+fn site_over_its_quota_waits_without_blocking_others_until_the_quota_is_raised() {
     let (_p, r) = one_to_one();
     let q = named_primaries("Cluster-Q", "q.contoso.test", &["q1"]).start();
     join_up(&q, &r);

@@ -54,11 +54,11 @@ fn put(branch: &Cluster, vm: &str) {
 }
 
 #[test]
-fn a_starved_hub_of_one_node_recovers_within_seconds() {
+fn single_host_site_recovers_within_seconds_after_cpu_starvation() {
     recovers(&["r1"]);
 }
 
 #[test]
-fn a_starved_hub_of_three_nodes_recovers_within_seconds() {
+fn three_host_site_recovers_within_seconds_after_cpu_starvation() {
     recovers(&["r1", "r2", "r3"]);
 }

@@ -15,7 +15,7 @@ const MOVES: usize = 6;
 const GAP_MAX_MS: u64 = 1_500;
 
 #[test]
-fn the_cap_moves_at_once_and_only_to_whom_can_own_it() {
+fn leadership_moves_quickly_and_only_to_eligible_hosts() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let at = r.first();
     let mut gaps = Vec::new();
@@ -54,7 +54,7 @@ fn the_cap_moves_at_once_and_only_to_whom_can_own_it() {
 }
 
 #[test]
-fn an_owner_that_is_told_to_stop_hands_over_first() {
+fn leader_hands_over_before_a_graceful_shutdown() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let old = r.node(&owner(r.first()));
     let next = r.data_nodes().find(|node| node.name() != old.name()).unwrap();
@@ -89,7 +89,7 @@ fn two_vms(p: &Cluster, r: &Cluster) -> [&'static str; 2] {
 }
 
 #[test]
-fn a_drained_node_is_emptied_and_gets_nothing_until_it_is_restored() {
+fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = primaries(&["p1"]).start();
     let names = two_vms(&p, &r);
@@ -123,7 +123,7 @@ fn a_drained_node_is_emptied_and_gets_nothing_until_it_is_restored() {
 }
 
 #[test]
-fn what_a_drained_node_keeps_is_named_with_the_reason() {
+fn incomplete_drain_names_the_remaining_replica_and_the_reason() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let _primary = one_to(&r);
     goes_on(r.first(), WORK);
@@ -145,7 +145,7 @@ fn members(at: &Node) -> Vec<String> {
 }
 
 #[test]
-fn a_node_leaves_with_everything_moved_away_and_may_join_again() {
+fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = one_to(&r);
     goes_on(r.first(), WORK);
@@ -194,7 +194,7 @@ fn voters(at: &Node) -> Vec<String> {
 }
 
 #[test]
-fn a_voter_that_is_gone_for_long_is_replaced_and_returns_as_a_learner() {
+fn long_absent_voter_is_replaced_and_returns_as_a_learner() {
     let r = replicas().node("r1").node("r2").node("r3").node("r4").start();
     let at = r.first();
     at.cli(["settings", "set", "node_down_after=2s"]);

@@ -12,7 +12,7 @@ const GUEST: &str = "guest";
 
 /// The founder could take an empty log for a cluster that is still to be founded, and own the CAP a second time.
 #[test]
-fn a_founder_without_its_store_founds_nothing_and_joins_anew_as_it_is_told() {
+fn founder_with_a_missing_or_damaged_store_exits_and_rejoins_by_the_printed_steps() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let (founder, other) = (r.first(), r.node("r2"));
     put(&workload(GUEST), founder);
@@ -45,7 +45,7 @@ fn a_founder_without_its_store_founds_nothing_and_joins_anew_as_it_is_told() {
 }
 
 #[test]
-fn a_reset_is_refused_while_the_agent_runs_and_moves_only_the_state() {
+fn cluster_reset_is_refused_while_the_agent_runs_and_archives_only_its_state() {
     let r = replicas().node("r1").start();
     let r1 = r.first();
     let refused = reset(r1).unwrap_err();

@@ -21,7 +21,7 @@ const LARGE: u64 = 8 << 30;
 const WRITTEN: u64 = 256 << 20;
 
 #[test]
-fn images_that_move_on_their_node_are_compared_and_not_copied() {
+fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
     let (p, r) = one_to_one();
     let (p1, r1) = (p.first(), r.first());
     let before = goes_on(r1, WORK);
@@ -58,7 +58,7 @@ fn images_that_move_on_their_node_are_compared_and_not_copied() {
 }
 
 #[test]
-fn a_large_disk_is_scanned_received_and_compared_in_little_memory() {
+fn large_disk_is_replicated_and_resynced_in_bounded_memory() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -100,7 +100,7 @@ fn a_large_disk_is_scanned_received_and_compared_in_little_memory() {
 }
 
 #[test]
-fn every_node_says_which_files_the_others_have_and_which_node_says_nothing() {
+fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let _p = one_to(&r);
     let at = holder(r.first(), WORK);

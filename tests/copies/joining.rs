@@ -59,7 +59,7 @@ impl Stage {
 }
 
 #[test]
-fn a_joiner_added_while_a_change_set_is_in_flight_has_it_though_its_answer_is_lost() {
+fn joining_copy_has_every_acknowledged_point_if_replica_host_misses_the_join() {
     let stage = Stage::set();
     let p = stage.most_is_copied();
     let Stage { r, lines: Lines { control, data } } = &stage;
@@ -104,7 +104,7 @@ fn a_joiner_added_while_a_change_set_is_in_flight_has_it_though_its_answer_is_lo
 }
 
 #[test]
-fn a_joiner_whose_session_breaks_once_it_has_everything_waits_for_what_its_holder_commits() {
+fn complete_joining_copy_waits_for_the_commit_after_its_session_breaks() {
     let stage = Stage::set();
     let p = stage.most_is_copied();
     let Stage { r, lines: Lines { control, data } } = &stage;

@@ -67,7 +67,7 @@ fn both_copies_move_to_another_location_and_back_during_replication() {
 }
 
 #[test]
-fn a_directory_that_was_moved_by_hand_is_reported_and_adopted() {
+fn manually_moved_replica_directory_is_reported_and_adopted() {
     let r = replicas().node("r1").create();
     start_with_large(&r);
     let _p = replicated(&r, 1);
@@ -103,7 +103,7 @@ fn an_occupied_destination_fails_the_move_until_it_is_cleared() {
 }
 
 #[test]
-fn a_move_spares_an_image_that_a_vm_uses_and_a_later_replica_finds_the_moved_files() {
+fn storage_move_spares_an_image_in_use_and_reenabling_finds_the_moved_files() {
     let r = replicas().node("r1").create();
     start_with_large(&r);
     let p = replicated(&r, 1);

@@ -34,7 +34,7 @@ fn settled(node: &Node) -> u64 {
 }
 
 #[test]
-fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_points_are_damaged() {
+fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -117,7 +117,7 @@ fn a_flipped_bit_is_repaired_out_of_the_other_copy_and_where_both_have_one_the_p
 }
 
 #[test]
-fn a_repair_that_fails_is_reported_with_its_cause_until_it_succeeds() {
+fn failed_repair_is_reported_with_its_cause_until_it_succeeds() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -154,7 +154,7 @@ fn spoil(node: &Node, head: u64) -> PathBuf {
 }
 
 #[test]
-fn a_file_that_cannot_be_opened_is_made_anew_out_of_the_other_copy_and_replication_goes_on() {
+fn corrupt_image_file_is_rebuilt_from_the_other_copy_and_replication_continues() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -186,7 +186,7 @@ fn every_point_restores(node: &Node) {
 }
 
 #[test]
-fn a_point_that_is_damaged_beyond_repair_keeps_its_replica_neither_from_moving_nor_from_a_second_copy() {
+fn unrepairable_point_blocks_neither_a_replica_move_nor_a_second_copy() {
     // The first point stays, whatever comes after it.
     let apart = |name: &str| testing(name, "point_interval_ms", 900_000.into());
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();

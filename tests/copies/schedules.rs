@@ -20,7 +20,7 @@ fn acknowledged(p: &Cluster) -> u64 {
 }
 
 #[test]
-fn second_copy_lagging_when_the_holder_dies() {
+fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
     let r = three();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -50,7 +50,7 @@ fn second_copy_lagging_when_the_holder_dies() {
 }
 
 #[test]
-fn a_move_between_the_copies_races_acknowledgements() {
+fn moves_between_the_two_copies_lose_no_acknowledged_point() {
     let r = three();
     let p = replicated(&r, 2);
     for turn in 0..6 {
@@ -71,7 +71,7 @@ fn a_move_between_the_copies_races_acknowledgements() {
 }
 
 #[test]
-fn a_returning_old_holder_while_a_new_one_is_seeding() {
+fn returning_replica_host_takes_over_from_a_replacement_that_has_no_points() {
     let r = three();
     let p = replicated(&r, 2);
     r.first().cli(["settings", "set", "rehome_without_copy_after=2s"]);
@@ -98,7 +98,7 @@ fn a_returning_old_holder_while_a_new_one_is_seeding() {
 }
 
 #[test]
-fn a_holder_that_is_alive_without_its_disk() {
+fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
     let r = three();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -122,7 +122,7 @@ fn a_holder_that_is_alive_without_its_disk() {
 const LEASE_MS: i64 = 6000;
 
 #[test]
-fn a_holder_cut_off_from_its_cluster_but_reachable_by_the_primary() {
+fn partitioned_replica_host_acknowledges_nothing_although_the_primary_reaches_it() {
     let mut lines = Lines::default();
     let nodes = ["r1", "r2", "r3"].map(|name| testing(name, "lease_ms", LEASE_MS.into()));
     let r = lines.start(replicas(), nodes.into());
@@ -159,7 +159,7 @@ fn a_holder_cut_off_from_its_cluster_but_reachable_by_the_primary() {
 }
 
 #[test]
-fn a_third_node_takes_the_copy_of_a_holder_that_stays_away() {
+fn third_host_gets_the_second_copy_when_the_replica_host_stays_down() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -184,7 +184,7 @@ fn a_third_node_takes_the_copy_of_a_holder_that_stays_away() {
 }
 
 #[test]
-fn a_copy_on_a_node_that_is_removed_is_made_anew_elsewhere_and_fewer_are_kept_when_fewer_are_wanted() {
+fn copy_on_a_removed_host_is_recreated_and_copy_count_follows_the_setting() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = replicated(&r, 2);
     let held = holder(r.first(), WORK);

@@ -39,7 +39,7 @@ fn survives(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool
 }
 
 #[test]
-fn a_holder_that_is_alive_with_a_full_or_hung_disk() {
+fn second_copy_takes_over_when_the_replica_hosts_disk_is_full_or_hung() {
     let Some((disks, r)) = on_disks("a holder with a full or hung disk") else { return };
     let p = replicated(&r, 2);
     survives(&r, &disks, |disk, full| disk.limit(full.then_some(0)));
@@ -63,7 +63,7 @@ fn leaves_and_comes_back(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&Po
 }
 
 #[test]
-fn a_second_copy_that_is_alive_with_a_full_or_hung_disk() {
+fn second_copy_with_a_full_or_hung_disk_leaves_the_in_sync_set_and_rejoins() {
     let Some((disks, r)) = on_disks("a second copy with a full or hung disk") else { return };
     let p = replicated(&r, 2);
     leaves_and_comes_back(&r, &disks, |disk, full| disk.limit(full.then_some(0)));
@@ -72,7 +72,7 @@ fn a_second_copy_that_is_alive_with_a_full_or_hung_disk() {
 }
 
 #[test]
-fn a_full_disk_is_a_fault_until_it_has_room_though_nobody_sends() {
+fn full_disk_error_clears_when_space_is_freed_even_while_replication_is_paused() {
     let Some(disk) = PowerDisk::mount_or_skip("a full disk that has room again") else { return };
     let r = replicas().node("r1").create();
     fs::remove_dir(r.first().storage_path()).unwrap();

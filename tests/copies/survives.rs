@@ -8,7 +8,7 @@ use crate::pair::{held_by, in_sync, noted, other, reasons, replicated};
 use crate::stage::{DISKS, LONG, WORK, check, export, goes_on, holder, number, replicas, testing};
 
 #[test]
-fn a_second_copy_takes_over_with_nothing_sent_again_and_a_returning_holder_is_brought_up_by_delta() {
+fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
     let lost = r.node(&holder(r.first(), WORK));
@@ -50,7 +50,7 @@ fn a_second_copy_takes_over_with_nothing_sent_again_and_a_returning_holder_is_br
 }
 
 #[test]
-fn the_points_that_stay_are_the_same_on_both_copies_whichever_of_them_goes_on() {
+fn retained_points_survive_a_takeover_by_either_copy() {
     let apart = |name: &str| testing(name, "point_interval_ms", 3000.into());
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
     let p = replicated(&r, 2);

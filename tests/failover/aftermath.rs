@@ -8,7 +8,7 @@ use crate::stage::{
 };
 
 #[test]
-fn a_reversed_replica_gets_its_second_copy_by_itself_and_is_failed_over_from_it() {
+fn reversed_replica_gets_a_second_copy_that_can_be_failed_over() {
     let (r, p, _) = replicated(&["r1", "r2", "r3"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);
@@ -43,7 +43,7 @@ fn a_reversed_replica_gets_its_second_copy_by_itself_and_is_failed_over_from_it(
 }
 
 #[test]
-fn a_site_that_never_comes_back_is_given_up_and_its_vm_is_the_clusters_own() {
+fn disable_after_completed_failover_keeps_the_vm_running_as_a_local_vm() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.lose();
@@ -72,7 +72,7 @@ fn a_site_that_never_comes_back_is_given_up_and_its_vm_is_the_clusters_own() {
 }
 
 #[test]
-fn a_branch_that_gave_way_is_kept_until_an_operator_removes_it() {
+fn losing_split_brain_branch_is_kept_until_discarded() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.lose();

@@ -66,7 +66,7 @@ fn known_while_alone(held: &Node, other: &Node) {
 }
 
 #[test]
-fn a_damaged_point_is_repaired_before_it_runs_or_runs_where_it_is_whole() {
+fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() {
     let (r, p, disks) = replicated(&["r1", "r2"]);
     let (held, other) = standing_still(&r, &p);
 
@@ -96,7 +96,7 @@ fn a_damaged_point_is_repaired_before_it_runs_or_runs_where_it_is_whole() {
 }
 
 #[test]
-fn a_point_that_no_node_has_whole_is_refused_and_what_helps_is_named() {
+fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_point() {
     let (r, p, disks) = replicated(&["r1"]);
     let r1 = r.first();
     goes_on(r1);
@@ -118,7 +118,7 @@ fn a_point_that_no_node_has_whole_is_refused_and_what_helps_is_named() {
 }
 
 #[test]
-fn the_weekly_reading_finds_a_bit_that_the_disk_has_flipped_and_repairs_it() {
+fn weekly_scrub_finds_and_repairs_silent_corruption() {
     let (r, p, folder) = replicated(&["r1", "r2"]);
     let (_, other) = standing_still(&r, &p);
     other.end_agent();

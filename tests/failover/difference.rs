@@ -5,7 +5,7 @@ use std::fs;
 use crate::stage::{WORK, points, replicated};
 
 #[test]
-fn exactly_the_blocks_that_differ_between_two_points_are_told() {
+fn point_diff_lists_exactly_the_differing_blocks() {
     let (r, p, _) = replicated(&["r1", "r2"]);
     let r1 = r.first();
     // Nothing is merged away meanwhile.

@@ -64,7 +64,7 @@ fn has_qemu(test: &str) -> bool {
 }
 
 #[test]
-fn a_cancel_takes_back_only_what_its_run_began_and_keeps_the_writes_for_a_week() {
+fn site_cancel_stops_only_the_vms_of_its_run_and_keeps_their_writes_for_a_week() {
     let (r, p) = sites(&["r1"], "minute_ms = 4000\nday_ms = 6000");
     let (away, home) = (r.first(), p.first());
     ["db", "web"].into_iter().for_each(|name| drop(make(home, name)));
@@ -97,7 +97,7 @@ fn a_cancel_takes_back_only_what_its_run_began_and_keeps_the_writes_for_a_week()
 }
 
 #[test]
-fn a_failback_keeps_to_its_plan_and_leaves_bases_moved_disks_and_excluded_ones_alone() {
+fn failback_follows_its_plan_and_spares_backing_moved_and_excluded_disks() {
     if !has_qemu("a failback leaves bases alone") {
         return;
     }
@@ -184,7 +184,7 @@ exec qemu-nbd --object throttle-group,id=slow,x-iops-write=1 "json:{\"driver\":\
 }
 
 #[test]
-fn the_writing_of_a_failback_ends_with_its_run_and_its_mark_with_the_vms_absence() {
+fn cancelled_failback_stops_writing_and_flags_the_partial_image_until_failover() {
     if !has_qemu("the writing of a failback ends with its run") {
         return;
     }
@@ -222,7 +222,7 @@ fn the_writing_of_a_failback_ends_with_its_run_and_its_mark_with_the_vms_absence
 }
 
 #[test]
-fn the_lock_of_a_vm_that_has_left_ends_with_its_replication() {
+fn disabling_a_failed_over_vm_unlocks_its_old_copy() {
     let (r, p) = sites(&["r1"], "minute_ms = 20000");
     let (away, home) = (r.first(), p.first());
     let folder = make(home, "db");
@@ -238,7 +238,7 @@ fn the_lock_of_a_vm_that_has_left_ends_with_its_replication() {
 }
 
 #[test]
-fn a_cancel_is_undone_from_its_branch() {
+fn cancelled_failover_can_be_exported_tested_and_restarted_from_its_branch() {
     let (r, p) = sites(&["r1"], "minute_ms = 20000");
     let (away, home) = (r.first(), p.first());
     make(home, "db");

@@ -37,7 +37,7 @@ fn arrives(at: &Cluster, disks: usize, blocks: &[u8]) {
 }
 
 #[test]
-fn every_format_is_replicated_runs_at_the_other_site_and_comes_home() {
+fn every_image_format_replicates_fails_over_and_replicates_back() {
     let test = "every format is replicated";
     let (r, p) = clusters(&["r1"]);
     let (folder, turn) = (p.first().vm_path().join(WORK), p.folder().join("turn"));
@@ -70,7 +70,7 @@ fn every_format_is_replicated_runs_at_the_other_site_and_comes_home() {
 }
 
 #[test]
-fn an_image_of_several_files_or_of_another_format_is_refused() {
+fn multi_file_image_or_wrongly_declared_format_is_refused() {
     let (_r, p) = clusters(&["r1"]);
     let folder = p.first().vm_path().join(WORK);
     fs::create_dir_all(&folder).unwrap();

@@ -62,7 +62,7 @@ fn advises_no_failback(node: &Node) {
 }
 
 #[test]
-fn a_vm_is_protected_at_a_third_site_and_still_comes_home_to_its_own_images() {
+fn vm_protected_at_a_third_site_fails_back_to_its_original_images() {
     let (r, p, folder) = protected();
     let s = third("Spare", S_CAP, &r);
     disaster(&p, &r);
@@ -85,7 +85,7 @@ fn a_vm_is_protected_at_a_third_site_and_still_comes_home_to_its_own_images() {
 }
 
 #[test]
-fn after_a_second_failover_home_is_still_barred_and_still_home() {
+fn after_a_second_failover_the_original_site_is_fenced_and_is_the_failback_target() {
     let (r, p, _) = protected();
     let s = third("Spare", S_CAP, &r);
     pair_both_ways(&p, &s);
@@ -106,7 +106,7 @@ fn after_a_second_failover_home_is_still_barred_and_still_home() {
 }
 
 #[test]
-fn a_new_home_gets_first_copies_and_a_vm_that_was_built_meanwhile() {
+fn failback_to_a_new_site_copies_all_vms_including_one_created_during_the_outage() {
     let (r, p, _) = protected();
     disaster(&p, &r);
     let (r1, new) = (r.first(), ("wiki", "20012"));
@@ -125,7 +125,7 @@ fn a_new_home_gets_first_copies_and_a_vm_that_was_built_meanwhile() {
 }
 
 #[test]
-fn an_adopted_vm_stays_and_a_home_that_returns_is_barred() {
+fn adopted_vm_stays_at_the_recovery_site_and_its_old_copy_cannot_start() {
     let (r, p, _) = protected();
     let r1 = r.first();
     assert_eq!(r1.try_cli(["site", "adopt", "--yes"]).unwrap_err().code, "nothing_to_adopt");
@@ -144,7 +144,7 @@ fn an_adopted_vm_stays_and_a_home_that_returns_is_barred() {
 }
 
 #[test]
-fn vms_that_run_at_home_again_get_their_images_and_replicas_by_the_advised_failback() {
+fn failback_of_vms_already_at_their_home_site_restores_images_and_replication() {
     let (r, p, folder) = protected();
     p.first().cli(["site", "failover", "Home", "--yes"]);
     disaster(&r, &p);

@@ -34,7 +34,7 @@ fn outwaited(node: &Node, command: &str, disk: &PowerDisk, folder: &str, stops: 
 }
 
 #[test]
-fn seeds_and_exports_outlast_their_wait_and_can_be_stopped_from_any_host() {
+fn seeds_and_exports_continue_after_the_command_times_out_and_can_be_stopped() {
     let Some(disk) = PowerDisk::mount_or_skip("exports to a disk that hangs") else { return };
     let (r, p) = sites(&["r1", "r2"], "");
     let home = p.first();
@@ -90,7 +90,7 @@ fn both_copies_merge_a_large_change_in_the_background() {
 }
 
 #[test]
-fn doctor_names_a_test_after_a_day() {
+fn doctor_reports_a_test_failover_that_has_run_for_a_day() {
     let (r, p) = sites(&["r1"], "day_ms = 15000");
     let away = r.first();
     make(p.first(), "db");

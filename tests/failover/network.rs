@@ -60,7 +60,7 @@ fn vm() -> VmFolder {
 }
 
 #[test]
-fn a_failed_over_guest_is_told_its_addresses_once_and_again_at_the_next_failover() {
+fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     let vm = vm();
     let uuid = vm.uuid().to_string();
     let (r, p, folder) = replicated_vm(&["r1"], &vm);
@@ -144,7 +144,7 @@ fn replicated_back(from: &Node, to: &Node) {
 }
 
 #[test]
-fn a_guest_that_comes_home_gets_back_what_it_had_there() {
+fn failback_restores_the_guests_original_addresses() {
     let vm =
         workload(READ).adapter_list("addresses", &["10.1.7.5/24"]).adapter("eth1", "synthetic", "52:54:00:aa:bb:02");
     let uuid = vm.uuid().to_string();
@@ -183,7 +183,7 @@ fn a_guest_that_comes_home_gets_back_what_it_had_there() {
 }
 
 #[test]
-fn a_guest_that_is_to_keep_its_addresses_is_told_nothing() {
+fn guest_without_failover_addresses_keeps_its_own_and_gets_no_cloud_init_seed() {
     let vm = vm();
     let uuid = vm.uuid().to_string();
     let (r, p, _) = replicated_vm(&["r1"], &vm);

@@ -10,7 +10,7 @@ use crate::stage::{
 const Q_CAP: &str = "q-broker-cap.contoso.test";
 
 #[test]
-fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabled() {
+fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     let q = Cluster::of(LANDFALL, "Cluster-Q", Q_CAP).spec(quick("q1")).start();
@@ -66,7 +66,7 @@ fn a_second_vm_with_its_uuid_takes_no_replica_over_until_the_first_one_is_disabl
 }
 
 #[test]
-fn a_trust_group_that_was_named_allows_the_take_over_while_the_first_one_sends() {
+fn shared_trust_group_allows_takeover_while_the_first_primary_still_replicates() {
     let (r, p, _) = replicated(&["r1"]);
     let q = Cluster::of(LANDFALL, "Cluster-Q", Q_CAP).spec(quick("q1")).start();
     pair(&q, &r);

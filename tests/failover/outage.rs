@@ -13,7 +13,7 @@ fn reasons(site: &Value) -> Value {
 }
 
 #[test]
-fn a_deleted_vm_is_reported_with_both_readings_and_left_out_only_if_that_looks_meant() {
+fn deleted_vm_is_reported_and_skipped_by_drills_only_if_deletion_looks_intended() {
     let (r, p) = sites(&["r1"], "minute_ms = 2000");
     let (r1, p1) = (r.first(), p.first());
     let folders = [("old", "20021"), ("web", "20022")].map(|vm| make(p1, vm, &[]));
@@ -89,12 +89,12 @@ fn many_failed_over() -> (Cluster, Cluster) {
 }
 
 #[test]
-fn more_vms_than_one_entry_holds_are_protected_and_failed_over() {
+fn more_vms_than_fit_in_one_log_entry_are_protected_and_failed_over() {
     many_failed_over();
 }
 
 #[test]
-fn more_vms_than_one_entry_holds_come_home() {
+fn more_vms_than_fit_in_one_log_entry_fail_back() {
     let (_r, p) = many_failed_over();
     let p1 = p.first();
     p1.start();

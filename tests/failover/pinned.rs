@@ -8,7 +8,7 @@ use crate::stage::{LONG, WORK, at_step, failover, guests, node_of, refused, repl
 const WATCHED: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_cut_off_node_and_a_new_home_never_both_start_a_failed_over_vm() {
+fn failed_over_vm_is_not_started_elsewhere_while_its_host_is_unreachable() {
     let (r, p, _) = replicated(&["r1", "r2", "r3"]);
     r.first().cli(["settings", "set", "rehome_without_copy_after=5s", "--wait"]);
     p.first().lose();

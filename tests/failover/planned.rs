@@ -11,7 +11,7 @@ use crate::stage::{
 };
 
 #[test]
-fn a_planned_failover_loses_nothing_and_comes_back_by_cancel() {
+fn planned_failover_loses_no_writes_and_cancel_restarts_the_vm_at_the_primary() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     refused(p1, &["planned", WORK], "not_confirmed");
@@ -48,7 +48,7 @@ fn a_planned_failover_loses_nothing_and_comes_back_by_cancel() {
 }
 
 #[test]
-fn every_agent_may_be_killed_while_the_right_to_run_goes_over() {
+fn planned_failover_and_its_cancel_survive_agent_kills() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     failover(p1, &["planned", WORK, "--yes"]).unwrap();
@@ -83,7 +83,7 @@ fn every_agent_may_be_killed_while_the_right_to_run_goes_over() {
 }
 
 #[test]
-fn a_planned_failover_that_cannot_get_across_is_cancelled_and_the_vm_goes_on() {
+fn planned_failover_to_an_unreachable_site_keeps_the_vm_running_and_can_be_cancelled() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     r1.lose();
@@ -122,7 +122,7 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
 }
 
 #[test]
-fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_side() {
+fn cancel_racing_a_handover_with_lost_messages_leaves_the_vm_at_one_site() {
     let folder = tempfile::tempdir().unwrap();
     let gate = folder.path().join("may-stop");
     let (r, p, relay) = replicated_behind_a_relay(&gate);
@@ -162,7 +162,7 @@ fn a_cancel_that_races_a_hand_over_whose_answer_was_lost_leaves_the_vm_at_one_si
 }
 
 #[test]
-fn a_disk_that_is_not_replicated_yet_arrives_with_its_vm() {
+fn planned_failover_waits_until_a_new_disk_is_replicated() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     // The other site cannot learn of the new disk before the failover has begun.

@@ -9,7 +9,7 @@ use crate::site::sites;
 use crate::stage::{LONG, R_CAP};
 
 #[test]
-fn a_file_comes_back_from_a_point_and_nothing_is_overwritten() {
+fn single_files_are_restored_from_a_point_without_overwriting() {
     let test = "a file comes back from a point";
     let (r, p) = sites(&["r1"], "");
     let (r1, p1, scratch) = (r.first(), p.first(), tempfile::tempdir().unwrap());

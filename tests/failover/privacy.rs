@@ -18,7 +18,7 @@ fn open_to_all(folder: &Path) {
 }
 
 #[test]
-fn old_and_unknown_replicas_become_private_and_doctor_names_what_stays_open() {
+fn replica_directories_become_private_and_doctor_reports_a_readable_symlink_target() {
     let (r, p, _) = paired(&["r1"], &workload(""));
     let storage = r.first().storage_path();
     open_to_all(&storage);

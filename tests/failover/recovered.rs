@@ -76,7 +76,7 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
 }
 
 #[test]
-fn a_hand_over_that_is_open_when_the_replicas_cluster_is_recovered_ends_at_one_side() {
+fn handover_pending_during_recovery_of_the_replica_site_leaves_one_running_vm() {
     let (r, p, folder) = replicated("rw");
     let (r1, p1) = (r.first(), p.first());
     released(p1, r1, r.node("rw"));
@@ -107,7 +107,7 @@ fn a_hand_over_that_is_open_when_the_replicas_cluster_is_recovered_ends_at_one_s
 }
 
 #[test]
-fn a_survivor_that_knows_nothing_of_a_hand_over_waits_for_an_operator() {
+fn recovered_site_with_no_record_of_a_handover_waits_for_an_operator() {
     let (r, p, folder) = replicated("r2");
     let p1 = p.first();
     let holder = r.node(r.first().cli(["vm", "locate", WORK])["node"].as_str().unwrap());
@@ -141,7 +141,7 @@ fn a_survivor_that_knows_nothing_of_a_hand_over_waits_for_an_operator() {
 }
 
 #[test]
-fn a_primarys_cluster_that_is_recovered_learns_that_its_vm_has_gone() {
+fn recovered_primary_site_learns_that_its_vm_has_failed_over() {
     let (r, p, folder) = replicated("pw");
     let (r1, p1) = (r.first(), p.first());
     std::fs::write(gate(p1), "").unwrap();
@@ -158,7 +158,7 @@ fn a_primarys_cluster_that_is_recovered_learns_that_its_vm_has_gone() {
 }
 
 #[test]
-fn a_replicas_cluster_that_is_recovered_goes_on_running_what_it_was_handed() {
+fn recovered_replica_site_keeps_running_its_failed_over_vm() {
     let (r, p, _) = replicated("rw");
     let (r1, p1) = (r.first(), p.first());
     std::fs::write(gate(p1), "").unwrap();

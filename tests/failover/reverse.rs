@@ -28,7 +28,7 @@ fn same_disks(node: &Node, images: &std::path::Path, to: &std::path::Path) {
 }
 
 #[test]
-fn a_planned_failover_is_reversed_and_comes_home_by_delta() {
+fn reverse_and_failback_after_a_planned_failover_send_only_differences() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     let failure = failover(r1, &["reverse", WORK]).unwrap_err();
@@ -79,7 +79,7 @@ fn a_planned_failover_is_reversed_and_comes_home_by_delta() {
 }
 
 #[test]
-fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
+fn reverse_turns_the_old_disks_into_a_point_dated_at_the_failover() {
     // Later change sets do not stay, so they cannot push that point out.
     let (r, p) = sites(&["r1"], "point_interval_ms = 900000");
     let (r1, p1) = (r.first(), p.first());
@@ -105,7 +105,7 @@ fn the_old_disks_become_a_point_of_the_time_at_which_the_vm_left() {
 }
 
 #[test]
-fn every_agent_may_be_killed_while_a_failover_is_reversed() {
+fn reverse_completes_although_both_agents_are_killed() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);
@@ -128,7 +128,7 @@ fn every_agent_may_be_killed_while_a_failover_is_reversed() {
 }
 
 #[test]
-fn an_unplanned_failover_is_completed_and_reversed_and_the_other_branch_stays_readable() {
+fn unplanned_failover_is_completed_and_reversed_and_the_losing_branch_stays_readable() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);
@@ -162,7 +162,7 @@ fn an_unplanned_failover_is_completed_and_reversed_and_the_other_branch_stays_re
 }
 
 #[test]
-fn a_reversal_that_keeps_failing_is_a_finding_at_both_sites_until_its_cause_is_gone() {
+fn failing_reversal_is_reported_at_both_sites_until_the_cause_is_fixed() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);

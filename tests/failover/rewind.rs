@@ -92,7 +92,7 @@ fn ticks(node: &Node, to: &str) -> Value {
 }
 
 #[test]
-fn every_verb_reaches_a_tick_also_after_a_move_and_the_holders_death() {
+fn rewind_points_work_in_every_command_also_after_replica_move_and_host_loss() {
     let story = Story::new(&["r1", "r2", "r3"], "minute_ms = 5000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     twice(r1);
@@ -139,7 +139,7 @@ fn every_verb_reaches_a_tick_also_after_a_move_and_the_holders_death() {
 }
 
 #[test]
-fn a_vm_is_restored_in_its_own_images_and_that_is_undone() {
+fn in_place_restore_overwrites_the_vms_images_and_can_be_undone() {
     let story = Story::new(&["r1"], "minute_ms = 20000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     story.write(1);
@@ -181,7 +181,7 @@ fn a_vm_is_restored_in_its_own_images_and_that_is_undone() {
 }
 
 #[test]
-fn a_broken_line_or_a_cancel_leaves_the_vm_running_as_it_was() {
+fn restore_that_is_cancelled_or_loses_the_link_leaves_the_vm_running_unchanged() {
     // Its guest takes until the test lets it go.
     let slow = "trap 'touch asked; while [ -e asked ]; do sleep 0.1; done; exit' TERM; \"$@\" & wait";
     let story = Story::new(&["r1"], "minute_ms = 1000", slow);
@@ -206,7 +206,7 @@ fn a_broken_line_or_a_cancel_leaves_the_vm_running_as_it_was() {
 }
 
 #[test]
-fn a_restore_ends_rightly_whoever_is_killed_at_whichever_step() {
+fn restore_succeeds_when_any_process_is_killed_at_any_step() {
     let (story, random) = (Story::new(&["r1"], "minute_ms = 20000", ""), SeededRandom::new(seed()));
     let (r1, p1) = (story.r.first(), story.p.first());
     let times = [0, 1, 2].map(|version| story.write(version));
@@ -246,7 +246,7 @@ fn a_restore_ends_rightly_whoever_is_killed_at_whichever_step() {
 }
 
 #[test]
-fn a_trail_gives_way_to_a_quota_and_to_the_reserve_which_is_a_finding() {
+fn rewind_journal_is_pruned_for_quota_and_reserve_and_doctor_reports_it() {
     let story = Story::new(&["r1"], "minute_ms = 3000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     let first = story.write(0);
@@ -273,7 +273,7 @@ fn a_trail_gives_way_to_a_quota_and_to_the_reserve_which_is_a_finding() {
 }
 
 #[test]
-fn changes_that_wait_for_room_spare_a_trail_that_is_too_small_to_help() {
+fn rewind_journal_is_not_pruned_if_that_frees_too_little_for_waiting_changes() {
     let story = Story::new(&["r1"], "minute_ms = 3000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     let count = |kind: &str| r1.events().iter().filter(|event| event["kind"] == kind).count();

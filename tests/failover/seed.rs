@@ -27,7 +27,7 @@ fn copied(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_seed_is_carried_and_only_what_changed_since_crosses_the_line() {
+fn after_a_seed_import_only_later_changes_are_sent() {
     let (r, p, folder) = paired(&["r1", "r2"], &workload(""));
     let (r1, p1) = (r.first(), p.first());
     let out = p.folder().join("seed");
@@ -80,7 +80,7 @@ fn a_seed_is_carried_and_only_what_changed_since_crosses_the_line() {
 }
 
 #[test]
-fn another_vms_seed_is_refused() {
+fn seed_of_another_vm_is_refused() {
     let (r, p, _) = paired(&["r1"], &workload(""));
     let out = p.folder().join("seed");
     let other = landfall_kit::process::VmFolder::new("other").disk("vda", 16 << 20, 7).disk("vdb", (4 << 20) + 1536, 8);

@@ -33,7 +33,7 @@ fn has_only_the_warning(node: &Node) {
 }
 
 #[test]
-fn a_site_that_cannot_be_called_is_not_silent_until_it_dies_and_then_its_loss_has_two_figures() {
+fn site_behind_a_one_way_link_counts_as_alive_and_its_death_gives_two_loss_estimates() {
     let (hub, branch) = hub_and_branch();
     has_only_the_warning(branch.first());
     for node in hub.nodes() {

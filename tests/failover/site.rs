@@ -92,7 +92,7 @@ pub fn findings(node: &Node) -> String {
 }
 
 #[test]
-fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
+fn site_is_protected_drilled_failed_over_and_failed_back_to_its_original_images() {
     // A fault may last for one of these minutes, and a cycle that a shutdown has cut is retried only after seconds.
     let (r, p) = sites(&["r1", "r2"], "minute_ms = 5000\nday_ms = 8000");
     let (r1, p1) = (r.first(), p.first());
@@ -167,7 +167,7 @@ fn a_site_is_protected_drilled_lost_and_brought_home_to_its_own_images() {
 }
 
 #[test]
-fn runs_are_taken_back_and_a_vm_that_does_not_fit_holds_no_other_up() {
+fn site_failovers_can_be_cancelled_and_an_oversized_vm_blocks_no_other_vm() {
     let (r, p) = sites(&["r1"], "minute_ms = 4000");
     let (r1, p1) = (r.first(), p.first());
     // The VM that stops last takes ten seconds for it, in which none is handed over.

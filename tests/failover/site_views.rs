@@ -86,7 +86,7 @@ fn the_lists_of_vms_and_runs_follow_an_outage_and_a_cancellation() {
 }
 
 #[test]
-fn the_reserve_and_the_declarations_agree_with_the_settings() {
+fn api_reports_the_failover_reserve_and_the_setting_declarations() {
     let (r, _p) = sites(&["r1", "r2"], "");
     r.first().cli(["settings", "set", "failover_reserve=1"]);
     let space = wait_for_rows(r.first(), "/v1/site/storage", 2, |location| location["reserve_bytes"] == 1_u64 << 30);

@@ -38,7 +38,7 @@ fn calls(folder: &Path) -> (Vec<String>, Vec<Value>) {
 }
 
 #[test]
-fn a_failing_step_refuses_a_move_but_holds_up_no_failover_and_runs_again_after_a_crash() {
+fn failing_hook_blocks_planned_but_not_unplanned_failover_and_reruns_after_a_crash() {
     let (r, p) = sites(&["r1", "r2"], "minute_ms = 20000");
     let (r1, p1, scratch) = (r.first(), p.first(), tempfile::tempdir().unwrap());
     let folder = scratch.path();

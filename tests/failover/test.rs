@@ -6,7 +6,7 @@ use crate::stage::{
 };
 
 #[test]
-fn a_test_runs_from_its_point_while_replication_goes_on_and_leaves_nothing() {
+fn test_failover_runs_beside_replication_and_leaves_no_files() {
     let (r, p, _) = replicated(&["r1"]);
     let r1 = r.first();
     let plan = failover(r1, &["test", WORK, "--dry-run"]).unwrap();

@@ -33,7 +33,7 @@ fn only_one_is_left(r: &Cluster, left: u64, sent: RangeInclusive<u64>) {
 }
 
 #[test]
-fn a_lost_primary_goes_on_at_the_replica_and_can_be_taken_back_until_it_is_final() {
+fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() {
     let (r, p, _) = replicated(&["r1", "r2"]);
     let (r1, p1) = (r.first(), p.first());
     refused(r1, &["unplanned", WORK, "--yes"], "primary_runs");

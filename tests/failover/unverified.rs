@@ -17,7 +17,7 @@ fn restart_with(node: &Node, change: impl Fn(String) -> String) {
 }
 
 #[test]
-fn a_vm_starts_before_it_is_verified_and_nothing_is_given_up_until_it_is() {
+fn failover_starts_before_verification_and_reverse_waits_until_it_finishes() {
     let (r, p) = clusters(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     let (folder, image) = (p.folder().join("made"), p.folder().join("made/disk.qcow2"));

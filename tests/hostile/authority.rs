@@ -78,7 +78,7 @@ fn told(node: &Node, kind: &str, peer: &str) -> usize {
 }
 
 #[test]
-fn every_caller_gets_what_is_its_own_and_every_refusal_is_told() {
+fn requests_outside_the_callers_role_are_refused_and_logged() {
     let r = cluster("R", &["r1", "r2", "r3"]).witness("rw").start();
     let p = cluster("P", &["p1"]).start();
     pair(&p, &r);
@@ -179,7 +179,7 @@ fn heartbeat(speaker: MemberId) -> RaftFrame {
 }
 
 #[test]
-fn a_member_speaks_in_consensus_for_itself_alone() {
+fn member_cannot_send_raft_messages_as_another_member() {
     let r = cluster("R", &["r1", "r2", "r3"]).start();
     let r1 = r.first();
     let term = r1.cli(["broker", "status"])["term"].clone();
@@ -202,7 +202,7 @@ fn a_member_speaks_in_consensus_for_itself_alone() {
 const NOBODY: u32 = 65534;
 
 #[test]
-fn another_user_of_the_machine_is_turned_away_and_told_of() {
+fn other_local_user_is_refused_at_the_socket_and_logged() {
     if !rustix::process::geteuid().is_root() {
         say_skipped("another_user_of_the_machine", "only root can start a program as somebody else");
         return;

@@ -73,7 +73,7 @@ fn placed(p1: &Node, r: &landfall_kit::process::Cluster, name: &str) {
 }
 
 #[test]
-fn half_open_and_dripping_peers_take_little_and_others_are_answered() {
+fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() {
     let r = cluster("R", &["r1", "r2"]).witness("rw").start();
     let p = cluster("P", &["p1"]).start();
     pair(&p, &r);

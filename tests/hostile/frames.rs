@@ -17,7 +17,7 @@ const FRAMES: [(&[u8], &str, &str); 4] = [
 ];
 
 #[test]
-fn whoever_sends_what_is_no_message_loses_the_connection_and_is_named() {
+fn malformed_frame_closes_the_connection_and_logs_the_sender() {
     let r = cluster("R", &["r1", "r2", "r3"]).start();
     let (victim, bad) = (r.first(), r.node("r3"));
     let settings = victim.cli(["settings", "set", "apply_vm_limit=7"]);

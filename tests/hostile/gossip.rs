@@ -21,7 +21,7 @@ const GROWTH_MAX: u64 = 1 << 20;
 const KINDS: usize = 12;
 
 #[test]
-fn ten_thousand_forgeries_move_nothing_hold_nobody_for_dead_and_fill_nothing() {
+fn forged_gossip_moves_no_role_marks_no_host_down_and_uses_bounded_memory() {
     let r = cluster("R", &["r1", "r2", "r3"]).start();
     let p = cluster("P", &["p1"]).start();
     pair(&p, &r);

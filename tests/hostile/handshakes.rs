@@ -101,7 +101,7 @@ async fn ends(
 }
 
 #[test]
-fn bad_handshakes_of_twelve_kinds_are_all_refused_told_and_forgotten() {
+fn twelve_kinds_of_bad_handshakes_are_refused_and_logged_and_leak_no_resources() {
     let r = cluster("R", &["r1", "r2", "r3"]).start();
     let p = cluster("P", &["p1"]).start();
     pair(&p, &r);

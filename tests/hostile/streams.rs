@@ -43,7 +43,7 @@ fn is_closed(mut stream: &TcpStream) -> bool {
 }
 
 #[test]
-fn streams_of_strangers_are_bounded_and_closed_while_a_known_node_gets_through() {
+fn unauthenticated_tcp_streams_are_limited_and_closed_while_a_known_host_connects() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut spec = NodeSpec::new("r1");
     spec.config.insert("tcp_listen".to_owned(), port.to_string().into());

@@ -43,7 +43,7 @@ fn assert_clean(text: &str) {
 }
 
 #[tokio::test]
-async fn an_error_arrives_short_and_without_control_characters() {
+async fn received_error_is_truncated_and_stripped_of_control_characters() {
     let text = hostile_text();
     let sent = Refusal::new(Class::Refused, &text, text.as_str()).field(&text).remedy(text.as_str());
     let answer: ControlAnswer = received!(ControlAnswer::Refused(sent));
@@ -54,7 +54,7 @@ async fn an_error_arrives_short_and_without_control_characters() {
 }
 
 #[tokio::test]
-async fn notes_arrive_short_and_without_control_characters() {
+async fn received_notes_are_truncated_and_stripped_of_control_characters() {
     let sent = Note { vm: Note::HOST, code: hostile_text(), message: hostile_text(), remedy: hostile_text() };
     let note: Note = received!(sent);
     let answer: RewindAnswer = received!(RewindAnswer::Notes(vec![hostile_text()]));
@@ -111,7 +111,7 @@ fn assert_arrives_clean(place: &str, read: impl Fn() -> String) {
 
 #[test]
 #[allow(clippy::zombie_processes, reason = "the notifier ends with its host")]
-fn only_the_harmless_part_of_a_peers_text_reaches_commands_and_the_hook() {
+fn peer_text_is_sanitized_in_command_output_and_the_notify_hook() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     pair_and_enable(&p, &r);

@@ -10,7 +10,7 @@ use crate::double::Double;
 use crate::{LONG, cluster};
 
 #[test]
-fn a_key_that_is_live_at_two_addresses_raises_an_alarm_and_its_removal_shuts_both_out() {
+fn host_key_in_use_at_two_addresses_raises_an_alarm_and_removal_locks_out_the_clone() {
     let r: Cluster = cluster("R", &["r1", "r2", "r3"]).start();
     let [r1, r2, r3] = ["r1", "r2", "r3"].map(|name| r.node(name));
     let critical = |node: &Node| {

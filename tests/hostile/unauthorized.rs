@@ -12,7 +12,7 @@ use crate::double::Double;
 use crate::{SOON, cluster};
 
 #[test]
-fn names_from_a_site_without_authorization_are_not_committed() {
+fn vm_names_from_an_unauthorized_site_are_not_committed() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     pair_and_enable(&p, &r);

@@ -36,7 +36,7 @@ fn content(folder: &Path) -> BTreeMap<String, blake3::Hash> {
 }
 
 #[test]
-fn an_agents_file_port_socket_and_folder() {
+fn agent_refuses_bad_config_busy_socket_or_port_and_foreign_or_damaged_data() {
     let r = cluster("R", &["r1"]).start();
     let node = r.first();
     every_fault_of_a_file_at_once(node);

@@ -15,7 +15,7 @@ fn adapters(node: &Node) -> serde_json::Value {
 }
 
 #[test]
-fn failover_addresses_and_rules_of_subnets() {
+fn invalid_failover_addresses_and_subnet_rules_are_rejected() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let (r1, p1) = (r.first(), p.first());

@@ -5,7 +5,7 @@ use landfall_kit::process::eventually;
 use crate::{LONG, SOON, cluster, mistyped, refused};
 
 #[test]
-fn settings_patterns_and_removed_members() {
+fn invalid_settings_bad_patterns_and_writes_by_removed_hosts_are_rejected() {
     let r = cluster("R", &["r1", "r2"]).start();
     let node = r.first();
     node.cli(["settings", "set", "replication_enabled=true"]);

@@ -73,7 +73,7 @@ fn fail_over(node: &Node, vm: &str) -> PathBuf {
 }
 
 #[test]
-fn no_two_writers_get_the_same_room_and_none_gets_that_of_the_state() {
+fn concurrent_space_reservations_never_overlap_or_use_the_state_reserve() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     let Some(_small) = small(path) else { return };
@@ -108,7 +108,7 @@ fn no_two_writers_get_the_same_room_and_none_gets_that_of_the_state() {
 }
 
 #[test]
-fn a_host_with_indexes_gets_a_work_dir_and_needs_no_more_room_in_its_data_dir() {
+fn work_dir_lets_replication_and_restore_run_with_a_nearly_full_data_dir() {
     let [p, r] = sites();
     let p1 = p.first();
     let data_dir = p1.data_dir();
@@ -142,7 +142,7 @@ fn a_host_with_indexes_gets_a_work_dir_and_needs_no_more_room_in_its_data_dir() 
 }
 
 #[test]
-fn the_points_of_an_outage_give_way_to_the_guest_and_resume_with_room() {
+fn points_made_after_failover_are_pruned_on_low_space_and_resume_when_it_is_freed() {
     let p = cluster("P", &["p1"]).create();
     let r = cluster("R", &["r1", "r2"]).create();
     let storages = ["r1", "r2"].map(|name| r.node(name).storage_path());
@@ -213,7 +213,7 @@ fn low_disk_space_does_not_prune_a_point_that_is_held_after_an_unusual_change() 
 }
 
 #[test]
-fn a_failback_that_does_not_fit_is_announced_by_day_and_refused_before_it_changes_anything() {
+fn failback_without_enough_space_is_warned_of_early_and_refused_without_changes() {
     let [p, r] = sites();
     let [p1, r1] = [p.first(), r.first()];
     let folders = [p1.vm_path(), p1.storage_path()];

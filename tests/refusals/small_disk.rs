@@ -70,7 +70,7 @@ fn lack(node: &Node) {
 }
 
 #[test]
-fn changes_that_do_not_fit_cost_neither_the_agent_nor_its_state() {
+fn changes_too_large_for_the_data_dir_harm_neither_the_agent_nor_its_state() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).create();
     let node = p.first();
@@ -130,7 +130,7 @@ pub fn start(p: &Cluster) {
 }
 
 #[test]
-fn the_primary_that_takes_most_leaves_the_last_room_to_the_other() {
+fn on_low_space_the_largest_primary_waits_while_the_smaller_one_replicates() {
     let r = cluster("R", &["r1"]).create();
     let storage = r.first().storage_path();
     let Some(small) = Small::mount(&storage) else {
@@ -164,7 +164,7 @@ fn the_primary_that_takes_most_leaves_the_last_room_to_the_other() {
 }
 
 #[test]
-fn points_leave_room_for_the_night_and_can_be_removed() {
+fn points_do_not_use_the_failover_reserve_and_can_be_removed_to_free_space() {
     let r = cluster("R", &["r1"]).create();
     let r1 = r.first();
     let storage = r1.storage_path();
@@ -227,7 +227,7 @@ fn points_leave_room_for_the_night_and_can_be_removed() {
 }
 
 #[test]
-fn a_second_copy_leaves_the_reserve_too() {
+fn second_copy_does_not_use_the_failover_reserve() {
     let r = cluster("R", &["r1", "r2"]).create();
     let storages = ["r1", "r2"].map(|name| r.node(name).storage_path());
     let [Some(_one), Some(_two)] = storages.each_ref().map(|storage| Small::mount(storage)) else {

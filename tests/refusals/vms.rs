@@ -34,7 +34,7 @@ fn up(r: &Cluster, p: &Cluster, group: &str) {
 }
 
 #[test]
-fn vms_that_cannot_be_replicated_as_they_are() {
+fn enable_rejects_bad_options_images_and_names_and_a_shrunk_disk_is_reported() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let node = p.first();
@@ -180,7 +180,7 @@ fn shrunk(r: &Cluster, node: &Node) {
 }
 
 #[test]
-fn a_grown_disk_is_replicated_anew_as_the_remedy_says() {
+fn disk_grown_while_disabled_is_replicated_at_its_new_size_after_enable() {
     let (r, p) = (cluster("R", &["r1"]).start(), cluster("P", &["p1"]).start());
     let node = p.first();
     up(&r, &p, "T1");
@@ -199,7 +199,7 @@ fn a_grown_disk_is_replicated_anew_as_the_remedy_says() {
 }
 
 #[test]
-fn the_wait_for_a_first_point_ends_if_the_disk_has_shrunk_and_both_sites_say_so() {
+fn enable_stops_waiting_if_the_disk_has_shrunk_and_both_sites_report_it() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let node = p.first();
@@ -239,7 +239,7 @@ impl Drop for Small<'_> {
 }
 
 #[test]
-fn a_full_disk_keeps_what_is_listed_and_goes_on_when_there_is_room() {
+fn full_replica_storage_keeps_points_restorable_and_replication_resumes_with_space() {
     let outside = tempfile::tempdir().unwrap();
     let Some(_small) = Small::mount(outside.path()) else {
         say_skipped("a full disk", "only root can mount a small file system");
