@@ -2,9 +2,9 @@
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 
-use crate::lines::Lines;
+use crate::links::Lines;
 use crate::oracle::every_member_has_what_was_acknowledged;
-use crate::pair::{held_by, in_sync, in_sync_at, members, replicated};
+use crate::setup::{held_by, in_sync, in_sync_at, members, replicated};
 use crate::stage::{LONG, SOON, WORK, goes_on, holder, newest, number, owner, replicas, testing, workload};
 
 /// For twice as long a holder that hears nothing counts what it says as acknowledged: as long as the schedule needs.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
-use crate::pair::{in_sync, replicated};
+use crate::setup::{in_sync, replicated};
 use crate::stage::{LONG, WORK, enable, goes_on, replicas, workload};
 
 /// Gives every data node the location `large`, and starts the site.

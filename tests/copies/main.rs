@@ -8,12 +8,12 @@
 #[allow(dead_code, reason = "the stories of the broker use the rest of their stage")]
 mod stage;
 
+mod disk_faults;
+mod fault_schedules;
 mod joining;
-mod lines;
+mod links;
 mod locations;
-mod mending;
 mod oracle;
-mod pair;
-mod schedules;
-mod storage;
-mod survives;
+mod repair;
+mod setup;
+mod takeover;

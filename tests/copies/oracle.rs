@@ -8,7 +8,7 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_proto::id::VmId;
 use landfall_replica::folder::ReplicaStore;
 
-use crate::pair::members;
+use crate::setup::members;
 use crate::stage::{LONG, WORK, number, workload};
 
 /// What one node has: each point's root, whether it stays once there is a newer one and, by the bytes that were exported,

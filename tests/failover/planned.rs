@@ -4,7 +4,7 @@ use std::path::Path;
 
 use landfall_kit::process::{Cluster, Port, Relay, eventually, pair_and_enable};
 
-use crate::evidence::attach;
+use crate::data_preservation::attach;
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, begin_to_stop, enable, failover, goes_on, guests, insist, lingering,
     quick, records, refused, replicated, run_images, runs, status,

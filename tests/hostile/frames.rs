@@ -5,7 +5,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::Target;
 
-use crate::double::Double;
+use crate::impostor::Double;
 use crate::{SOON, cluster};
 
 /// What is sent, and what both ends are told: too long by far and by a byte, empty, of another format, and malformed.

@@ -10,8 +10,8 @@ use landfall_kit::process::{Node, VmFolder, entry, eventually, pair};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::MemberId;
 
-use crate::double::Double;
-use crate::{LONG, SOON, cluster, process};
+use crate::impostor::Double;
+use crate::{LONG, SOON, cluster, resource_usage};
 
 /// Forged messages, to each of two nodes.
 const FORGED: usize = 10_000;
@@ -44,7 +44,7 @@ fn forged_gossip_moves_no_role_marks_no_host_down_and_uses_bounded_memory() {
 
     let liar = Liar::of(bad, &good);
     good.iter().for_each(|node| liar.tells(node, FORGED / 10));
-    let memory: Vec<u64> = good.iter().map(|node| process::memory(node)).collect();
+    let memory: Vec<u64> = good.iter().map(|node| resource_usage::memory(node)).collect();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watchers: Vec<_> = good.iter().map(|node| scope.spawn(|| watch(node, &good, &done))).collect();
@@ -56,7 +56,7 @@ fn forged_gossip_moves_no_role_marks_no_host_down_and_uses_bounded_memory() {
         assert!(looks.iter().all(|looks| *looks > 5), "somebody looked meanwhile: {looks:?}");
     });
     for (node, before) in good.iter().zip(memory) {
-        let after = process::memory(node);
+        let after = resource_usage::memory(node);
         println!("{}: {} KiB before, {} KiB after {FORGED} forgeries", node.name(), before / 1024, after / 1024);
         assert!(after < before + GROWTH_MAX, "{}: from {before} to {after} bytes", node.name());
     }

@@ -14,8 +14,8 @@ use landfall_proto::seam::Outside;
 use quinn::{Connection, ConnectionError};
 
 use crate::attacker::{Forged, client, tls};
-use crate::double::{Double, cluster_of};
-use crate::{LONG, SOON, cluster, process};
+use crate::impostor::{Double, cluster_of};
+use crate::{LONG, SOON, cluster, resource_usage};
 
 /// Handshakes under way at once: below what one address may have ([`landfall_proto::limits::HANDSHAKES_PER_ADDRESS`]), so
 /// that each is looked at and none is turned away for its number.
@@ -134,10 +134,10 @@ fn twelve_kinds_of_bad_handshakes_are_refused_and_logged_and_leak_no_resources()
         });
     };
     attack(total / 10);
-    let before = process::costs(r1);
+    let before = resource_usage::costs(r1);
     attack(total);
     let after = eventually(SOON, "what was open to be closed", || {
-        let after = process::costs(r1);
+        let after = resource_usage::costs(r1);
         if after.files <= before.files + 4 && after.threads <= before.threads + 4 {
             Ok(after)
         } else {

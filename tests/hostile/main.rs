@@ -5,16 +5,16 @@
 
 #[path = "../../proto/tests/wire/attacker.rs"]
 mod attacker;
-mod authority;
-mod crowd;
-mod double;
+mod cloned_host;
 mod frames;
 mod gossip;
 mod handshakes;
-mod process;
-mod streams;
+mod impostor;
+mod permissions;
+mod resource_usage;
+mod slow_clients;
+mod tcp_streams;
 mod text;
-mod twin;
 mod unauthorized;
 
 use std::time::Duration;

@@ -14,7 +14,7 @@ use landfall_proto::message::rewind::RewindAnswer;
 use landfall_proto::{Class, Refusal, frame};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::double::Double;
+use crate::impostor::Double;
 use crate::{LANDFALL, LONG, SOON, cluster};
 
 /// Sends `$message` as a frame over loopback, and returns what the receiver decodes.

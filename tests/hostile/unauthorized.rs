@@ -8,7 +8,7 @@ use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::site::SiteRequest;
 use serde_json::json;
 
-use crate::double::Double;
+use crate::impostor::Double;
 use crate::{SOON, cluster};
 
 #[test]

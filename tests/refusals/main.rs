@@ -3,12 +3,12 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
-mod files;
+mod agent_startup;
+mod disk_space;
 mod network;
 mod policy;
-mod room;
 mod small_disk;
-mod trust;
+mod tokens;
 mod vms;
 
 use std::time::Duration;

@@ -19,8 +19,8 @@ use landfall_proto::model::Command;
 use landfall_proto::verb::{Party, Verb};
 use landfall_store::consensus::Rpc;
 
-use crate::double::Double;
 use crate::gossip::standing;
+use crate::impostor::Double;
 use crate::{LONG, SOON, cluster};
 
 /// For one call.

@@ -4,9 +4,9 @@ use std::fs;
 
 use landfall_kit::process::{Cluster, Node, entry, eventually};
 
-use crate::lines::Lines;
+use crate::links::Lines;
 use crate::oracle::every_member_has_what_was_acknowledged;
-use crate::pair::{held_by, in_sync, in_sync_at, members, noted, other, replicate, replicated};
+use crate::setup::{held_by, in_sync, in_sync_at, members, noted, other, replicate, replicated};
 use crate::stage::{DISKS, LONG, WORK, goes_on, holder, newest, number, primaries, quick, replicas, testing};
 
 /// Two nodes that keep replicas, and a witness.

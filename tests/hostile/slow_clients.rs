@@ -14,8 +14,8 @@ use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
 
 use crate::attacker::{client, tls};
-use crate::double::Double;
-use crate::{LONG, SOON, cluster, process};
+use crate::impostor::Double;
+use crate::{LONG, SOON, cluster, resource_usage};
 
 const HALF_OPEN: usize = 1000;
 const DRIPPING: usize = 200;
@@ -84,7 +84,7 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
     let owner = r.node(owner.as_str().unwrap());
     let peer = Double::of(p1, r1, "127.0.0.1:0".parse().unwrap());
     let idle = placings(&peer, owner);
-    let before = process::costs(owner);
+    let before = resource_usage::costs(owner);
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let flights = first_flights(&runtime, HALF_OPEN);
@@ -109,7 +109,7 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
         let busy = placings(&peer, owner);
         // A new replica finds its place all the same.
         placed(p1, &r, "second");
-        let after = process::costs(owner);
+        let after = resource_usage::costs(owner);
         println!("{HALF_OPEN} half-open and {DRIPPING} dripping: {before:?} before, {after:?} meanwhile");
         let p99 = |took: &[Duration]| took[took.len() * 99 / 100 - 1];
         println!("Place p99: {:?} idle, {:?} meanwhile", p99(&idle), p99(&busy));
@@ -148,7 +148,7 @@ fn drips(peer: &Double, node: &Node) -> Vec<tokio::task::JoinHandle<()>> {
 fn a_thousand_watchers_that_never_read_block_no_commit_and_no_other_feed() {
     let r = cluster("R", &["r1", "r2"]).witness("rw").start();
     let [r1, r2] = ["r1", "r2"].map(|name| r.node(name));
-    let before = process::costs(r1);
+    let before = resource_usage::costs(r1);
     let mut watchers = Vec::new();
     for _ in 0..WATCHERS {
         // Past the bound the kernel's queue is full for a moment, or the agent closes at once.
@@ -166,7 +166,7 @@ fn a_thousand_watchers_that_never_read_block_no_commit_and_no_other_feed() {
             r2.try_cli(["settings", "set", "--wait", "--timeout", "20s", &set]).map_err(|failure| failure.to_string())
         });
     }
-    let after = process::costs(r1);
+    let after = resource_usage::costs(r1);
     println!("{} watchers: {before:?} before, {after:?} meanwhile", watchers.len());
     assert!(after.memory < before.memory + GROWTH_MAX && after.files < before.files + 128, "{before:?}, {after:?}");
     // The first of them reads at last, and has everything.

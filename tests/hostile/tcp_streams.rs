@@ -12,8 +12,8 @@ use rustix::net::{AddressFamily, SocketType};
 use rustls::{ClientConnection, StreamOwned};
 
 use crate::attacker::tls;
-use crate::double::Double;
-use crate::{LANDFALL, SOON, process};
+use crate::impostor::Double;
+use crate::{LANDFALL, SOON, resource_usage};
 
 type Tls = StreamOwned<ClientConnection, TcpStream>;
 
@@ -50,7 +50,7 @@ fn unauthenticated_tcp_streams_are_limited_and_closed_while_a_known_host_connect
     let r = Cluster::of(LANDFALL, "R", "r.contoso.test").spec(spec).start();
     let (r1, greeting) = (r.first(), framing::greeting(Role::Control));
     let known = Double::of(r1, r1, "127.0.0.1:0".parse().unwrap());
-    let before = process::costs(r1);
+    let before = resource_usage::costs(r1);
 
     let silent: Vec<TcpStream> = (0..3 * GREETINGS_PER_ADDRESS).map(|_| connect(2, port)).collect();
     // The agent accepts in order, so it has decided on all of those when it has answered this one.
@@ -77,6 +77,6 @@ fn unauthenticated_tcp_streams_are_limited_and_closed_while_a_known_host_connect
     let acknowledged = || link.connection().stats().frame_rx.acks;
     let wanted = acknowledged() + 2;
     eventually(SOON, "the known host's connection to go on", || acknowledged() >= wanted);
-    let after = process::costs(r1);
+    let after = resource_usage::costs(r1);
     assert!(after.files <= before.files + 4 && after.memory < before.memory + (32 << 20), "{before:?}, {after:?}");
 }

@@ -7,7 +7,7 @@ use landfall_proto::id::{RequestId, VmId};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Place};
 use landfall_proto::model::{DiskSpec, Frequency, VmSpec};
 
-use crate::intruder::Intruder;
+use crate::protocol_client::Intruder;
 use crate::stage::{LONG, holder, join_up, owner, primaries, replicas};
 
 /// How often it may have to be asked on a machine on which the succession takes longer than an agent waits.

@@ -4,7 +4,7 @@
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::{Value, json};
 
-use crate::intruder::Intruder;
+use crate::protocol_client::Intruder;
 use crate::stage::{
     LANDFALL, LONG, R_CAP, SOON, WORK, check, enable, export, findings, goes_on, join_up, named_primaries, owner,
     primaries, put, replicas, text, workload,

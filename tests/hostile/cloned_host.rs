@@ -6,7 +6,7 @@ use landfall_proto::endpoint::Target;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use std::time::Duration;
 
-use crate::double::Double;
+use crate::impostor::Double;
 use crate::{LONG, cluster};
 
 #[test]

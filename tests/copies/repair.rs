@@ -9,7 +9,7 @@ use landfall_replica::folder::Manifest;
 use landfall_replica::image::durable;
 use serde_json::{Value, json};
 
-use crate::pair::{held_by, in_sync, other, reasons, replicated};
+use crate::setup::{held_by, in_sync, other, reasons, replicated};
 use crate::stage::{
     LONG, WORK, check, enable, export, flip, flip_at_once, goes_on, holder, join_up, newest, primaries, put, replicas,
     testing, workload,

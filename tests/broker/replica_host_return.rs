@@ -8,7 +8,7 @@ use landfall_proto::id::Epoch;
 use landfall_proto::message::data::Welcome;
 use serde_json::Value;
 
-use crate::intruder::Intruder;
+use crate::protocol_client::Intruder;
 use crate::stage::{
     LONG, R_CAP, SOON, WORK, check, enable, export, found, goes_on, holder, join_up, newest, number, one_to_one,
     primaries, put, replicas, text, workload,

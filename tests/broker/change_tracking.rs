@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 use serde_json::Value;
 
-use crate::lean::{noise, traffic, write};
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, export, found, goes_on, join_up, newest, number, primaries, replicas,
 };
+use crate::traffic::{noise, traffic, write};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;

@@ -10,8 +10,8 @@ use landfall_proto::seam::Outside;
 use landfall_proto::trust;
 use serde_json::{Value, json};
 
-use crate::intruder::{Intruder, cluster_of};
-use crate::rotation::{ca, follows, pinned};
+use crate::ca_rotation::{ca, follows, pinned};
+use crate::protocol_client::{Intruder, cluster_of};
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, goes_on, one_to_one, primaries, replicas, text};
 
 /// A node that is no member yet, of the name of a cluster that it knows nothing of.

@@ -7,7 +7,7 @@ use landfall_kit::power::PowerDisk;
 use landfall_kit::process::{Cluster, Node, eventually};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
-use crate::pair::{held_by, in_sync, in_sync_at, other, reasons, replicated};
+use crate::setup::{held_by, in_sync, in_sync_at, other, reasons, replicated};
 use crate::stage::{LONG, WORK, enable, goes_on, holder, join_up, primaries, put, replicas, workload};
 
 /// Two nodes whose replicas are on disks of their own; none where such disks cannot be had.

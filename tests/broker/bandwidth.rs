@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Node, VmFolder, eventually};
 use serde_json::Value;
 
-use crate::lean::{noise, write};
 use crate::stage::{LONG, R_CAP, SOON, found, goes_on, join_up, number, primaries, replicas};
+use crate::traffic::{noise, write};
 
 const MIB: u64 = 1 << 20;
 /// The disk, all noise: at the first limit it takes half a minute.

@@ -2,8 +2,8 @@
 
 use landfall_kit::process::VmFolder;
 
-use crate::lean::{noise, write};
 use crate::stage::{R_CAP, found, goes_on, join_up, primaries, replicas};
+use crate::traffic::{noise, write};
 
 /// All of it noise, so that none is left out on the way: some seconds of everything that two cores and a disk can do.
 const DISK: u64 = 512 << 20;

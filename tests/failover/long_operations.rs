@@ -8,7 +8,7 @@ use landfall_kit::power::PowerDisk;
 use landfall_kit::process::{Node, VmFolder, eventually};
 use serde_json::json;
 
-use crate::evidence::{make, protect};
+use crate::data_preservation::{make, protect};
 use crate::site::{sites, until};
 use crate::stage::{LONG, R_CAP, WORK, twice};
 

@@ -4,7 +4,7 @@ use landfall_kit::process::{Node, eventually};
 use serde_json::{Value, json};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
-use crate::pair::{held_by, in_sync, noted, other, reasons, replicated};
+use crate::setup::{held_by, in_sync, noted, other, reasons, replicated};
 use crate::stage::{DISKS, LONG, WORK, check, export, goes_on, holder, number, replicas, testing};
 
 #[test]

@@ -5,7 +5,7 @@ use landfall_proto::id::Epoch;
 use landfall_proto::message::data::Welcome;
 use serde_json::Value;
 
-use crate::intruder::Intruder;
+use crate::protocol_client::Intruder;
 use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, join_up, primaries, put, replicas, workload};
 
 #[test]

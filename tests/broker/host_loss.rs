@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, VmFolder, entry, eventually};
 use serde_json::Value;
 
-use crate::intruder::Intruder;
+use crate::protocol_client::Intruder;
 use crate::stage::{
     LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, goes_on, holder, join_up, number, owner, primaries, put,
     replicas, text, workload,
