@@ -1,5 +1,5 @@
-//! Nodes that get another address: it is changed in their file, their agent is started again, and that is all. Only where
-//! all of them move at the same time has one to be told where another is.
+//! Changing a host's address takes a configuration change and a restart. A connect command is needed only if all
+//! addresses change at once.
 
 use std::net::TcpListener;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::stage::{LONG, P_CAP, R_CAP, WORK, goes_on, one_to_one, replicas, text};
 
-/// Where everything is at first.
+/// The initial address of every host.
 const OLD: &str = "127.0.0.1:";
 
 /// Changes the address in the node's file to `ip`, while its agent is off.

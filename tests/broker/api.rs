@@ -1,4 +1,4 @@
-//! The local API without the command line: what a script that keeps its connection would do.
+//! A client of the local API that keeps its connection open, as a script would.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -34,7 +34,7 @@ impl Api {
         (status, serde_json::from_slice(&body).expect("the answer is JSON"))
     }
 
-    /// Begins the event stream at `path`: its status line and headers are read, nothing of what follows.
+    /// Opens the event stream at `path`, and reads only its status line and headers.
     pub fn open_stream(&mut self, path: &str) {
         self.send(&format!("GET {path} HTTP/1.1\r\nhost: landfall\r\n\r\n"));
         let (status, _) = self.head();

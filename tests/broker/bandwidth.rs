@@ -1,4 +1,4 @@
-//! What replication may take of the line, changed in the middle of it, and how many first copies go at once.
+//! Bandwidth limits, changing them during a transfer, and the limit on concurrent initial replications.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ const MIB: u64 = 1 << 20;
 const DISK: u64 = 32 * MIB;
 /// Mbit/s, and the same in bytes a second.
 const LIMIT: (&str, f64) = ("8", 1e6);
-/// What is measured: less than half of the disk, after what may be caught up at first.
+/// The measured amount: less than half of the disk, after the initial burst.
 const PART: u64 = 3 * MIB;
 
 /// Puts a stopped VM with a disk of noise on `node`.
@@ -27,7 +27,7 @@ fn shown(node: &Node, vm: &str) -> Result<Value, String> {
     node.try_cli(["vm", "show", vm]).map_err(|failure| failure.to_string())
 }
 
-/// Waits until so many bytes of `vm` went over the line, and returns how many did.
+/// Waits until at least `least` wire bytes of `vm` are sent, and returns the count.
 fn wire(node: &Node, vm: &str, least: u64) -> u64 {
     eventually(LONG, &format!("{least} bytes of {vm}"), || {
         let wire = number(&shown(node, vm)?["wire_bytes"]);
@@ -44,19 +44,19 @@ fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
     put(p1, "slow", 1);
     p1.cli(["vm", "enable", "slow", "--to", R_CAP, "--frequency", "30", "--limit", LIMIT.0]);
     wire(p1, "slow", MIB);
-    // Before the question: the bytes are counted some time before the answer is there.
+    // Start the clock first, because the bytes are counted before the answer arrives.
     let begun = Instant::now();
     let first = wire(p1, "slow", MIB);
     let last = wire(p1, "slow", first + PART);
     let (took, ideal) = (begun.elapsed(), Duration::from_secs_f64((last - first) as f64 / LIMIT.1));
-    // Looked at from outside, through commands: what is held to 5 % in virtual time is seen roughly here.
+    // Measuring through commands is imprecise. The test in virtual time has a tolerance of 5 %.
     assert!(took > ideal.mul_f64(0.8), "{last} - {first} bytes took {took:?}, and should have taken {ideal:?}");
     assert!(took < ideal.mul_f64(2.5) + Duration::from_secs(1), "{took:?} instead of {ideal:?}");
     let limited = shown(p1, "slow").unwrap();
     assert_eq!((&limited["bandwidth_limit"], number(&limited["limited_to_kbit"])), (&"8".into(), 8000), "{limited}");
     assert_eq!(limited["state"], "initial_replication", "{limited}");
 
-    // A first copy waits for its turn, whoever is slow before it, and a limit is lifted while it holds a session back.
+    // An initial replication queues behind a slow one, and a limit can be lifted while it throttles a session.
     p1.cli(["settings", "set", "maximum_initial_copies=1", "--wait"]);
     p1.cli(["vm", "set", "slow", "--limit", "0.1"]);
     put(p1, "next", 2);
@@ -99,7 +99,7 @@ fn slow_change_set_does_not_block_replication_of_other_vms() {
     goes_on(r1, "slow");
     // At 0.1 Mbit/s this takes more than four minutes.
     p1.cli(["vm", "set", "slow", "--limit", "0.1"]);
-    // Paused, lest an instant is taken in the middle of the writing: half of it would be a change set of its own.
+    // Pause, so that the write is not split over two change sets.
     p1.cli(["vm", "pause", "slow", "--wait"]);
     write(&p1.vm_path().join("slow").join("vda.raw"), &noise(PART, 7), 0);
     p1.cli(["vm", "resume", "slow"]);

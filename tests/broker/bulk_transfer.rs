@@ -1,13 +1,13 @@
-//! Bulk data beside the cluster's own talk: a first copy that takes all it can get, to two nodes, while they decide.
+//! Initial replication at full speed must not delay consensus traffic.
 
 use landfall_kit::process::VmFolder;
 
 use crate::stage::{R_CAP, found, goes_on, join_up, primaries, replicas};
 use crate::traffic::{noise, write};
 
-/// All of it noise, so that none is left out on the way: some seconds of everything that two cores and a disk can do.
+/// Random data, so that every byte is sent. This saturates two cores and a disk for several seconds.
 const DISK: u64 = 512 << 20;
-/// Decisions while it is copied, at least: the line was busy all the while.
+/// The minimum number of commits during the transfer.
 const DECISIONS: u64 = 3;
 
 #[test]
@@ -19,14 +19,14 @@ fn full_speed_initial_replication_blocks_no_setting_and_keeps_the_leader() {
     let owners = || [p1, r1].map(|node| node.cli(["broker", "status"])["term"].clone());
     let before = owners();
     let mut decisions = 0;
-    // Further copies, where the commands are slow beside one.
+    // Replicate more VMs if one transfer ends before enough commands have run.
     for name in ["first", "second", "third"] {
         let folder = VmFolder::new(name).disk("vda", DISK, 1).create_in(&p1.vm_path()).unwrap();
         write(&folder.join("vda.raw"), &noise(DISK, 1), 0);
         found(p1, name);
         p1.cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "30"]);
         while p1.cli(["vm", "show", name])["state"] != "replicating" {
-            // Each has to be agreed upon, told to the VM service of every node, and acknowledged.
+            // Each change must be committed, applied by every host's VM service, and acknowledged.
             for node in [r1, p1] {
                 node.cli(["settings", "set", &format!("maximum_active_transfers={}", 3 + decisions % 2), "--wait"]);
             }

@@ -1,5 +1,4 @@
-//! The CA of the replicas' cluster is rotated while a VM is replicated there: nothing stops, whoever is there follows, and
-//! whoever is not is named, and follows later.
+//! Rotation of the replica site's CA during replication. Absent hosts and peers are reported, and catch up later.
 
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ use crate::stage::{
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";
 
-/// The CA under which `node`'s cluster believes the cluster `cap`.
+/// Returns the CA that the site of `node` has pinned for the site `cap`.
 pub fn pinned(node: &Node, cap: &str) -> Result<Value, String> {
     let peers = node.try_cli(["peer", "list"]).map_err(|failure| failure.to_string())?;
     let peer = peers.as_array().into_iter().flatten().find(|peer| peer["cap"] == cap);
@@ -24,7 +23,7 @@ pub fn ca(node: &Node) -> Result<Value, String> {
     Ok(node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?["ca"].clone())
 }
 
-/// Waits until `node`'s cluster believes the cluster `cap` under `ca`.
+/// Waits until the site of `node` has pinned `ca` for the site `cap`.
 pub fn follows(node: &Node, cap: &str, ca: &Value) {
     eventually(LONG, &format!("{} to follow {cap} to {ca}", node.name()), || match pinned(node, cap)? {
         now if now == *ca => Ok(()),
@@ -86,7 +85,7 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     assert!(goes_on(r1, WORK) > before);
 }
 
-/// Begins at an agent that does not own the CAP; the new CA.
+/// Starts the rotation at a host that is not the leader, and returns the new CA.
 fn begin(r: &Cluster, old: &Value) -> Value {
     let owner = owner(r.first());
     let other = r.data_nodes().find(|node| node.name() != owner).unwrap();
@@ -101,7 +100,7 @@ fn begin(r: &Cluster, old: &Value) -> Value {
     begun["ca"]["rotation"]["next"].clone()
 }
 
-/// The owner is killed in the middle, and then each other node that hosts VMs; so are the primaries' agents.
+/// Kills the leader during the rotation, then every other data host and the primary site's agents.
 fn killed_meanwhile(r: &Cluster, p: &Cluster, next: &Value) {
     let first = owner(r.first());
     r.node(&first).kill_agent();
@@ -146,7 +145,7 @@ fn waits_for_those_who_are_away(r: &Cluster, next: &Value) {
     assert!(json!(found).to_string().contains("rotate-ca --finish"), "{found:?}");
 }
 
-/// It was stopped from before the rotation until after its end.
+/// The peer was down for the whole rotation.
 fn the_peer_comes_back(q1: &Node, next: &Value) {
     q1.start();
     q1.wait_ready();
@@ -155,7 +154,7 @@ fn the_peer_comes_back(q1: &Node, next: &Value) {
     assert!(followed, "it is told: {:?}", q1.events());
 }
 
-/// Its certificate counts no longer: it is let in by a token, as who it is.
+/// The witness's certificate is no longer valid, so it rejoins with a token and keeps its ID.
 fn the_witness_comes_back(r: &Cluster) {
     let (r1, rw) = (r.first(), r.node("rw"));
     let id = r1.cli(["node", "show", "rw"])["id"].clone();
@@ -180,7 +179,7 @@ fn an_old_token_still_joins(r: &Cluster, token: &str) {
     r4.cli(["cluster", "leave", "--force"]);
 }
 
-/// Everybody is there: it takes one command.
+/// With all hosts and peers up, a rotation takes one command.
 fn another_one_ends_by_itself(r: &Cluster, p: &Cluster, q: &Cluster, before: &Value) {
     let done = eventually(LONG, "a rotation that ends by itself", || {
         let answer = r.first().try_cli(["cluster", "rotate-ca", "--timeout", "120s"]);

@@ -1,4 +1,4 @@
-//! Who comes to a cluster while its CA is rotated, and who is not followed.
+//! Hosts that join during a CA rotation, and new peer CAs that must be rejected.
 
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 use landfall_proto::authority::{Authority, ca_fingerprint};
@@ -14,7 +14,7 @@ use crate::ca_rotation::{ca, follows, pinned};
 use crate::protocol_client::{Intruder, cluster_of};
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, goes_on, one_to_one, primaries, replicas, text};
 
-/// A node that is no member yet, of the name of a cluster that it knows nothing of.
+/// Starts a host that has not joined a site yet.
 fn newcomer(name: &str, witness: bool) -> Cluster {
     let spare = Cluster::of(LANDFALL, "spare", R_CAP);
     let spare = if witness { spare.witness(name) } else { spare.node(name) }.create();
@@ -46,12 +46,12 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     let old_token = text(&r1.cli(["token", "create"])["token"]);
     let double = Intruder::as_node(r2, r1);
     double.probes(r1).expect("a certificate of the old CA counts");
-    // The rotation does not end without it.
+    // The rotation cannot finish while this peer is down.
     q1.lose();
     let begun = r1.cli(["cluster", "rotate-ca"]);
     let (old, next) = (begun["ca"]["present"].clone(), begun["ca"]["rotation"]["next"].clone());
 
-    // With a token of before, and with one of now, each from the other agent.
+    // Join with one token from before the rotation and one from during it, issued by different hosts.
     let (spare, spare_witness) = (newcomer("r3", false), newcomer("rw", true));
     let (r3, rw) = (spare.first(), spare_witness.node("rw"));
     r3.cli(["cluster", "join", &old_token]);
@@ -74,7 +74,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
         assert_eq!(trusted(node), [old.clone(), next.clone()], "{}", node.name());
         double.probes(node).expect("a member with a certificate of the old CA counts there, too");
     }
-    // Who may issue has the key: the cluster can do without those that made it.
+    // Every data host has the CA's key, so the site does not depend on the hosts that created it.
     let (papers, enrolment, _) = cluster_of(r3);
     assert!(papers.authority(enrolment.line.newest()).unwrap().is_some(), "a data host has the new CA's key");
     let (papers, enrolment, _) = cluster_of(rw);
@@ -99,12 +99,12 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     });
 }
 
-/// A CA that nobody knows, in the name of the primaries.
+/// Creates an unknown CA with the primary site's name.
 fn rogue() -> Authority {
     Authority::found(&P_CAP.parse().unwrap(), Outside::machine().random.as_ref(), &MachineClock).unwrap()
 }
 
-/// `line`, and a CA after it that `step` vouches for.
+/// Returns `line` extended by the CA in `step`.
 fn followed_by(line: &CaLine, step: Succession) -> CaLine {
     let mut line = line.clone();
     line.after.push(step);
@@ -118,7 +118,7 @@ fn new_peer_ca_not_signed_by_the_pinned_ca_is_rejected_with_a_warning() {
     let (r1, p1) = (r.first(), p.first());
     let before = pinned(r1, P_CAP).unwrap();
 
-    // A node of the primaries that has gone bad: its certificate is good, its word on its cluster's CA is not.
+    // A compromised primary host has a valid certificate, but announces false CAs.
     let (papers, enrolment, theirs) = cluster_of(p1);
     let own = papers.authority(enrolment.line.newest()).unwrap().expect("a data host has the CA's key");
     let (next, random) = (rogue(), Outside::machine().random);
@@ -144,7 +144,7 @@ fn new_peer_ca_not_signed_by_the_pinned_ca_is_rejected_with_a_warning() {
     ];
     for (told, line) in (1..).zip(lines) {
         let answer = double.tells(r1, News { list: theirs.list.clone(), line, follows: pinned_by_p });
-        // That its members are who they are is proven by the CA that is pinned.
+        // The member list is still accepted, because the pinned CA has signed it.
         assert!(matches!(answer, ControlAnswer::Members(_)), "{answer:?}");
         let refused = refusals();
         assert_eq!(refused.len(), told, "{refused:?}");
@@ -158,7 +158,7 @@ fn new_peer_ca_not_signed_by_the_pinned_ca_is_rejected_with_a_warning() {
     }
     goes_on(r1, WORK);
 
-    // What it has signed is followed, whatever was tried before.
+    // A correctly signed CA is accepted despite the earlier attempts.
     let done = p1.cli(["cluster", "rotate-ca", "--timeout", "120s"]);
     let present = done["ca"]["present"].clone();
     assert!(present != before && done["ca"]["rotation"].is_null(), "{done}");

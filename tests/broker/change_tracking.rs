@@ -1,5 +1,5 @@
-//! Change tracking is a hint: whatever a disk or an index has become meanwhile, points are the disk, and only differences
-//! travel.
+//! Change tracking is only a hint: after any change to a disk or an index, points equal the disk and only differences
+//! are sent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ fn put(node: &Node) -> PathBuf {
     folder.join("vda.raw")
 }
 
-/// A node that keeps the replica of a VM of the first of `nodes`, which are the primaries', and that VM's disk.
+/// Returns the replica site, the primary site of `nodes`, and the disk of a replicated VM on the first of them.
 fn replicated(nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
     let r = replicas().node("r1").start();
     let p = primaries(nodes).start();
@@ -33,7 +33,7 @@ fn replicated(nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
     (r, p, disk)
 }
 
-/// The newest point is what the disk is.
+/// Asserts that the newest point equals the disk.
 fn same(r: &Cluster, disk: &Path, name: &str) {
     let to = r.folder().join(name);
     export(r.first(), WORK, None, &to).unwrap();
@@ -115,7 +115,7 @@ fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_a_stale_index() 
     goes_on(r.first(), WORK);
     same(&r, &there.join("vda.raw"), "changed");
 
-    // Changed back on its way, where nobody looks: p1's index, which is of before, says that nothing is new.
+    // Revert the block while no host has the VM. The stale index of p1 then shows no change.
     let between = p.folder().join("between");
     fs::rename(&there, &between).unwrap();
     write(&between.join("vda.raw"), &noise(BLOCK, 1), 7 * BLOCK);
@@ -126,7 +126,7 @@ fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_a_stale_index() 
     same(&r, &disk, "changed back");
 }
 
-/// Waits until `node` sends the VM, having compared both sides because of `code`.
+/// Waits until `node` replicates the VM after a resync with the reason `code`.
 fn sends(node: &Node, code: &str) {
     eventually(LONG, &format!("{} to send", node.name()), || {
         let shown = shown(node)?;
@@ -138,7 +138,7 @@ fn sends(node: &Node, code: &str) {
 
 /// A change set of 12 MiB, slowly: six seconds.
 const LARGE: u64 = 12 * MIB;
-/// What may be sent again after a break: frames on their way, and what the holder had not written yet.
+/// The most that may be resent after an interruption: frames in flight, and data that the replica host had not written.
 const AGAIN: u64 = 4 * MIB;
 
 #[test]
@@ -148,7 +148,7 @@ fn interrupted_change_set_resumes_from_its_durable_offset() {
     for (turn, cut) in [(&r, "holder"), (&p, "sender")].into_iter().enumerate() {
         let (cluster, who) = cut;
         p1.cli(["vm", "set", WORK, "--limit", "16"]);
-        // Counted where nobody dies.
+        // Count at the host that is not killed.
         let counting = if who == "holder" { p1 } else { r1 };
         let before = traffic(counting).0;
         write(&disk, &noise(LARGE, 10 + turn as u64), 4 * MIB);
@@ -156,7 +156,7 @@ fn interrupted_change_set_resumes_from_its_durable_offset() {
             let sent = traffic(counting).0 - before;
             if sent >= LARGE / 2 { Ok(()) } else { Err(sent.to_string()) }
         });
-        // Slowly while the other side is away: what goes into a dead connection counts as sent.
+        // Throttle while the other side is down, because bytes written to a dead connection count as sent.
         let point = number(&p1.cli(["vm", "set", WORK, "--limit", "0.1"])["sent_point"]["point"]);
         let node = cluster.first();
         node.kill_agent();

@@ -1,4 +1,4 @@
-//! `cluster recover`: one of two nodes goes on alone, and the other one, when it comes back, does no harm.
+//! `cluster recover`: one of two hosts continues alone, and the other cannot disturb it when it returns.
 
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
@@ -91,7 +91,7 @@ fn knows_the_new_life(p1: &Node, left: &Node) {
     });
 }
 
-/// It has its old log, key and certificate, and a newer state than nobody: it decides nothing, and nobody listens.
+/// The lost host returns with its old log, key and certificate. It must commit nothing and be ignored.
 fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
     let term = left.cli(["broker", "status"])["term"].clone();
     lost.start();

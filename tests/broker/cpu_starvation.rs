@@ -1,4 +1,4 @@
-//! A hub whose nodes all get too little processor time to keep an owner, while its branches go on sending.
+//! A replica site whose hosts get too little CPU time to keep a leader, while several primary sites replicate to it.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use landfall_kit::say_skipped;
 
 use crate::stage::{LONG, R_CAP, SLACK, enable, found, goes_on, join_up, named_primaries, replicas};
 
-/// How long the hub is starved: longer than connections last without a sign of life, and than a node has to answer.
+/// The duration of the starvation: longer than the idle timeout of connections and the timeout of requests.
 const STARVED: Duration = Duration::from_secs(10);
 
 /// Six leases: a candidate that lacks entries waits for three, and an election takes two.

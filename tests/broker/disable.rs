@@ -1,11 +1,11 @@
-//! Replication is ended while the replicas' cluster is away: it hears of that by itself once it is there again.
+//! `vm disable` while the replica site is down: it takes effect there when that site returns.
 
 use landfall_kit::process::{Node, VmFolder, eventually};
 use serde_json::{Value, json};
 
 use crate::stage::{LONG, WORK, enable, findings, found, goes_on, join_up, newest, primaries, replicas, text};
 
-/// About which VMs doctor at `node` says that their replica's cluster was not told.
+/// Returns the VMs for which `doctor` reports that the replica site has not been notified.
 fn left_behind(node: &Node) -> Result<Vec<String>, String> {
     Ok(findings(node, &["replica_left"])?.iter().map(|finding| text(&finding["about"])).collect())
 }
@@ -31,7 +31,7 @@ fn disable_while_replica_site_is_down_completes_there_when_it_returns() {
     );
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "disabled");
     assert_eq!(left_behind(p1), Ok(vec![WORK.to_owned()]));
-    // The wish is the cluster's, not the agent's.
+    // The request is committed, so it survives an agent restart.
     p1.restart_agent();
     r1.start();
     r1.wait_ready();
@@ -46,7 +46,7 @@ fn disable_while_replica_site_is_down_completes_there_when_it_returns() {
     let files = r1.storage_path().join(vm.uuid().to_string());
     assert!(std::fs::read_dir(&files).unwrap().count() > 0, "no file is removed");
 
-    // Begun anew, it is not ended by what was wished before, whoever owns the CAP.
+    // The earlier request must not disable the new replication, even after a change of leader.
     enable(p1, WORK);
     p1.restart_agent();
     let before = newest(r1, WORK).unwrap();

@@ -1,4 +1,4 @@
-//! Disks that are excluded, and disks that grow, come and go while their VM is replicated.
+//! Disks that are excluded, or are grown, added or removed during replication.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -83,7 +83,7 @@ fn grown_added_and_removed_disks_are_replicated_and_old_points_keep_their_size()
     }
 }
 
-/// The codes of the primary's health, each with its severity, and all sentences.
+/// Returns the severity of each health code at the primary, and all health details as text.
 fn health(p: &Cluster) -> Result<(BTreeMap<String, String>, String), String> {
     let shown = p.first().try_cli(["vm", "show", BRANCH]).map_err(|failure| failure.to_string())?;
     let details = shown["health_details"].as_array().cloned().unwrap_or_default();
@@ -102,7 +102,7 @@ fn grown_disk_is_a_warning_and_becomes_critical_if_the_resize_cannot_commit() {
     enable(p.first(), BRANCH);
     has_disks(&r, &folder, &[("vda", 2 << 20)], "first");
 
-    // Without a quorum what the VM is now cannot be committed: what is a moment otherwise lasts.
+    // Without quorum the new size cannot be committed, so the normally brief state persists.
     let away = ["p2", "pw"].map(|name| p.node(name));
     away.iter().for_each(|node| node.stop_agent());
     grow(&folder.join("vda.raw"), 3 << 20);
@@ -150,13 +150,13 @@ fn excluded_disk_is_absent_from_the_replica() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         assert!(!name.contains("vdb"), "{name}");
     }
-    // It may change as it likes.
+    // Changes to the excluded disk must not affect replication.
     grow(&folder.join("vdb.raw"), 3 << 20);
     grow(&folder.join("vda.raw"), 3 << 20);
     has_disks(&r, &folder, &[("vda", 3 << 20)], "grown");
 }
 
-/// The qcow2 image is what a replica's node has made of a raw disk: no other program is needed for it.
+/// The test uses a replica file as its qcow2 image, so it needs no external program.
 #[test]
 fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
     let r = replicas().node("r1").start();
@@ -189,7 +189,7 @@ fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
     assert!(std::fs::read(to.join("vda.raw")).unwrap() == content, "the point has other bytes than the raw disk had");
 }
 
-/// The VM has no command, so that nothing but the committed state says what its image is where it has never been.
+/// The VM has no command, so on a new host only the committed state gives the image's format.
 #[test]
 fn raw_disk_with_a_qcow2_header_stays_raw_after_the_vm_migrates() {
     let r = replicas().node("r1").start();

@@ -1,4 +1,4 @@
-//! `doctor` on real clusters: nothing is found where all is well; what is broken is found, from either side, in time.
+//! `doctor` on real sites: no findings if they are healthy, and faults reported within the timeout.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::stage::{LANDFALL, LONG, R_CAP, SLACK, WORK, join_up, primaries, quick, replicas, workload};
 
-/// What doctor printed, and whether it took that for a failure.
+/// Returns the report, the exit code and the duration of `doctor`.
 fn doctor(node: &Node, timeout: &str) -> (Value, i32, Duration) {
     let answer = node.call(["doctor", "--timeout", timeout, "-o", "json"]);
     assert!(matches!(answer.code, Some(0 | 1)), "{answer}");
@@ -44,7 +44,7 @@ fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_host
     for node in [r1, p1] {
         let report = finds(node, &[]);
         assert_eq!(report["level"], "ok", "{report}");
-        // Four ways to the other's only agent, among others.
+        // These include four connectivity checks to the other site's only agent.
         assert!(report["checks"].as_u64().unwrap() > 10, "{report}");
     }
     let text = r1.call(["doctor", "-o", "table"]);
@@ -61,7 +61,7 @@ fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_host
     r1.cli(["peer", "remove", "q-broker-cap.contoso.test"]);
     finds(r1, &[]);
 
-    // One that is gone: found from here, within the time that is given.
+    // A lost host is reported by the other site within the timeout.
     p1.lose();
     let (report, code, took) = doctor(r1, "8s");
     assert!(codes(&report).starts_with(&["unreachable_control", "unreachable_data"]) && code == 1, "{report}");

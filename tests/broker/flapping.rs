@@ -1,20 +1,20 @@
-//! A node whose agent ends again and again is left alone, every node says why and until when, and an operator ends it.
+//! Quarantine of a host whose agent fails repeatedly, and `node restore`.
 
 use landfall_kit::process::{Node, VmFolder, entry, eventually};
 use serde_json::Value;
 
 use crate::stage::{LONG, R_CAP, WORK, findings, found, holder, join_up, owner, primaries, replicas, text};
 
-/// Losses that make a node one that comes and goes (`landfall_agent::decide::cluster::flapping`).
+/// The number of failures after which a host is quarantined.
 const LOSSES: usize = landfall_agent::decide::cluster::flapping::FAILURE_THRESHOLD;
 
-/// What `asked` lists of `node`.
+/// Returns the row of `node` in the host list of `asked`.
 fn listed(asked: &Node, node: &Node) -> Result<Value, String> {
     let list = asked.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?;
     Ok(entry(&list, node.name()))
 }
 
-/// Waits until `asked` sees, or has lost, `node`.
+/// Waits until `asked` lists `node` as up or down.
 fn is(asked: &Node, node: &Node, up: bool) {
     eventually(LONG, &format!("{} to see {} up: {up}", asked.name(), node.name()), || {
         let seen = listed(asked, node)?;
@@ -22,7 +22,7 @@ fn is(asked: &Node, node: &Node, up: bool) {
     });
 }
 
-/// How many losses of `node` `asked` says that it holds against nobody.
+/// Returns how many failures of `node` do not count toward quarantine, according to the log of `asked`.
 fn excused(asked: &Node, node: &Node) -> usize {
     let (why, whose) = ("does not count toward quarantine", format!("node={}", node.name()));
     asked.log().lines().filter(|line| line.contains(why) && line.contains(&whose)).count()
@@ -43,7 +43,7 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
     };
     let mut lost = 0;
     eventually(LONG, "the quarantine after so many losses that count", || {
-        // On a busy machine the owner may stand still, and say that it holds a loss against nobody: one more is due then.
+        // On a busy machine the leader may stall and not count a failure, so one more is needed.
         while lost < LOSSES + excused(r1, it) {
             assert_eq!(listed(r1, it).unwrap()["quarantine"], Value::Null, "after {lost} losses");
             it.kill_agent();
@@ -55,9 +55,9 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
         }
         held(r1)
     });
-    // Its members and the primaries call a node as soon as it answers, and are no strangers to it.
+    // Members and primaries connect as soon as the host listens, and it must recognize them.
     assert!(!it.log().contains("was refused"), "{}", it.log());
-    // Also at a node that has counted nothing of its own: the one that it is about.
+    // This includes the quarantined host, which has counted no failures itself.
     for asked in [r1, rw, it] {
         let seen = eventually(LONG, "the quarantine to be told", || held(asked));
         assert_eq!(seen["state"], "up", "{seen}");
@@ -74,7 +74,7 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
     assert!(text(&found_there[0]["remedy"]).contains("landfall node restore r2"), "{found_there:?}");
     assert!(r1.events().iter().any(|event| event["kind"] == "node_quarantined" && event["node"] == it.name()));
 
-    // Several draws: chance alone would take it for one of them, but for one time in thirty-two.
+    // Random placement would avoid the host five times in a row with a probability of only 1/32.
     for turn in 0..5 {
         let name = format!("{WORK}-{turn}");
         VmFolder::new(&name).disk("vda", 1 << 20, 1).create_in(&p1.vm_path()).unwrap();

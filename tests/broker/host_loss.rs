@@ -1,4 +1,4 @@
-//! Nodes that die: the one that receives a replica, then the one that answers primaries.
+//! Loss of the replica host, and of the leader.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::stage::{
     replicas, text, workload,
 };
 
-/// How long placing may take after the owner's death, the election included.
+/// The time limit for a placement after the leader's loss, including the election.
 const PLACE_MAX: Duration = Duration::from_secs(20);
 
 #[test]
@@ -22,7 +22,7 @@ fn lost_replica_host_and_lost_leader_are_both_replaced() {
     r.first().cli(["settings", "set", "node_down_after=2s", "rehome_without_copy_after=3s"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
-    // As many as there can be: those of the lost holder stay listed while new ones come, three a second.
+    // Use the maximum, so that the lost host's points stay listed while three new ones arrive per second.
     p.first().cli(["vm", "set", WORK, "--recovery-points", "24"]);
     let second = VmFolder::new("second").disk("vda", 1 << 20, 2);
     second.create_in(&p.first().vm_path()).unwrap();
@@ -32,7 +32,7 @@ fn lost_replica_host_and_lost_leader_are_both_replaced() {
     owner_dies(&p, &r);
 }
 
-/// Between the first byte and the first acknowledgement nothing can be lost, so nobody waits for the node to return.
+/// Before the first acknowledgement no data can be lost, so the site does not wait for the host to return.
 #[test]
 fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
@@ -117,7 +117,7 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
         if seen["state"] == "up" && seen["vm_service"] == "running" { Ok(()) } else { Err(seen.to_string()) }
     });
     assert_eq!(holder(lost, WORK), left.name(), "a returning host takes nothing back that went on elsewhere");
-    // Its old copy is there still, and a sender that has not heard of the loss opens a session to it.
+    // The old copy still exists, and a sender that does not know of the loss connects to it.
     assert!(lost.storage_path().join(workload(WORK).uuid().to_string()).exists(), "seeding removes no old copy");
     let sender = Intruder::as_node(p.first(), lost);
     sender.is_sent_on(lost, &workload(WORK), [epoch, number(&at["epoch"])], left);
@@ -130,7 +130,7 @@ fn owner_dies(p: &Cluster, r: &Cluster) {
     let lost = r.node(&owner(r.first()));
     assert!(!lost.is_witness(), "a witness never owns");
     let left = r.data_nodes().find(|node| node.name() != lost.name()).unwrap();
-    // It hears of the owner by itself, and may just have been started.
+    // This host may just have started, so wait until it knows the leader.
     owner(left);
     let term = number(&left.cli(["broker", "status"])["term"]);
     lost.lose();

@@ -1,4 +1,4 @@
-//! A node that is taken out of the primaries' cluster.
+//! Removing a host from the primary site.
 
 use landfall_kit::process::eventually;
 use landfall_proto::id::Epoch;
@@ -19,7 +19,7 @@ fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
     enable(p2, WORK);
     let before = goes_on(r1, WORK);
     let table = r1.cli(["authorization", "list"]);
-    // An assignment from before the present one: answered to whoever may ask, and it changes nothing.
+    // A session with an old epoch gets an answer if the caller is authorized, and changes nothing.
     let past = Epoch::from_number(1);
     let double = Intruder::as_node(p2, r1);
     assert!(matches!(double.tries(r1, &vm, past), Ok(Welcome::Moved(_))));
@@ -29,11 +29,11 @@ fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
         Err(refused) => Ok(refused),
         Ok(welcome) => Err(format!("{welcome:?}")),
     });
-    // With a connection of its own from the beginning, too.
+    // A new connection is refused too.
     let again = Intruder::as_node(p2, r1).tries(r1, &vm, past);
     assert!(again.is_err(), "refused first ({refused}), then answered: {again:?}");
 
-    // It was told to leave; its VM goes on where the cluster still is.
+    // Move the VM to a host that is still a member.
     p2.lose();
     std::fs::rename(p2.vm_path().join(WORK), p1.vm_path().join(WORK)).unwrap();
     let shown = p1.wait_for(LONG, "p1 to send", ["vm", "show", WORK], |shown| {

@@ -1,4 +1,4 @@
-//! The owner dies while somebody asks: the agent that was asked waits for the next owner, instead of the client.
+//! If the leader is lost during a request, the agent waits for the next leader so that the client need not retry.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use landfall_proto::model::{DiskSpec, Frequency, VmSpec};
 use crate::protocol_client::Intruder;
 use crate::stage::{LONG, holder, join_up, owner, primaries, replicas};
 
-/// How often it may have to be asked on a machine on which the succession takes longer than an agent waits.
+/// The most attempts, for a machine on which an election takes longer than the agent waits.
 const ASKED_MAX: u32 = 6;
 
 #[test]
@@ -47,7 +47,7 @@ fn placement_request_during_leader_loss_is_answered_by_the_next_leader() {
             BrokerAnswer::Placed { at, .. } => break at,
             other => other,
         };
-        // An agent that says at once that it knows no owner is asked thousands of times until there is one.
+        // An agent that failed immediately without a leader would need thousands of attempts.
         assert!(asked < ASKED_MAX && begun.elapsed() < LONG, "not placed in {:?}: {refused:?}", begun.elapsed());
     };
     println!("placed {:?} after the owner was killed, asked {asked} times", begun.elapsed());

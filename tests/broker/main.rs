@@ -1,8 +1,7 @@
-//! The product as its users meet it: agents, VM services, guests and the command line as processes of this machine.
+//! End-to-end tests with agents, VM services, guests and the command line as local processes.
 //!
-//! Every test is a story on clusters of its own, told in checks that share them. Settings shorten what can be shortened
-//! (`node_down_after`, `[testing] interval_ms`); elections and leases are as in production. Nothing waits by sleeping:
-//! every wait is for a condition, with a deadline.
+//! Each test has its own sites, which its checks share. Settings shorten some intervals (`node_down_after`, `[testing]
+//! interval_ms`); elections and leases are as in production. Every wait is for a condition, with a deadline.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 

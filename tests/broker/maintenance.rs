@@ -1,4 +1,4 @@
-//! Who owns the CAP and what a node holds, as an operator wants it.
+//! Moving the leadership, draining and leaving, and the replacement of voters.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use serde_json::Value;
 use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, holder, join_up, number, one_to, owner};
 use crate::stage::{primaries, put, replicas, text, workload};
 
-/// How often it is moved: each time back and forth by one of the agents.
+/// The number of leadership moves.
 const MOVES: usize = 6;
 
-/// How long nobody may act: far below what an election takes (3 to 3.5 s), on a machine with other work.
+/// The longest time without a leader on a busy machine: far below an election (3 to 3.5 s).
 const GAP_MAX_MS: u64 = 1_500;
 
 #[test]
@@ -41,7 +41,7 @@ fn leadership_moves_quickly_and_only_to_eligible_hosts() {
     at.cli(["node", "drain", other.name()]);
     assert_eq!((refused(other.name()).exit, refused(other.name()).code.as_str()), (3, "drained"));
     at.cli(["node", "restore", other.name()]);
-    // To itself: done already.
+    // A move to the current leader does nothing.
     assert_eq!(at.cli(["broker", "move", &present])["gap_ms"], 0);
     other.lose();
     let asker = r.node(&present);
@@ -76,7 +76,7 @@ fn state(at: &Node, node: &str) -> Value {
     entry(&at.cli(["node", "list"]), node)["state"].clone()
 }
 
-/// Two VMs on a cluster of three; their holders.
+/// Replicates two VMs, and returns their names.
 fn two_vms(p: &Cluster, r: &Cluster) -> [&'static str; 2] {
     join_up(p, r);
     let names = [WORK, "Second"];
@@ -94,7 +94,7 @@ fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
     let p = primaries(&["p1"]).start();
     let names = two_vms(&p, &r);
     let r1 = r.first();
-    // All of it at the owner: the CAP and both replicas have to go.
+    // Put both replicas on the leader, so that the drain must move everything.
     let drained = owner(r1);
     for name in names {
         if holder(r1, name) != drained {
@@ -134,7 +134,7 @@ fn incomplete_drain_names_the_remaining_replica_and_the_reason() {
     assert_eq!((failure.exit, failure.code.as_str()), (1, "not_empty"), "{failure}");
     let message = failure.message;
     assert!(message.contains(WORK) && message.contains("is drained") && message.contains("witness"), "{message}");
-    // It goes as soon as it can.
+    // The replica moves as soon as a destination is available.
     at.cli(["node", "restore", &other]);
     eventually(LONG, "the replica to go", || holder(at, WORK) == other);
     assert_eq!(text(&at.cli(["node", "drain", &holder_at])["node"]), holder_at);
@@ -149,7 +149,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = one_to(&r);
     goes_on(r.first(), WORK);
-    // The one with the replica, and with the CAP, too.
+    // The leaving host is both replica host and leader.
     let leaving = r.node(&holder(r.first(), WORK));
     if owner(r.first()) != leaving.name() {
         r.first().cli(["broker", "move", leaving.name()]);
@@ -166,7 +166,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     assert_ne!(owner(stays), leaving.name());
     assert_ne!(holder(stays, WORK), leaving.name());
     goes_on(stays, WORK);
-    // As it is now, and after its agent has been started anew: it waits for init or join.
+    // After a restart the agent still waits for `cluster init` or `cluster join`.
     leaving.restart_agent();
     let token = text(&stays.cli(["token", "create"])["token"]);
     leaving.cli(["cluster", "join", &token]);
@@ -218,7 +218,7 @@ fn long_absent_voter_is_replaced_and_returns_as_a_learner() {
     gone.wait_ready();
     r.wait_formed();
     eventually(SOON, "its return", || state(asker, gone.name()) == "up");
-    // For longer than one that answers has to wait until it may be made a voter.
+    // Watch for longer than a reachable learner must wait to become a voter.
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
         let voters = voters(asker);

@@ -1,4 +1,4 @@
-//! A sender that is cut off from its own cluster: it goes on by what is committed, until another node is the sender.
+//! A sender that is partitioned from its site keeps replicating until another host becomes the sender.
 
 use landfall_kit::process::eventually;
 use serde_json::Value;
@@ -18,15 +18,15 @@ fn sender_in_a_minority_partition_replicates_until_another_host_takes_over() {
     enable(p1, WORK);
     goes_on(r1, WORK);
 
-    // Alone it decides nothing, and sends what it was to send: no other node has that part.
+    // Without quorum p1 commits nothing, but remains the only sender.
     away.iter().for_each(|node| node.stop_agent());
     goes_on(r1, WORK);
-    // What it was asked may be in its log, and carried out later: hence a wish that changes nothing.
+    // The request may stay in its log and commit later, so use one that changes nothing.
     let failure = p1.try_cli(["vm", "set", WORK, "--recovery-points", "4"]).unwrap_err();
     assert_eq!(failure.exit, 5, "{failure}");
     let epoch = number(&p1.cli(["vm", "show", WORK])["sender_epoch"]);
 
-    // The others are cut off from it instead, and the VM is brought up there: one sender, of a higher epoch.
+    // Isolate p1 instead and start the VM on p2, which becomes the sender with a higher epoch.
     p1.freeze();
     away.iter().for_each(|node| node.continue_agent());
     let copy = put(&workload(WORK), p2);
@@ -44,7 +44,7 @@ fn sender_in_a_minority_partition_replicates_until_another_host_takes_over() {
     assert_eq!(roles, 1, "it asks again and again, and commits only what its owner agrees with");
     let before = goes_on(r1, WORK);
 
-    // Back, with its VM: two of them, and what the old sender still has on its way is not taken.
+    // p1 returns with its VM, which is now on two hosts. Its data in flight must be rejected.
     p1.thaw();
     p1.wait_for(LONG, "the conflict to be seen", ["vm", "show", WORK], |shown| {
         shown["rivals"] == Value::from(vec!["p1"])

@@ -1,4 +1,4 @@
-//! What an operator is told before something stops, is switched off, sent in vain, or mistaken for something else.
+//! Checks that protect an operator from stopping, powering off or addressing the wrong thing.
 
 use landfall_kit::process::{Cluster, eventually};
 use serde_json::Value;
@@ -29,7 +29,7 @@ fn drained_host_may_be_powered_off_once_the_other_host_has_every_copy() {
     let told = r1.call(["node", "drain", "r2", "--timeout", "90s", "-o", "table"]);
     assert!(told.code == Some(0), "{told}");
     assert!(told.stdout.ends_with("r2 may be switched off: every VM has a copy on r1.\n"), "{told}");
-    // It is so.
+    // Check that the host really is not needed.
     r.node("r2").lose();
     goes_on(r1, WORK);
 }
@@ -112,7 +112,7 @@ fn authorization_removal_lists_affected_vms_and_unknown_storage_is_rejected() {
     let refused = r1.try_cli(["authorization", "add", "q.contoso.test", "--storage", "defualt"]).unwrap_err();
     assert_eq!((refused.exit, refused.field.as_deref()), (2, Some("storage")), "{refused}");
     assert!(refused.remedy.unwrap().ends_with("storage locations: default"));
-    // A script is not asked.
+    // A non-interactive call needs no confirmation.
     assert_eq!(r1.cli(["authorization", "remove", P_CAP])["stopped"][0]["name"], WORK);
     drop(p);
 }
@@ -122,7 +122,7 @@ fn enable_is_refused_before_placement_if_the_data_port_is_closed() {
     let mut spec = quick("r1");
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:9".into());
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).start();
-    // Closed both ways: a call back through a connection of r1 would go round it.
+    // Disable callbacks, which would bypass the closed port through a connection of r1.
     let p = primaries(&[]).spec(testing("p1", "never_call_back", true.into())).start();
     join_up(&p, &r);
     let p1 = p.first();

@@ -1,4 +1,4 @@
-//! Pairing that authorizes, and what `doctor` says if the way home is missing.
+//! Pairing with `--authorize`, and the advice of `doctor` if failback is not authorized.
 
 use serde_json::Value;
 

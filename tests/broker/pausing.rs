@@ -1,4 +1,4 @@
-//! Replication that an operator pauses, at either side, and what goes on meanwhile.
+//! Pausing replication at either site, scheduled starts, and resyncs.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use crate::stage::{
     one_to, one_to_one, primaries, put, replicas, text, workload,
 };
 
-/// How soon a sender goes on once its replica is resumed: it is told, and does not wait for its next try.
+/// The time limit for a sender to resume. It is notified, and does not wait for its next retry.
 const RESUMED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Looks at a list of points that must not change; each takes a command's time, and change sets are due every 300 ms.
+/// The number of polls in which the newest point must not change. Change sets are due every 300 ms.
 const QUIET_LOOKS: u32 = 40;
 
 #[test]
@@ -163,7 +163,7 @@ fn lose_indexes(node: &Node) {
     let senders = fs::read_dir(node.data_dir().join("senders")).unwrap();
     let folders: Vec<_> = senders.map(|sender| sender.unwrap().path().join("index")).collect();
     eventually(SOON, "an index to lose", || {
-        // The sender renames its files meanwhile: what is gone by itself is lost as well.
+        // The sender renames its files concurrently, so some may already be gone.
         let files = folders.iter().flat_map(|folder| fs::read_dir(folder).into_iter().flatten().flatten());
         let lost = files.filter(|file| fs::remove_file(file.path()).is_ok()).count();
         if lost > 0 { Ok(()) } else { Err(format!("{folders:?} are empty")) }
@@ -181,7 +181,7 @@ fn stands(node: &Node, state: &str, health: &str) -> Value {
     )
 }
 
-/// What was on its way may still land; then the newest point stays what it is.
+/// Waits until no more points arrive, and returns the newest.
 fn quiet(r: &Cluster) -> u64 {
     let (mut last, mut looks) = (0, 0);
     eventually(LONG, "no more points", || {
@@ -258,7 +258,7 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
     let reason = &shown["health_details"][0];
     assert_eq!((&reason["code"], &reason["severity"]), (&"paused_at_replica".into(), &"critical".into()), "{shown}");
     assert_eq!(reason["message"], shown["health_reasons"][0]);
-    // What goes on with it is a command for the other cluster: it stands in the sentence, not as what to try here.
+    // The resume command must run at the other site, so it is in the message and not in `command`.
     assert!(text(&reason["message"]).contains("`landfall vm resume "), "{shown}");
     assert!(text(&reason["command"]).starts_with("landfall vm show "), "{shown}");
     assert!(text(&shown["fault"]["remedy"]).contains("landfall vm resume"), "{shown}");
@@ -305,7 +305,7 @@ fn compared_by_wish(p: &Cluster, r: &Cluster) {
     assert!(reset["statistics"]["since"].as_str() > counted["since"].as_str(), "{reset}");
     assert!(number(&reset["statistics"]["cycles"]) < number(&counted["cycles"]), "{reset}");
 
-    // It is carried out once, also where the sender begins anew.
+    // The resync runs only once, even if the sender restarts.
     let at = shown["compared"]["at"].clone();
     p.first().cli(["vm", "pause", WORK]);
     let last = quiet(r);

@@ -1,4 +1,4 @@
-//! Who may replicate, where a replica goes, and which settings everybody has.
+//! Authorization, replica placement, and the distribution of settings.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::stage::{
     put, replicas, service_has, text, workload,
 };
 
-/// Places while one VM service stands still. At random it would be taken with a chance of 1 - 2^-20.
+/// The number of VMs placed while one VM service is stopped. Random placement would avoid it with probability 2^-20.
 const SMALL: u64 = 20;
 
 #[test]
@@ -154,7 +154,7 @@ fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
         Ok(point) if point > last => Ok(point),
         other => Err(format!("{other:?}")),
     });
-    // What was stopped in between was not acknowledged: the numbers go on where they stood.
+    // Nothing was acknowledged while unauthorized, so the point numbers continue without a gap.
     let cycles = allowed.elapsed().as_millis() as u64 / INTERVAL_MS as u64;
     assert!(point <= last + 3 + cycles, "{last} to {point} in {cycles} cycles");
 }

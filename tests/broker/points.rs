@@ -1,4 +1,4 @@
-//! What a recovery point is: every byte of all disks at one instant.
+//! A recovery point is a consistent image of all disks at one point in time.
 
 use landfall_kit::process::{Cluster, eventually};
 use serde_json::Value;
@@ -53,7 +53,7 @@ fn all_are_instants(r: &Cluster, look: u64) -> u64 {
                 assert_eq!(exported["root"], point["root"]);
                 records.push(check(r.first(), &to));
             }
-            // Retention went on meanwhile; then it is not listed any more either.
+            // Retention has pruned the point meanwhile, so it must no longer be listed.
             Err(failure) => {
                 assert_eq!(failure.code, "not_found", "{failure}");
                 let listed = r.first().cli(["point", "list", WORK]);

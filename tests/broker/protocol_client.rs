@@ -1,4 +1,4 @@
-//! A program that has a node's own key and certificate and speaks the protocols by hand: what other software could do.
+//! A client that uses a host's key and certificate to speak the protocols directly.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use landfall_store::files::DiskFiles;
 /// For one call or frame.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The endpoints of a node's double.
+/// Endpoints that use the identity of a host.
 pub struct Intruder {
     runtime: tokio::runtime::Runtime,
     calls: Calls,
@@ -53,13 +53,13 @@ impl Intruder {
         Self { runtime, calls, cap }
     }
 
-    /// What `node`, and nobody else, answers to one question of a primary.
+    /// Sends one broker request directly to `node`, and returns the answer.
     pub fn asks(&self, node: &Node, request: &BrokerRequest) -> BrokerAnswer {
         let target = Target { cap: self.cap.clone(), address: node.address().parse().unwrap(), key: None };
         self.runtime.block_on(self.calls.call(&target, Alpn::Broker, request, DEADLINE)).expect("an answer")
     }
 
-    /// Whether `node` answers this double as a member of its own cluster.
+    /// Succeeds if `node` answers this client as a member of its site.
     pub fn probes(&self, node: &Node) -> Result<(), String> {
         let target = Target { cap: self.cap.clone(), address: node.address().parse().unwrap(), key: None };
         let call = self.calls.call(&target, Alpn::Control, &ControlRequest::Probe, DEADLINE);
@@ -76,20 +76,19 @@ impl Intruder {
         self.probes(node)
     }
 
-    /// What `node` answers to this double's word on its cluster.
+    /// Sends `news` about the client's site to `node`, and returns the answer.
     pub fn tells(&self, node: &Node, news: News) -> ControlAnswer {
         let target = Target { cap: self.cap.clone(), address: node.address().parse().unwrap(), key: None };
         let request = ControlRequest::Members(Box::new(news));
         self.runtime.block_on(self.calls.call(&target, Alpn::Control, &request, DEADLINE)).expect("an answer")
     }
 
-    /// What `node` answers to a sender of `vm` that believes in the assignment `epoch`.
+    /// Opens a data session for `vm` with the assignment `epoch`, and returns the answer of `node`.
     pub fn opens(&self, node: &Node, vm: &VmFolder, epoch: Epoch) -> Welcome {
         self.tries(node, vm, epoch).unwrap()
     }
 
-    /// Checks that `node` takes no data of `vm`, whichever of `epochs` its sender believes in, and sends it on to `home`,
-    /// which receives it by the last of them.
+    /// Asserts that `node` redirects sessions of `vm` with either of `epochs` to `home`, at the second epoch.
     pub fn is_sent_on(&self, node: &Node, vm: &VmFolder, epochs: [u64; 2], home: &Node) {
         for epoch in epochs.map(Epoch::from_number) {
             match self.opens(node, vm, epoch) {
@@ -123,7 +122,7 @@ impl Intruder {
     }
 }
 
-/// What `node` keeps of itself, and of its cluster.
+/// Loads the identity and the trust data of `node`.
 pub fn cluster_of(node: &Node) -> (IdentityFiles, Enrolment, ClusterTrust) {
     let papers = IdentityFiles::new(Arc::new(DiskFiles::open(&node.data_dir()).unwrap()));
     let enrolment = papers.enrolment(&node.name().parse().unwrap()).unwrap().expect("the host is a member");

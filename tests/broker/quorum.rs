@@ -1,4 +1,4 @@
-//! What a cluster decides while some of its voters are gone, stand still, or were all away.
+//! Consensus while voters are lost, suspended, or all restarted.
 
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
@@ -44,7 +44,7 @@ fn a_stopped_owner_does_not_act_on_its_old_term(r: &Cluster) {
     let term = number(&old.cli(["broker", "status"])["term"]);
     old.stop_agent();
     std::thread::scope(|scope| {
-        // Waits in the old owner's socket while it stands still, and is the first thing that it reads.
+        // This request waits in the socket of the suspended leader, which reads it first when it resumes.
         let late = scope.spawn(|| old.try_cli(["settings", "set", "monitoring_interval=24h"]));
         other.wait_for(LONG, "another owner", ["broker", "status"], |status| {
             let taken = status["owner"].as_str().is_some_and(|owner| owner != old.name());
@@ -90,7 +90,7 @@ fn two_lost_of_three_leave_no_quorum(r: &Cluster) {
         node.wait_ready();
     }
     r.wait_formed();
-    // What was refused may not come to life later.
+    // A refused write must not be committed later.
     assert_eq!(left.cli(["settings", "show"])["settings"], before["settings"]);
 }
 

@@ -1,4 +1,4 @@
-//! Two branches at one hub: the one that is over its quota waits, and the other goes on.
+//! Two primary sites share a replica site, and one exceeds its quota.
 
 use std::os::unix::fs::FileExt;
 

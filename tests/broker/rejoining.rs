@@ -1,4 +1,4 @@
-//! Nodes that come back: long after everybody else went on, or with nothing left. And a watcher that does not read.
+//! Hosts that return after log compaction or with an empty data directory, and a watcher that does not read.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::stage::{LANDFALL, LONG, R_CAP, SOON, number, replicas, text};
 
 /// Commits that the absent node misses: a snapshot is made every 1,000, and 200 entries are kept behind it.
 const MISSED: u64 = 2_000;
-/// Who makes them.
+/// The number of concurrent writers.
 const WRITERS: u64 = 8;
 
 #[test]
@@ -20,7 +20,8 @@ fn host_catches_up_after_log_compaction_and_rejoins_after_a_wipe() {
     wiped_and_replaced(&r);
 }
 
-/// Of two voters one is a majority's half: it must not be cut off with its vote. The owner has to give the CAP away first.
+/// With two voters, quorum needs both, so the replaced one must not be cut off while it votes. A leader must hand over
+/// first.
 #[test]
 fn running_voter_is_replaced_without_losing_quorum() {
     let r = replicas().node("r1").node("r2").start();
@@ -91,7 +92,7 @@ fn write_many(node: &Node, writer: u64) {
     }
 }
 
-/// Reads a stream that was not read until now to its newest event, `newest`, which leaves `value`.
+/// Reads a previously unread stream up to the revision `newest`, whose value must be `value`.
 fn told_all_or_to_resync(stream: &mut Api, newest: u64, value: &Value) {
     const KEY: &str = "maximum_active_transfers";
     let (mut reached, mut changes, mut resyncs) = (0, 0, 0);
@@ -129,7 +130,7 @@ fn wiped_and_replaced(r: &Cluster) {
     let [r1, r2, r3] = ["r1", "r2", "r3"].map(|name| r.node(name));
     let shown = |node: &Node| node.cli(["node", "show", "r3"]);
     let old = shown(r1);
-    // Only a voter stands for election: its ghost must have been one, by its own log.
+    // Only a voter stands for election, so the old identity must be a voter in its own log.
     r3.wait_for(LONG, "r3 to vote", ["cluster", "status"], |status| status["role"] == "voter");
     r3.lose();
     let aside = r3.folder().join("data.aside");
@@ -172,7 +173,7 @@ fn old_identity_is_refused(r: &Cluster, aside: &std::path::Path) {
     ghost.wait_ready();
     let before = r.first().cli(["settings", "show"]);
     let failure = ghost.try_cli(["settings", "set", "apply_vm_limit=66"]).unwrap_err();
-    // It does not stand for election, since nobody hears it: it still asks the owner that it knows, which turns it away.
+    // Its messages are ignored, so it starts no election. It asks the last known leader, which rejects it.
     let codes = ["no_quorum", "owner_unreachable"];
     assert!(failure.exit == 5 && codes.contains(&failure.code.as_str()), "{failure}");
     let status = ghost.cli(["cluster", "status"]);
@@ -184,7 +185,7 @@ fn old_identity_is_refused(r: &Cluster, aside: &std::path::Path) {
         (Some(true), Some(3)),
         "{still}"
     );
-    // Nor does its knocking cost the others their owner.
+    // Its connection attempts must not cause a change of leader.
     let term = r.first().cli(["broker", "status"])["term"].clone();
     let watched = Instant::now();
     while watched.elapsed() < Duration::from_secs(3) {

@@ -1,4 +1,4 @@
-//! Holders that come back: without their storage, after the replica went elsewhere, and in time.
+//! Replica hosts that return: without their storage, after reassignment, or before the timeout.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ fn names(folder: &Path) -> Vec<String> {
     entries.filter(|name| !name.starts_with(".landfall")).collect()
 }
 
-/// What a node does that boots before the file system of its replicas is mounted.
+/// Simulates a host that boots before its replica storage is mounted.
 #[test]
 fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
     let (p, r) = one_to_one();
@@ -64,8 +64,7 @@ fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
     check(r1, &folder);
 }
 
-/// One replica's files are lost; its neighbour on the same node stays where it is. A session that is opened at the old
-/// holder afterwards is told that the replica is elsewhere, whatever assignment it believes in.
+/// The old replica host redirects later sessions for the lost replica, whatever their epoch.
 #[test]
 fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     let r = replicas().node("r1").node("r2").start();
@@ -157,7 +156,7 @@ fn replica_host_lost_before_the_first_connection_is_replaced_without_waiting() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
-    // The cluster of the replicas does nothing by itself for the length of the test: it is the primary that asks again.
+    // The replica site does not mark the host down during the test, so the primary must request a new placement.
     r.first().cli(["settings", "set", "node_down_after=1h"]);
     let p1 = p.first();
     let vm = VmFolder::new("later").disk("vda", 1 << 20, 5);

@@ -1,4 +1,4 @@
-//! A replica that is handed from node to node while its primary goes on sending.
+//! Moving a replica between hosts during replication.
 
 use landfall_kit::process::{Cluster, eventually};
 
@@ -6,7 +6,7 @@ use crate::stage::{
     DISKS, LONG, R_CAP, WORK, check, export, goes_on, holder, newest, number, one_to, replicas, testing, text, workload,
 };
 
-/// What the change sets of a story may come to at most: the guest's ring, time and again, is a fraction of the disks.
+/// The limit for all change sets of a test. The guest rewrites only a small part of the disks.
 const CHANGES_MAX: u64 = DISKS[0].1 / 4;
 
 #[test]
@@ -88,7 +88,7 @@ fn replica_move_completes_when_source_or_destination_agent_is_killed() {
         };
         std::thread::scope(|scope| {
             let moving = scope.spawn(|| eventually(LONG, "the replica to have moved", moved));
-            // Whoever gives it, whoever takes it, both: a copy that broke off is gone on with, or begun anew.
+            // Kill the source, the destination, then both. An interrupted copy is resumed or restarted.
             for name in [&[from.as_str()][..], &[to], &[to, &from]][turn] {
                 r.node(name).restart_agent();
             }
@@ -110,7 +110,7 @@ fn replica_move_completes_when_source_or_destination_agent_is_killed() {
     }
 }
 
-/// The kinds of the events that `node` tells.
+/// Returns the kinds of the events of `node`.
 pub fn events(cluster: &Cluster, node: &str) -> Vec<String> {
     let answer = cluster.node(node).call(["event", "tail", "--recent", "1000", "--no-follow", "-o", "json"]);
     assert_eq!(answer.code, Some(0), "{answer}");

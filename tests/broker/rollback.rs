@@ -1,5 +1,5 @@
-//! A data folder is put back from a copy: its node says so and votes no more, nothing that was acknowledged is lost, and the
-//! remedy that it names works. A folder that nobody touched raises no alarm.
+//! A host whose data directory is restored from a copy reports it and stops voting, and no committed data is lost.
+//! Ordinary restarts raise no alarm.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::stage::{LONG, SOON, findings, number, owner, replicas, text};
 
-/// How long nobody may own the CAP where only a node that was rolled back could help to elect: several elections.
+/// How long the site must stay without a leader if an election needs the rolled-back host: several election timeouts.
 const NOBODY_FOR: Duration = Duration::from_secs(15);
 
 #[test]
@@ -42,7 +42,7 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     }
     without_it_nobody_owns(lead, victim, third, &settings);
 
-    // As told.
+    // Follow the remedy in the warning.
     let remedy = warning(victim, victim.name()).unwrap();
     assert!(remedy.contains("cluster leave --force") && remedy.contains(&format!("--replaces {}", victim.name())));
     victim.cli(["cluster", "leave", "--force"]);
@@ -60,7 +60,7 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     victim.cli(["settings", "set", "--timeout", "120s", "apply_vm_limit=6"]);
 }
 
-/// One after the other, and all at once, killed and told to end.
+/// Restarts the agents one by one, then all at once.
 fn restarts_raise_no_alarm(r: &Cluster) {
     let settings = set(r.first(), 4..8);
     for node in r.data_nodes() {
@@ -83,7 +83,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
 }
 
-/// Sets a setting, over and over; what then is acknowledged.
+/// Commits each of `values`, and returns the resulting settings.
 fn set(node: &Node, values: std::ops::Range<u32>) -> Value {
     for value in values {
         node.cli(["settings", "set", &format!("maximum_active_transfers={value}")]);
@@ -122,7 +122,7 @@ fn says_so_everywhere(r: &Cluster, victim: &Node, first: bool) {
     }
 }
 
-/// `third` is gone: the node that was rolled back would make a majority, and does not.
+/// Without `third`, a majority needs the rolled-back host, so no leader may be elected.
 fn without_it_nobody_owns(lead: &Node, victim: &Node, third: &Node, settings: &Value) {
     third.lose();
     let nobody = |node: &Node| {

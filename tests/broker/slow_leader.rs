@@ -1,4 +1,4 @@
-//! A node that gets a twentieth of a core, then a hundredth: it is neither up nor down, accuses nobody, and the cluster goes on.
+//! A leader with 5 % and then 1 % of a core marks no other host down, and the site keeps working.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +13,10 @@ const PERCENTS: [u32; 2] = [5, 1];
 /// For how long the cluster is watched each time: three times `node_down_after`.
 const WATCHED: Duration = Duration::from_secs(15);
 
-/// How often the CAP may change hands meanwhile: away from the one that limps, and as often again where the votes are
-/// parted or the machine that tests is busy.
+/// The allowed leader changes: one away from the slow host, and more for split votes or a busy test machine.
 const CHANGES_MAX: usize = 3;
 
-/// Who owns the CAP while the cluster is watched through `at`, one name for each time that it changed hands.
+/// Returns the successive leaders that `at` reports during the observation.
 fn owners(at: &Node) -> Vec<String> {
     let begun = Instant::now();
     let mut owners = Vec::new();
@@ -72,8 +71,8 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
         assert_eq!(holder(well, WORK), home, "what is on a host that is well stays there");
         goes_on(well, WORK);
     }
-    // It does not own for long, or it owns well enough: a primary gets its answer either way. If the replica is placed
-    // on it, the sender gives it up after two stalls of a minute.
+    // A primary gets an answer whether or not the slow host stays leader. If the replica is placed on that host, the
+    // sender abandons it after two stalls of a minute.
     let late = VmFolder::new("placed meanwhile").disk("vda", 1 << 20, 9);
     late.create_in(&p.first().vm_path()).unwrap();
     found(p.first(), late.name());

@@ -1,4 +1,4 @@
-//! What the stories are played on: clusters that are paired, VMs with a guest that writes, and how to look at them.
+//! Shared setup: paired sites, VMs with a writing guest, and helpers that inspect them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,11 +9,10 @@ use std::time::Duration;
 use landfall_kit::process::{Cluster, ClusterBuilder, Failure, Node, NodeSpec, VmFolder, eventually, pair};
 use serde_json::Value;
 
-/// For what is a matter of a moment: a report, an applied entry, a change set of a few kilobytes. On a machine with ten times
-/// the work that it has processors for a moment is long; nothing is waited for longer than it takes.
+/// The deadline for quick events, such as a report, an applied entry or a small change set. It allows for a tenfold
+/// overload.
 pub const SOON: Duration = Duration::from_secs(60);
-/// For what includes an election, a node's loss or an initial copy on such a machine: they are bound by half of that, and a
-/// node that did not answer in time is asked again.
+/// The deadline for an election, a host's loss or an initial replication on such a machine, including one retry.
 pub const LONG: Duration = Duration::from_secs(120);
 
 /// How much later than designed something may be seen on a machine with other work.
@@ -70,14 +69,13 @@ pub fn testing(name: &str, key: &str, value: toml::Value) -> NodeSpec {
     spec
 }
 
-/// Switches replication on in `r`, pairs, and authorizes. The stories here are those of one copy; `tests/copies` tells
-/// what two are for.
+/// Pairs the sites and enables replication at `r`, with one copy. `tests/copies` covers two.
 pub fn join_up(p: &Cluster, r: &Cluster) {
     pair(p, r);
     r.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
 }
 
-/// The workload at a cluster of one, and its replica at another, with its first point: the primaries, and the replicas.
+/// Replicates the workload between two single-host sites. Returns the primary site and the replica site.
 pub fn one_to_one() -> (Cluster, Cluster) {
     let r = replicas().node("r1").start();
     (one_to(&r), r)
@@ -115,7 +113,7 @@ pub fn found(node: &Node, vm: &str) {
     node.wait_for(SOON, &format!("{vm} to be found"), ["vm", "show", vm], |shown| shown["fault"].is_null());
 }
 
-/// What doctor at `node` finds under `codes`.
+/// Returns the findings of `doctor` at `node` that have one of `codes`.
 pub fn findings(node: &Node, codes: &[&str]) -> Result<Vec<Value>, String> {
     let answer = node.call(["doctor", "-o", "json"]);
     // It ends with 1 where something is critical.
@@ -145,18 +143,18 @@ pub fn newest(node: &Node, vm: &str) -> Result<u64, String> {
     newest.ok_or_else(|| format!("no listed point: {points}"))
 }
 
-/// Waits for a point that is newer than every one that is listed now, twice over: the first may have been on its way.
+/// Waits for two successive new points, because the first may already have been in flight.
 #[track_caller]
 pub fn goes_on(node: &Node, vm: &str) -> u64 {
     node.wait_for_new_points(LONG, vm)
 }
 
-/// Where `node` says that the replica is received.
+/// Returns the replica host of `vm`, according to `node`.
 pub fn holder(node: &Node, vm: &str) -> String {
     text(&node.cli(["vm", "locate", vm])["node"])
 }
 
-/// Exports a point (the newest where none is given) and returns the folder's path.
+/// Exports a point (by default the newest) to `to`, and returns the command's result.
 pub fn export(node: &Node, vm: &str, point: Option<u64>, to: &Path) -> Result<Value, Failure> {
     let (to, point) = (to.display().to_string(), point.map(|point| point.to_string()));
     let mut arguments = vec!["point", "export", vm, &to];
@@ -166,7 +164,7 @@ pub fn export(node: &Node, vm: &str, point: Option<u64>, to: &Path) -> Result<Va
     node.try_cli(arguments)
 }
 
-/// How many records the guest's disks in `folder` hold; panics where they are no instant.
+/// Returns the number of records on the guest's disks in `folder`. Panics if the disks are inconsistent.
 pub fn check(node: &Node, folder: &Path) -> u64 {
     let disks: Vec<String> =
         DISKS.iter().map(|(target, _)| folder.join(format!("{target}.raw")).display().to_string()).collect();
@@ -225,8 +223,8 @@ pub fn flip(node: &Node) {
     flip_at_once(&[node]);
 }
 
-/// Flips the same bit in the copies on all of `nodes`, whose agents stand still meanwhile: none can repair itself out of
-/// another that is whole yet.
+/// Flips the same bit in the copies on all `nodes`. Their agents are suspended, so that none repairs from a copy that
+/// is still intact.
 pub fn flip_at_once(nodes: &[&Node]) {
     let shown = nodes[0].cli(["vm", "show", WORK]);
     let folder = |node: &Node| node.storage_path().join(text(&shown["uuid"]));

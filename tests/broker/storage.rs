@@ -1,4 +1,4 @@
-//! Images that go to another place on their node, images that are large, and which node has which files.
+//! Images that move within a host, large images, and `storage list`.
 
 use std::fs;
 use std::path::Path;
@@ -120,7 +120,7 @@ fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     });
     assert_eq!(list["silent_nodes"][0]["reason"], "does not answer", "{list}");
     assert!(list["replicas"].as_array().is_some_and(Vec::is_empty), "{list}");
-    // Seen to be gone, it is not waited for.
+    // The command does not wait for a host that is known to be down.
     eventually(SOON, "the host to be missed", || {
         let nodes = other.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?;
         if entry(&nodes, &at)["state"] == "up" { Err(nodes.to_string()) } else { Ok(()) }
@@ -131,7 +131,7 @@ fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     r.node(&at).continue_agent();
 }
 
-/// Says that whoever watches may end, also when the test fails.
+/// Stops the sampling threads when dropped, even if the test fails.
 struct Ended<'a>(&'a AtomicBool);
 
 impl Drop for Ended<'_> {
@@ -140,7 +140,7 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// Bytes of memory that the agent has taken for itself: neither its program nor files that it maps.
+/// Returns the agent's anonymous resident memory in bytes.
 fn memory(node: &Node) -> Option<u64> {
     let status = fs::read_to_string(Path::new("/proc").join(node.agent_id()?.to_string()).join("status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;

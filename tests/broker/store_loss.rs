@@ -1,4 +1,4 @@
-//! A member whose consensus store is gone or damaged: its agent ends and says what to do, and that works.
+//! A host whose consensus store is missing or damaged exits and prints recovery steps that work.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::stage::{LONG, R_CAP, SOON, owner, put, replicas, runs_at, text, workl
 
 const GUEST: &str = "guest";
 
-/// The founder could take an empty log for a cluster that is still to be founded, and own the CAP a second time.
+/// With an empty log the founder could otherwise found the site again, and become a second leader.
 #[test]
 fn founder_with_a_missing_or_damaged_store_exits_and_rejoins_by_the_printed_steps() {
     let r = replicas().node("r1").node("r2").node("r3").start();
@@ -75,7 +75,7 @@ fn reset(node: &Node) -> Result<Value, Failure> {
     node.try_cli(["cluster", "reset", "--config", &*node.config_file().to_string_lossy()])
 }
 
-/// Starts the agent, which must end with 1, and returns its last words, which have `code`.
+/// Starts the agent, asserts that it exits with status 1 and logs `code`, and returns its new log text.
 fn ends(node: &Node, code: &str) -> String {
     let before = node.log().len();
     node.start();
@@ -86,7 +86,7 @@ fn ends(node: &Node, code: &str) -> String {
     told
 }
 
-/// Does what `told` says, at `node` and at `other`.
+/// Runs the commands that `told` quotes, at `node` and at `other`.
 fn as_told(r: &Cluster, node: &Node, other: &Node, told: &str) {
     let commands: Vec<&str> = told.split('`').skip(1).step_by(2).collect();
     let [first, token, join, ..] = commands[..] else { panic!("three commands: {told}") };

@@ -1,4 +1,5 @@
-//! What goes over the line: nothing that is zero or unchanged, compressed where that pays, and counted to the frame.
+//! Network traffic: zeroed and unchanged blocks are not sent, compressible data is compressed, and all bytes are
+//! counted.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,10 +14,10 @@ use crate::stage::{LONG, WORK, enable, export, found, goes_on, join_up, number, 
 const MIB: u64 = 1 << 20;
 /// The disk: text, then noise, then a hole, 8 MiB each.
 const PART: u64 = 8 * MIB;
-/// What both sides may count apart: the first two frames of each session.
+/// The tolerance between the counters of both sides: the first two frames of each session.
 const OPENING: u64 = 64 << 10;
 
-/// Lines that are like those of a log: about a fifth of them is left by zstd.
+/// Returns log-like text, which zstd compresses to about a fifth.
 fn text(length: u64, seed: u64) -> Vec<u8> {
     let lines = (0u64..).flat_map(|line| {
         let noise = line.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ seed;
@@ -26,7 +27,7 @@ fn text(length: u64, seed: u64) -> Vec<u8> {
     lines.take(length as usize).collect()
 }
 
-/// Bytes that nothing makes smaller.
+/// Returns incompressible bytes.
 pub fn noise(length: u64, seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; length as usize];
     ChaCha12Rng::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -38,13 +39,13 @@ pub fn write(disk: &Path, bytes: &[u8], offset: u64) {
     OpenOptions::new().write(true).open(disk).unwrap().write_all_at(bytes, offset).unwrap();
 }
 
-/// What was sent, and what went over the line for it, as `node` shows it.
+/// Returns the payload bytes and the wire bytes that `node` reports.
 pub fn traffic(node: &Node) -> (u64, u64) {
     let shown = node.cli(["vm", "show", WORK]);
     (number(&shown["sent_bytes"]), number(&shown["wire_bytes"]))
 }
 
-/// What a change costs until a point has it.
+/// Returns the payload bytes and the wire bytes that replicating `change` takes.
 fn cost(p: &Node, r: &Node, change: impl FnOnce()) -> (u64, u64) {
     let before = traffic(p);
     change();

@@ -1,5 +1,4 @@
-//! Points an interval apart with the newest always the last change set, and points that are read back: whole, or damaged
-//! and said to be.
+//! The spacing of recovery points, their verification, and the reporting of damage.
 
 use std::time::Duration;
 
@@ -41,10 +40,10 @@ fn older_points_are_an_interval_apart_and_the_newest_never_regresses() {
         last = number(&head["point"]);
         if older.len() >= 3 { Ok(()) } else { Err(format!("{points:?}")) }
     });
-    // Lest new points push these out.
+    // Pause, so that new points do not displace these.
     r.first().pause_replica(WORK, p.first());
     let points = listed(r.first());
-    // Half an interval is the least that lies between two, and change sets came meanwhile.
+    // Retained points are at least half an interval apart, with change sets in between.
     let numbers: Vec<u64> = points.iter().map(|point| number(&point["point"])).collect();
     assert!(numbers[1..numbers.len() - 1].windows(2).all(|pair| pair[1] >= pair[0] + 2), "{numbers:?}");
     let mut records = Vec::new();
@@ -55,7 +54,7 @@ fn older_points_are_an_interval_apart_and_the_newest_never_regresses() {
     }
     assert!(records.windows(2).all(|pair| pair[0] < pair[1]), "each has what came since the one before: {records:?}");
     r.first().cli(["vm", "resume", WORK]);
-    // The primary knows the same, after its agent was started anew as well.
+    // The same holds after both agents restart.
     p.first().restart_agent();
     r.first().restart_agent();
     goes_on(r.first(), WORK);
@@ -72,7 +71,7 @@ fn verify_locates_a_flipped_bit_marks_points_damaged_and_triggers_a_resync() {
     let failure = r1.try_cli(["point", "verify", WORK, "--point", "999999"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (4, "not_found"), "{failure}");
 
-    // While nothing is taken, so that only reading finds it.
+    // Pause, so that only verification can find the damage.
     r1.pause_replica(WORK, p.first());
     let head = newest(r1, WORK).unwrap();
     flip(r1);
@@ -91,7 +90,7 @@ fn verify_locates_a_flipped_bit_marks_points_damaged_and_triggers_a_resync() {
     let events = r1.call(["event", "tail", "--recent", "1000", "--no-follow"]).stdout;
     assert!(events.contains("point_damaged"), "{events}");
 
-    // The head is compared, and what comes next is whole.
+    // The newest point is resynced, and the next one is intact.
     r1.cli(["vm", "resume", WORK]);
     let next = eventually(LONG, "a point after the damaged ones", || match newest(r1, WORK) {
         Ok(point) if point > head => Ok(point),
@@ -114,7 +113,7 @@ fn background_scrub_finds_damaged_points() {
     for bad in ["scrub_interval=1m", "scrub_rate=-1", "scrub_rate=fast", "point_interval=1s", "point_interval=2d"] {
         assert_eq!(r1.try_cli(["settings", "set", bad]).unwrap_err().exit, 2, "{bad}");
     }
-    // What somebody touched is read at once; here the node was stopped meanwhile.
+    // A modified file is scrubbed immediately, here after a restart.
     flip(r1);
     r1.cli(["settings", "set", "scrub_rate=1000"]);
     r1.restart_agent();
@@ -133,7 +132,7 @@ fn scrub_is_due_by_the_age_of_the_files_even_if_all_points_are_recent() {
     let young = shown().unwrap();
     assert!(young["read_back_at"].is_string() && !is_overdue(&young), "{young}");
 
-    // As a released version leaves it after years: never read back. A test failover holds the reading up.
+    // Simulate a replica that an older release never scrubbed. A test failover delays the scrub.
     r1.cli(["failover", "test", WORK, "--timeout", "55s"]);
     let lock = r1.storage_path().join(young["uuid"].as_str().unwrap()).join("lock");
     std::fs::File::open(lock).unwrap().set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1 << 30)).unwrap();

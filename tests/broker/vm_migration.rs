@@ -1,4 +1,4 @@
-//! A primary that goes from node to node of its cluster.
+//! A VM that migrates between the hosts of its primary site.
 
 use landfall_kit::process::{Cluster, Node, entry, eventually};
 use serde_json::Value;
@@ -28,7 +28,7 @@ fn migrated_vm_needs_no_full_copy_and_a_vm_on_two_hosts_is_a_conflict() {
     goes_on(r.first(), WORK);
     migrates(&r, p1, p2);
 
-    // A node that R has never heard of: the clusters tell each other.
+    // R does not know this host yet, so the sites must exchange their member lists.
     p3.start();
     p3.wait_ready();
     join(p1, p3);
@@ -45,7 +45,7 @@ fn join(at: &Node, node: &Node) {
     });
 }
 
-/// What a migration of a primary leaves as it was at the replica's side.
+/// Returns the state at the replica site that a migration must not change.
 fn untouched(r: &Cluster) -> Vec<Value> {
     let shown = r.first().cli(["vm", "show", WORK]);
     let fields = ["replica_host", "in_sync", "epoch", "connection_point", "storage", "trust_group"];
@@ -64,7 +64,7 @@ fn migrates(r: &Cluster, from: &Node, to: &Node) {
     let shown = eventually(LONG, &format!("{} to send", to.name()), || {
         let shown = to.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         let sends = shown["primary_host"].as_str().is_some_and(|host| host.starts_with(to.name()));
-        // What the nodes before have sent goes on being counted.
+        // The counter includes the bytes that earlier hosts sent.
         let done = sends && shown["last_point_at"].is_string() && number(&shown["sent_bytes"]) > sent_before;
         if done { Ok(shown) } else { Err(shown.to_string()) }
     });
@@ -86,14 +86,14 @@ fn conflict(r: &Cluster, sender: &Node, rival: &Node) {
     let copy = put(&workload(WORK), rival);
     let shown = eventually(LONG, "the conflict to be seen", || {
         let shown = sender.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        // Not by its health: that is critical a moment earlier, in an answer that began before the commit.
+        // Do not wait on health: an answer that began before the commit already shows it as critical.
         if shown["rivals"] != Value::Array(Vec::new()) { Ok(shown) } else { Err(shown.to_string()) }
     });
     assert_eq!(shown["health"], "critical");
     assert_eq!(shown["rivals"], Value::from(vec![rival.name()]));
     assert!(text(&shown["primary_host"]).starts_with(sender.name()), "{shown}");
     assert!(shown["health_reasons"][0].as_str().unwrap().contains("more than one host"), "{shown}");
-    // What was under way when the conflict was committed may still land; then nothing does.
+    // A change set in flight at the commit of the conflict may still arrive, but no later one.
     let mut quiet = 0;
     let mut last = newest(r.first(), WORK).unwrap();
     eventually(LONG, "sending to cease", || {

@@ -1,4 +1,4 @@
-//! A holder that is alive while the disk of its replicas is full, or answers nothing: another copy goes on, and it comes back.
+//! Hosts that are up while their replica disk is full or hung.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,7 +10,7 @@ use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, other, reasons, replicated};
 use crate::stage::{LONG, WORK, enable, goes_on, holder, join_up, primaries, put, replicas, workload};
 
-/// Two nodes whose replicas are on disks of their own; none where such disks cannot be had.
+/// Starts two hosts with fault-injecting replica disks. Returns `None` if such disks cannot be mounted.
 fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
     let disks = [PowerDisk::mount_or_skip(test)?, PowerDisk::mount_or_skip(test)?];
     let r = replicas().node("r1").node("r2").witness("rw").create();
@@ -23,7 +23,7 @@ fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
     Some((disks, r))
 }
 
-/// `fault` befalls the disk of the holder, and passes.
+/// Injects `fault` into the replica host's disk, then clears it.
 fn survives(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool)) {
     let held = r.node(&holder(r.first(), WORK));
     let second: &Node = other(r, held.name());
@@ -47,7 +47,7 @@ fn second_copy_takes_over_when_the_replica_hosts_disk_is_full_or_hung() {
     every_member_has_what_was_acknowledged(&p, &r, r.first());
 }
 
-/// `fault` befalls the disk of the copy that is not the holder, and passes.
+/// Injects `fault` into the second copy's disk, then clears it.
 fn leaves_and_comes_back(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool)) {
     let held = r.node(&holder(r.first(), WORK));
     let disk = &disks[usize::from(held.name() == "r1")];

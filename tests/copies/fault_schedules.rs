@@ -1,4 +1,4 @@
-//! The schedules by name. Each ends with the oracle: every acknowledged point is on every member of the in-sync set.
+//! Named fault schedules. Each ends by checking that every acknowledged point is on every member of the in-sync set.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ fn three() -> Cluster {
     replicas().node("r1").node("r2").witness("rw").start()
 }
 
-/// The number of the newest point that the primary was told of.
+/// Returns the newest point that was acknowledged to the primary.
 fn acknowledged(p: &Cluster) -> u64 {
     number(&p.first().cli(["vm", "show", WORK])["durable_point"]["point"])
 }
@@ -80,7 +80,7 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_points() {
     second.lose();
     in_sync_at(held, &[held.name()]);
     let told = goes_on(held, WORK);
-    // The primary stands still, so that the new home stays without a point.
+    // Suspend the primary, so that the replacement gets no point.
     p.first().stop_agent();
     held.lose();
     second.start();
@@ -108,7 +108,7 @@ fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
     held_by(second, second.name());
     goes_on(second, WORK);
     let epoch = number(&second.cli(["vm", "locate", WORK])["epoch"]);
-    // It could not stage, so that it is no copy until it can, and catches up then.
+    // The host cannot stage data, so it leaves the in-sync set until its storage returns.
     in_sync_at(second, &[second.name()]);
     fs::rename(&away, held.storage_path()).unwrap();
     in_sync(second, 2);
@@ -117,8 +117,7 @@ fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
 
-/// For twice as long a holder that hears nothing of its cluster still counts as its holder: longer than another one takes to
-/// be there.
+/// An isolated replica host keeps its role for two leases, which is longer than its replacement takes.
 const LEASE_MS: i64 = 6000;
 
 #[test]
@@ -132,7 +131,7 @@ fn partitioned_replica_host_acknowledges_nothing_although_the_primary_reaches_it
     let rest: Vec<&Node> = r.nodes().iter().filter(|node| node.name() != held.name()).collect();
     let both = in_sync(held, 2);
     let second = *rest.iter().find(|node| both.contains(&node.name().to_owned())).unwrap();
-    // Whoever owns the CAP goes on, and commits the next holder while the old one has no reason to doubt itself.
+    // The leader commits a new replica host while the old one's lease is still valid.
     second.cli(["broker", "move", second.name()]);
     for node in &rest {
         lines.part(held, node);
@@ -140,7 +139,7 @@ fn partitioned_replica_host_acknowledges_nothing_although_the_primary_reaches_it
     }
     held_by(second, second.name());
     assert_eq!(members(held), Ok(both), "the old one has not heard of it");
-    // What both had staged by then may still be told; from the first failure on nothing is.
+    // Points that both copies had staged may still be acknowledged, but none after the first failure.
     let shown = eventually(LONG, "the primary to be refused", || {
         let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         if shown["fault"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
@@ -172,7 +171,7 @@ fn third_host_gets_the_second_copy_when_the_replica_host_stays_down() {
     held.lose();
     held_by(second, second.name());
     let after = eventually(LONG, "another second copy", || match members(second) {
-        // The one that is lost is struck off once the next holder has noticed.
+        // The lost host leaves the set once the new replica host notices.
         Ok(members) if members.len() == 2 && !members.contains(&held.name().to_owned()) => Ok(members),
         other => Err(format!("{other:?}")),
     });
@@ -189,7 +188,7 @@ fn copy_on_a_removed_host_is_recreated_and_copy_count_follows_the_setting() {
     let p = replicated(&r, 2);
     let held = holder(r.first(), WORK);
     let asked = r.node(&held);
-    // Whoever is removed does not own the CAP.
+    // The leader cannot be removed, so move the leadership first.
     asked.cli(["broker", "move", &held]);
     let gone = in_sync(asked, 2).into_iter().find(|name| *name != held).unwrap();
     asked.cli(["node", "remove", &gone]);

@@ -1,4 +1,4 @@
-//! A node joins the in-sync set, and what it or its holder should hear of that is lost on the way.
+//! A host joins the in-sync set while messages to it or to the replica host are lost.
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 
@@ -7,19 +7,19 @@ use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, replicated};
 use crate::stage::{LONG, SOON, WORK, goes_on, holder, newest, number, owner, replicas, testing, workload};
 
-/// For twice as long a holder that hears nothing counts what it says as acknowledged: as long as the schedule needs.
+/// An isolated replica host keeps acknowledging for two leases, which must cover the scenario.
 const LEASE_MS: i64 = 6000;
 
-/// So much of the copy goes over before it stands still: most of it, so that the rest is through while the holder counts.
+/// The bytes copied before the transfer stalls. The rest must fit within the replica host's lease.
 const MOST_BYTES: usize = 35 << 20;
 
-/// What the node that copies writes to its log where its session breaks off and it has everything.
+/// The joining host logs this if its session breaks after the copy is complete.
 const WAITS: &str = "waiting for the replica host to commit it";
 
-/// What it writes there where it begins again.
+/// The joining host logs this if it must restart the copy.
 const FAILED: &str = "copying a replica here failed";
 
-/// A node that owns the CAP and has no room for replicas, and two that have it. What each says to another can be lost.
+/// A leader without replica storage and two hosts with it, connected by links that can drop packets.
 struct Stage {
     r: Cluster,
     lines: Lines,
@@ -34,14 +34,14 @@ impl Stage {
         Self { r, lines }
     }
 
-    /// The owner of the CAP, the node that holds the replica, and the one that is to join it.
+    /// Returns the leader, the replica host and the joining host.
     fn cast(&self) -> (&Node, &Node, &Node) {
         let (owner, held) = (self.r.first(), self.r.node(&holder(self.r.first(), WORK)));
         let joiner = self.r.nodes().iter().find(|node| ![owner.name(), held.name()].contains(&node.name()));
         (owner, held, joiner.unwrap())
     }
 
-    /// Replicates the workload to one node and has the other copy it, until most is there and the rest stands still.
+    /// Replicates the workload to one host, and stalls the second copy when most of it is transferred.
     fn most_is_copied(&self) -> Cluster {
         self.r.first().cli(["settings", "set", "copies=1"]);
         let p = replicated(&self.r, 1);
@@ -65,17 +65,17 @@ fn joining_copy_has_every_acknowledged_point_if_replica_host_misses_the_join() {
     let Stage { r, lines: Lines { control, data } } = &stage;
     let (owner, held, joiner) = stage.cast();
     let told = || number(&p.first().cli(["vm", "show", WORK])["durable_point"]["point"]);
-    // The owner hears the holder for as long as the copy takes, and the holder hears no entry and no answer of the owner.
+    // The leader still receives from the replica host, but its entries and answers are dropped.
     control[held.name()].lose_from(owner);
     control[owner.name()].leave_unanswered(held);
     data[held.name()].heal();
-    // The owner is not asked: it would wait for the holder for most of the time in which that still acknowledges.
+    // Do not ask the leader: it would wait for the replica host for most of that host's lease.
     eventually(SOON, "the joiner to be in the set", || match members(joiner) {
         Ok(members) if members.len() == 2 => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let before = told();
-    // What the holder acknowledges now is what the schedule is about.
+    // The test is about the points that the replica host acknowledges now.
     eventually(SOON, "a point that is acknowledged meanwhile", || {
         let now = told();
         if now > before { Ok(()) } else { Err(now.to_string()) }
@@ -84,7 +84,7 @@ fn joining_copy_has_every_acknowledged_point_if_replica_host_misses_the_join() {
     assert_eq!(members(joiner).map(|members| members.len()), Ok(2), "nobody has left the set");
     held.lose();
     let acknowledged = told();
-    // What the primary would send next must not hide what is missing.
+    // Suspend the primary, so that new points cannot hide a missing one.
     p.first().stop_agent();
     stage.lines.heal();
 
@@ -109,13 +109,13 @@ fn complete_joining_copy_waits_for_the_commit_after_its_session_breaks() {
     let p = stage.most_is_copied();
     let Stage { r, lines: Lines { control, data } } = &stage;
     let (owner, held, joiner) = stage.cast();
-    // Holder and owner do not hear each other: what the holder would commit has to wait.
+    // Partition the replica host from the leader, so that its commit must wait.
     control[held.name()].lose_from(owner);
     control[owner.name()].lose_from(held);
     data[held.name()].heal();
     let in_place = joiner.storage_path().join(workload(WORK).uuid().to_string());
     eventually(SOON, "the copy to be in its place", || if in_place.exists() { Ok(()) } else { Err("not yet") });
-    // It says that it has everything, and hears nothing any more.
+    // The joining host reports completion, but gets no answer.
     data[held.name()].lose_to(joiner);
     eventually(LONG, "the session to break off", || match joiner.log().contains(WAITS) {
         true => Ok(()),

@@ -1,4 +1,4 @@
-//! Clusters whose every line from one node to another can be cut.
+//! Sites in which the link between any two hosts can be cut.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ impl Lines {
         cluster
     }
 
-    /// Neither of the two hears the other any more.
+    /// Drops all traffic between the two hosts.
     pub fn part(&self, one: &Node, other: &Node) {
         for (at, from) in [(one, other), (other, one)] {
             for relay in [&self.control[at.name()], &self.data[at.name()]] {
@@ -38,7 +38,7 @@ impl Lines {
         }
     }
 
-    /// Everybody hears everybody again.
+    /// Restores all links.
     pub fn heal(&self) {
         self.control.values().chain(self.data.values()).for_each(Relay::heal);
     }

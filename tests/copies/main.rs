@@ -1,6 +1,6 @@
-//! Two copies of a replica: every acknowledged point is on both, whichever node dies, hangs, is cut off or comes back.
+//! Two copies of a replica: every acknowledged point is on both, even if a host dies, hangs, is partitioned or returns.
 //!
-//! Each test is one schedule on clusters of its own. Settings shorten what can be shortened; nothing waits by sleeping.
+//! Each test runs one fault schedule on its own sites, with shortened intervals. Every wait is for a condition.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! The one thing that every schedule ends with: each acknowledged point is on every member of the in-sync set.
+//! The final check of every fault schedule: each acknowledged point is on every member of the in-sync set.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,15 +11,14 @@ use landfall_replica::folder::ReplicaStore;
 use crate::setup::members;
 use crate::stage::{LONG, WORK, number, workload};
 
-/// What one node has: each point's root, whether it stays once there is a newer one and, by the bytes that were exported,
-/// each disk's hash.
+/// The points on one host: each point's root, whether it is retained, and the hash of each exported disk.
 type Points = BTreeMap<u64, (String, bool, Vec<String>)>;
 
-/// Stops the primary's sending and both clusters' replicas, and reads every member's folder: the newest point that the
-/// primary was told of is there, or a newer one; every point that two members list is byte for byte the same; and they list
-/// the same of those that stay, as far back as both keep any, and up to the newest that both have: whichever goes on loses none
-/// of them, and one may have a newer one that nobody was told of. What is staged whole counts as there: the next holder
-/// completes it. `asked` is a node that has a quorum.
+/// Pauses the primary, kills the replica site, and checks the folder of every in-sync member.
+///
+/// Each member has the last acknowledged point or a newer one. Points that two members list are identical, and both
+/// list the same retained points within their common range. A completely staged point counts, because the next replica
+/// host commits it. `asked` must have quorum.
 pub fn every_member_has_what_was_acknowledged(p: &Cluster, r: &Cluster, asked: &Node) {
     p.first().cli(["vm", "pause", WORK]);
     let members = eventually(LONG, "the in-sync set", || members(asked));
@@ -33,7 +32,7 @@ pub fn every_member_has_what_was_acknowledged(p: &Cluster, r: &Cluster, asked: &
         found.iter().map(|(name, has)| (name, has.keys())).collect::<Vec<_>>()
     );
     for (name, points) in &found {
-        // One that was complete and not told of yet may have taken the place of the last that the primary was told of.
+        // A complete but unacknowledged point may have replaced the last acknowledged one.
         let newest = points.keys().next_back().copied().unwrap_or_default();
         assert!(newest >= acknowledged, "{name} lacks point {acknowledged}: it has {:?}", points.keys());
         for (other, others) in &found {

@@ -1,4 +1,4 @@
-//! Damage in a replica's files on one node: found, named, repaired out of the other copy; and where both are damaged, said.
+//! A damaged copy is reported and repaired from the other copy. Damage in both is reported.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -39,7 +39,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
     let second = other(&r, held.name());
-    // While nothing is taken, so that only reading finds it.
+    // Pause, so that only verification can find the damage.
     held.pause_replica(WORK, p.first());
     let head = settled(held);
 
@@ -56,7 +56,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     let again = held.cli(["point", "verify", WORK, "--wait"]);
     assert!(again["repaired"].is_null() && again["verified_at"].is_string(), "it is whole on the disk, too: {again}");
 
-    // The node with the second copy reads by itself what somebody touched, and asks the holder.
+    // The second copy's host scrubs the modified file, and repairs it from the replica host.
     flip(second);
     // A slow restart must not cost the copy its place.
     held.cli(["settings", "set", "scrub_rate=1000", "node_down_after=120s"]);
@@ -73,7 +73,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     assert_ne!(shown["compared"]["code"], "doubted", "nothing had to be compared: {shown}");
     every_point_restores(held);
 
-    // Both, at the same place.
+    // Damage both copies at the same offset.
     held.pause_replica(WORK, p.first());
     settled(held);
     flip_at_once(&[second, held]);
@@ -81,7 +81,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     assert_eq!((failure.exit, failure.code.as_str()), (1, "damaged"), "{failure}");
     assert!(failure.message.contains("disk vda, bytes 0 to 65536"), "{failure}");
     assert!(states(held).iter().all(|state| state == "damaged"), "all of them show it: {:?}", states(held));
-    // Whichever node is asked, and of both copies.
+    // Every host reports the damage of both copies.
     for asked in r.nodes() {
         let wanted = ["point_damaged", "copy_damaged"];
         eventually(LONG, &format!("{} to say what is damaged", asked.name()), || {
@@ -102,7 +102,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     assert_eq!((failure.exit, failure.code.as_str()), (3, "damaged"), "{failure}");
     assert!(failure.remedy.is_some_and(|remedy| remedy.contains("to try a repair from the other copy")));
 
-    // The primary has what belongs there.
+    // The primary still has the correct data.
     held.cli(["vm", "resume", WORK]);
     eventually(LONG, "a point after the damaged ones that is whole", || {
         newest(held, WORK)?;
@@ -136,8 +136,7 @@ fn failed_repair_is_reported_with_its_cause_until_it_succeeds() {
     eventually(LONG, "its health to drop the cause", || !shown().contains(&cause));
 }
 
-/// Spoils the first bytes of the file that shows `vda` at the newest point of a replica that stands still, its date as it
-/// was: nobody has touched it.
+/// Corrupts the header of the newest point's `vda` file in a paused replica, and preserves its modification time.
 fn spoil(node: &Node, head: u64) -> PathBuf {
     let shown = node.cli(["vm", "show", WORK]);
     let folder = node.storage_path().join(shown["uuid"].as_str().unwrap());
@@ -200,7 +199,7 @@ fn unrepairable_point_blocks_neither_a_replica_move_nor_a_second_copy() {
     held.pause_replica(WORK, p.first());
     let head = eventually(LONG, "a point", || newest(held, WORK));
     flip(held);
-    // Nobody knows yet: the node that copies finds it, the holder names it, and the rest is proven as ever.
+    // The damage is still unknown. The destination finds it, the replica host reports it, and the rest is verified.
     to.cli(["vm", "move", WORK, "--to", to.name(), "--timeout", "120s"]);
     held_by(to, to.name());
     assert!(states(to).iter().all(|state| state == "damaged"), "{:?}", states(to));
@@ -209,7 +208,7 @@ fn unrepairable_point_blocks_neither_a_replica_move_nor_a_second_copy() {
     let failure = to.try_cli(["failover", "test", WORK]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "damaged"), "{failure}");
 
-    // The primary has what belongs there; the point that stays is damaged for good.
+    // The primary supplies the correct data for new points, but the retained point stays damaged.
     to.cli(["vm", "resume", WORK]);
     eventually(LONG, "a point that is whole", || match newest(to, WORK) {
         Ok(point) if point > head => Ok(()),
@@ -227,7 +226,7 @@ fn unrepairable_point_blocks_neither_a_replica_move_nor_a_second_copy() {
     assert!(found.contains(&"copy_damaged".to_owned()), "{found:?}");
     let failure = to.try_cli(["failover", "unplanned", WORK, "--yes", "--point", &points[0]["point"].to_string()]);
     assert_eq!(failure.unwrap_err().exit, 3);
-    // Over to the second copy, with what is whole.
+    // Move to the second copy, which has the intact points.
     held.cli(["vm", "move", WORK, "--to", held.name(), "--timeout", "120s"]);
     goes_on(held, WORK);
     let folder = r.folder().join("exported");

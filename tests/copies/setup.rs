@@ -1,4 +1,4 @@
-//! What the schedules begin with: a replica that is on two nodes, and how to look at it.
+//! Shared setup: a replica with two copies, and helpers that inspect it.
 
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 use serde_json::Value;
@@ -51,7 +51,7 @@ pub fn held_by(node: &Node, name: &str) -> Value {
     node.wait_for(LONG, &format!("{name} to hold the replica"), ["vm", "locate", WORK], |at| at["node"] == name)
 }
 
-/// The one of the two data nodes that does not hold the replica.
+/// Returns the data host that is not `holder`.
 pub fn other<'a>(r: &'a Cluster, holder: &str) -> &'a Node {
     r.data_nodes().find(|node| node.name() != holder).unwrap()
 }

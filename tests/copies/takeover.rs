@@ -1,4 +1,4 @@
-//! The ordinary course: a second copy is made, kept, takes over, and is made anew.
+//! A second copy takes over from a lost replica host, which later catches up.
 
 use landfall_kit::process::{Node, eventually};
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ fn retained_points_survive_a_takeover_by_either_copy() {
     let apart = |name: &str| testing(name, "point_interval_ms", 3000.into());
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
     let p = replicated(&r, 2);
-    // `vm enable` has asked for a few older ones. Whatever somebody reads is listed for as long, and does not count here.
+    // `vm enable` retains a few older points. A point that is listed only while it is read does not count.
     let older = |node: &Node| -> Result<Vec<u64>, String> {
         let points = node.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
         let points = points.as_array().cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! After a failover: the second copy of what was reversed, a site that never comes back, and branches that nobody needs.
+//! After a failover: the second copy of a reversed replica, a site that never returns, and discarding branches.
 
 use landfall_kit::process::eventually;
 
@@ -55,11 +55,11 @@ fn disable_after_completed_failover_keeps_the_vm_running_as_a_local_vm() {
     let guest = r1.family().with_argument("write");
     r1.cli(["vm", "disable", WORK]);
     assert_eq!(status(r1)["step"], "none");
-    // It is the cluster's own, over a restart of the agent as well.
+    // The VM remains a local VM after an agent restart.
     r1.restart_agent();
     runs(r1);
     assert_eq!(r1.family().with_argument("write"), guest, "the same process");
-    // Should the site come back after all, nothing is placed beside the VM, and it says what is to be done.
+    // If the old site returns, it places no replica here and names the remedy.
     p1.start();
     p1.wait_ready();
     at_step(p1, "branched");
@@ -85,7 +85,7 @@ fn losing_split_brain_branch_is_kept_until_discarded() {
     assert_eq!(plan["blockers"].as_array().map(Vec::len), Some(0), "{plan}");
     assert_eq!(status(p1)["step"], "branched", "a dry run decides nothing");
     insist(p1, &["resolve", WORK, "--keep", "here", "--yes"], &["no_branch"]);
-    // It is carried out whoever dies over it.
+    // The resolution completes even if both agents are killed.
     r1.restart_agent();
     p1.restart_agent();
     // New points alone prove nothing: the failed-over VM makes its own until it is stopped.

@@ -1,4 +1,4 @@
-//! `cluster recover` with a failover under way: the VM runs at one cluster at most, and at one in the end.
+//! `cluster recover` during a failover: the VM never runs at both sites, and finally runs at one.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use crate::stage::{
     records, refused, run_images, runs, status,
 };
 
-/// How often the primary's cluster is to be brought to its release before the replica's notices that it decides nothing.
+/// The number of attempts to reach the release before the replica site notices that it has lost quorum.
 const TRIES: usize = 10;
 
 /// The replica's cluster and the primary's, each with a second voter; the VM has been replicated for a while.
@@ -33,7 +33,7 @@ fn gate(p1: &Node) -> std::path::PathBuf {
     p1.vm_path().with_file_name("may-stop")
 }
 
-/// Loses `gone`, the other voter, for good, and begins the next life at `left`.
+/// Kills the other voter `gone`, and runs `cluster recover` at `left`.
 fn recover(left: &Node, gone: &Node) {
     gone.lose();
     eventually(LONG, "the next life", || {
@@ -41,11 +41,11 @@ fn recover(left: &Node, gone: &Node) {
     });
 }
 
-/// After so long without a majority a holder acknowledges nothing that counts: two leases, and a session that was under way.
+/// After this time without quorum a replica host's acknowledgements no longer count: two leases and one session.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 
-/// A planned failover that P has released and R, which has lost `gone`, cannot take: for some seconds after its last
-/// confirmation the holder, `left`, still acknowledges what comes.
+/// Reaches the state in which P has released the VM, but R has lost `gone` and cannot commit the handover. This works
+/// because the replica host `left` still acknowledges for a few seconds.
 fn released(p1: &Node, left: &Node, gone: &Node) {
     for tried in 0..TRIES {
         println!("try {tried} with the holder {}", left.name());
@@ -82,8 +82,8 @@ fn handover_pending_during_recovery_of_the_replica_site_leaves_one_running_vm() 
     released(p1, r1, r.node("rw"));
     let last = records(p1, &folder);
     recover(r1, r.node("rw"));
-    // Whether its log has the take, which nobody could confirm, depends on who owned the CAP in that moment. Where it has
-    // not, nothing begins by itself: R may have taken it, and P says only that it was released.
+    // Whether R's log has the uncommitted handover depends on which host was leader. If not, nothing starts
+    // automatically, because P knows only that it released the VM.
     let open = eventually(LONG, "the hand-over to be known as open, or taken", || {
         let status = status(p1);
         match (status["step"].as_str(), status["fault"]["code"].as_str()) {
@@ -124,12 +124,12 @@ fn recovered_site_with_no_record_of_a_handover_waits_for_an_operator() {
         if status["fault"]["code"] == "right_unknown" { Ok(status) } else { Err(status.to_string()) }
     });
     assert_eq!((open["step"].as_str(), guests(left), guests(p1)), (Some("released"), 0, 0));
-    // It has no point to begin with, and says so.
+    // The survivor has no point to start from.
     refused(left, &["resolve", WORK, "--keep", "here", "--yes"], "no_point");
     let plan = failover(left, &["resolve", WORK, "--keep", "there", "--dry-run"]).unwrap();
     assert!(plan["steps"].to_string().contains("decline"), "{plan}");
     failover(left, &["resolve", WORK, "--keep", "there", "--yes"]).unwrap();
-    // It is carried out whoever dies over it.
+    // The resolution completes even if both agents are killed.
     left.restart_agent();
     p1.restart_agent();
     runs(p1);

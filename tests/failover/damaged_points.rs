@@ -1,4 +1,4 @@
-//! A point that is damaged on one node and whole on another: nothing begins with the damage.
+//! A failover never starts from a damaged copy of a point.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -8,10 +8,10 @@ use landfall_kit::process::{Cluster, Node, eventually};
 
 use crate::stage::{LONG, WORK, failover, goes_on, guests, node_of, refused, replicated, run_images, twice, workload};
 
-/// Where the guest never writes, and how much of it is looked for in the replica's files.
+/// A range that the guest never writes, used to find the block in the replica's files.
 const STILL: std::ops::Range<usize> = 5000..5064;
 
-/// Flips a bit of `vda` in the replica's files on a node, as a disk does: their dates stay.
+/// Flips a bit of `vda` in the replica on `node` and preserves the modification time, like silent corruption.
 fn spoil(node: &Node, disk: &Path) {
     let content = fs::read(disk.join("vda.raw")).unwrap()[STILL].to_vec();
     let folder = node.storage_path().join(workload("").uuid().to_string());
@@ -33,7 +33,7 @@ fn spoil(node: &Node, disk: &Path) {
     });
 }
 
-/// A replica on two nodes that takes nothing new; the node that holds it, and the other one.
+/// Pauses a replica with two copies. Returns the replica host and the other host.
 fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
     let r1 = r.first();
     twice(r1);
@@ -47,7 +47,7 @@ fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
     (r.node(&held), other)
 }
 
-/// Has the holder find the damage while nobody can repair it: it does not try again for a minute.
+/// Makes the replica host find the damage while no repair is possible. It does not retry for a minute.
 fn known_while_alone(held: &Node, other: &Node) {
     let tries = || held.log().matches("cannot be asked for the damaged blocks").count();
     let before = tries();
@@ -70,7 +70,7 @@ fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() 
     let (r, p, disks) = replicated(&["r1", "r2"]);
     let (held, other) = standing_still(&r, &p);
 
-    // Nobody knows of it: it is found while the disks are copied.
+    // Unknown damage is found while the disks are copied.
     spoil(held, &disks);
     let tested = failover(held, &["test", WORK, "--timeout", "55s"]).unwrap();
     assert_eq!((tested["step"].as_str(), node_of(&r, &tested).name()), (Some("running"), held.name()), "{tested}");
@@ -79,13 +79,13 @@ fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() 
     assert!(held.events().iter().any(|event| event["kind"] == "point_repaired"));
     failover(held, &["test", WORK, "--stop", "--wait"]).unwrap();
 
-    // It is known, and was not repaired then.
+    // The damage is known, and its first repair has failed.
     spoil(held, &disks);
     known_while_alone(held, other);
     failover(held, &["test", WORK, "--timeout", "55s"]).unwrap();
     failover(held, &["test", WORK, "--stop", "--wait"]).unwrap();
 
-    // In a hurry, nothing is read back: it runs where it is whole.
+    // With `--skip-verify` the VM starts on the host with the intact copy.
     spoil(held, &disks);
     known_while_alone(held, other);
     p.first().lose();
@@ -109,7 +109,7 @@ fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_point() {
     let failure = failover(r1, &["unplanned", WORK, "--yes", "--force"]).unwrap_err();
     assert!(failure.code == "damaged" && !failure.remedy.unwrap().contains("--force"), "its disks are copied");
 
-    // Its primary has what belongs there.
+    // The primary still has the correct data.
     p.first().start();
     p.first().wait_ready();
     r1.cli(["vm", "resume", WORK]);
@@ -123,7 +123,7 @@ fn weekly_scrub_finds_and_repairs_silent_corruption() {
     let (_, other) = standing_still(&r, &p);
     other.end_agent();
     spoil(other, &folder);
-    // A disk that rots changes no stamp either.
+    // Silent corruption does not change the file stamps either.
     let files = other.storage_path().join(workload("").uuid().to_string());
     let mut proofs: serde_json::Value = serde_json::from_slice(&fs::read(files.join("proofs")).unwrap()).unwrap();
     for (name, stamp) in proofs["stamps"].as_object_mut().unwrap() {

@@ -1,4 +1,4 @@
-//! One step beside the clean story: a run destroys nothing (R15), and does what was asked or is refused (R16).
+//! A site run destroys no data (R15), and either does what was requested or is refused (R16).
 
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -135,7 +135,7 @@ fn failback_follows_its_plan_and_spares_backing_moved_and_excluded_disks() {
     }
     home.cli(["site", "cancel", "--yes"]);
 
-    // A description alone: the template still has the disk locked.
+    // Create only the definition, because the template still has the disk locked.
     let other = away.vm_path().join("other");
     fs::create_dir(&other).unwrap();
     fs::write(other.join("vm.toml"), "uuid = \"6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0a5\"\nname = \"other\"\n").unwrap();

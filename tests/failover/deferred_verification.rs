@@ -1,4 +1,4 @@
-//! An unplanned failover of a VM that takes long to read back: it starts first, and is verified behind.
+//! An unplanned failover starts the VM first if verification is slow, and verifies the point in the background.
 
 use std::process::Command;
 
@@ -58,7 +58,7 @@ fn failover_starts_before_verification_and_reverse_waits_until_it_finishes() {
     assert_eq!(p1.cli(["vm", "show", WORK])["role"], "primary");
     assert!(points(r1).unwrap().len() > 1, "the older points stay");
 
-    // The reading is begun again after a crash.
+    // Verification restarts after a crash.
     restart_with(r1, |text| text.replace(HOLD, ""));
     crate::stage::is(p1, "replica");
     assert!(r1.events().iter().any(|event| event["kind"] == "point_verified"));

@@ -1,4 +1,4 @@
-//! Two VMs with one UUID, as copies of one template have it: the replica of the first one is not the second one's.
+//! Two VMs with the same UUID, such as clones of a template, must not share a replica.
 
 use landfall_kit::process::{Cluster, eventually, pair};
 
@@ -35,7 +35,7 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
     assert!(records_of_newest(&r) > 0, "the first one's disks are restored");
     goes_on(r1);
 
-    // It has moved: what the remedy says helps, and the points that stay are those that were there.
+    // If the VM has moved, the remedy works and the existing points are kept.
     let takes_over =
         |more: &[&'static str]| q.first().try_cli(enable.iter().chain(&["--take-over"]).chain(more).copied());
     let failure = takes_over(&["--recovery-points", "4"]).unwrap_err();

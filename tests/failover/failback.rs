@@ -1,4 +1,4 @@
-//! `site failback` from whatever state: with a third site, a new home, or none.
+//! `site failback` with a third site, a new home site, or an adopted VM.
 
 use std::path::PathBuf;
 
@@ -100,7 +100,7 @@ fn after_a_second_failover_the_original_site_is_fenced_and_is_the_failback_targe
     assert_eq!(failback(s.first(), &[])["to"], P_CAP);
     assert_eq!([&p, &s].map(|site| running(site, DB.1)), [1, 0]);
     are_sent(s.first(), 1);
-    // The site in between has an old copy now, and home says so.
+    // The intermediate site now has an old copy, which the home site reports to it.
     revive(r.first());
     is_barred(r.first());
 }
@@ -157,7 +157,7 @@ fn failback_of_vms_already_at_their_home_site_restores_images_and_replication() 
             .try_cli(["site", "failback", "--yes"])
             .is_err_and(|why| why.remedy.is_some_and(|remedy| remedy.contains(P_CAP)))
     });
-    // Until its time it can be taken back, and the VM runs on.
+    // Before its start time the failback can be cancelled, and the VM keeps running.
     failback(p.first(), &["--start", "+1h", "--no-wait"]);
     until(p.first(), &["site", "status", "last"], "its images", |run| run["vms"][0]["step"] == "prepared");
     p.first().cli(["site", "cancel", "--yes"]);

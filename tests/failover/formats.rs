@@ -1,4 +1,4 @@
-//! Images of other hypervisors and a block device are replicated, failed over, and become the replica on the way home.
+//! Replication, failover and reversal of other hypervisors' image formats and of a block device.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! A VM's history in every phase, and a suspect site that tries to touch the VM that was recovered from it.
+//! Old points in every failover phase, and an untrusted site that tries to stop the VM recovered from it.
 
 use landfall_kit::process::{Cluster, eventually};
 use serde_json::Value;
@@ -86,7 +86,7 @@ fn untrusted_site_cannot_stop_the_recovered_vm_before_or_after_the_reversal() {
     let guest = r1.family().with_argument("write");
     refused(p1, &keep_here, "only_from_away");
 
-    // It decides while it cannot be told so, and its agent asks later.
+    // The old site decides while the refusal cannot reach it, and its agent asks later.
     r1.kill_agent();
     failover(p1, &keep_here[..5]).unwrap();
     r1.start();

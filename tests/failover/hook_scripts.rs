@@ -1,4 +1,4 @@
-//! The operator's own steps in each kind of run.
+//! Hook scripts in each kind of site run.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -15,7 +15,7 @@ const GUEST: &str = "20011";
 /// A name as a hostile primary might choose it.
 const NAME: &str = "$(touch x) `y` <b>";
 
-/// Gives `node` a step that records its calls in `folder`, and then does what a file there says for that moment.
+/// Installs a hook script that records its calls in `folder`, then runs the file there that is named for the event.
 fn install(node: &Node, folder: &Path) {
     let steps = node.config_file().with_file_name("steps.d");
     fs::create_dir_all(&steps).unwrap();
@@ -82,7 +82,7 @@ fn failing_hook_blocks_planned_but_not_unplanned_failover_and_reruns_after_a_cra
     assert_eq!(arguments, ["begin failover", "vm-ready failover", "end failover"]);
     assert!(inputs.iter().any(|input| input["vm"]["name"] == NAME && input["result"] == "failed"), "{inputs:?}");
 
-    // They run where the VMs start.
+    // Hook scripts run at the site where the VMs start.
     at("begin", "");
     at("end", "exit 3");
     install(p1, folder);

@@ -1,4 +1,4 @@
-//! A failed-over VM stays at its node: cut off or dead, nobody else starts it.
+//! A failed-over VM is pinned to its host: no other host starts it if that host is partitioned or dead.
 
 use std::time::{Duration, Instant};
 
@@ -16,9 +16,9 @@ fn failed_over_vm_is_not_started_elsewhere_while_its_host_is_unreachable() {
     let holder = node_of(&r, &begun);
     let other = r.nodes().iter().find(|node| node.name() != holder.name()).unwrap();
     let guest = holder.family().with_argument("write");
-    // Cut off, not dead: the VM may be running, and is again as soon as the node goes on.
+    // The host is unreachable but not dead, so the VM may still be running.
     holder.freeze();
-    // Whichever of them is asked: the owner tells the other one.
+    // Both hosts must agree, because the leader informs the other one.
     for asked in r.nodes().iter().filter(|node| node.name() != holder.name()) {
         asked.wait_for(LONG, "the host to be held for lost", ["node", "list"], |nodes| {
             let mut listed = nodes.as_array().into_iter().flatten();

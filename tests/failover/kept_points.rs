@@ -1,4 +1,4 @@
-//! Kept points against a primary that is taken over.
+//! A compromised primary cannot delete kept points.
 
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ fn primary_cannot_delete_kept_points_and_the_site_can_fail_over_to_one() {
     let (number, content) = (kept(&points)[0], records_of_point(&r, kept(&points)[0]));
     let stays = || assert_eq!(kept(&r1.cli(list))[0], number);
 
-    // More change sets that all stay than a replica has points: as those that claim application consistency do.
+    // Send more retained change sets than a replica can hold, as claiming application consistency would.
     p1.cli(["vm", "set", WORK, "--recovery-points", "24"]);
     let flooded = until(r1, &list, "a flood", |points| {
         points.as_array().unwrap().last().unwrap()["point"].as_u64() > Some(number + 30)

@@ -1,4 +1,4 @@
-//! What may take hours or days: exports, seeds, merges, and a test that nobody ends.
+//! Operations that may take hours or days: exports, seeds, merges, and a forgotten test failover.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Nodes that are gone for good during a failover: the one that runs the VM, and the one that had it.
+//! Hosts that are lost during a failover: the one that runs the VM, or the original primary host.
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair_both_ways};
 
@@ -57,7 +57,7 @@ fn forced_cancel_works_without_the_lost_host_which_cleans_up_when_it_returns() {
     goes_on(left);
 }
 
-/// The command is taken as soon as there is an owner again.
+/// Retries `command` until the site has a leader and accepts it.
 fn decided(node: &Node, command: &[&str]) {
     eventually(LONG, &format!("{command:?} to be decided"), || {
         node.try_cli(command.iter().copied()).map(drop).map_err(|failure| failure.to_string())
@@ -80,7 +80,7 @@ fn reverse_replicates_to_another_host_once_the_lost_primary_host_is_removed() {
     failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
     failover(r1, &["complete", WORK]).unwrap();
     at_step(r1, "completed");
-    // What is said to do is done, word for word, until the VM has a replica again.
+    // Follow each printed remedy until the VM has a replica again.
     let blocked = |code: &str, remedy: &str| {
         eventually(LONG, &format!("{code} to be in the way"), || match failover(r1, &["reverse", WORK]) {
             Err(failure) if failure.code == code => Ok(failure.remedy.unwrap()),

@@ -1,8 +1,7 @@
-//! Failover on real processes: a test beside replication, a branch when the primary is gone, and a VM handed over without
-//! loss, with agents killed in between.
+//! Test, unplanned and planned failover on real processes, also while agents are killed.
 //!
-//! The guest writes numbered records and refuses to start on disks that are no instant, so that it runs proves what it
-//! was given; how many records there are proves what was lost.
+//! The guest writes numbered records and refuses to start on inconsistent disks. A running guest therefore proves that
+//! its disks are consistent, and the number of records shows how much was lost.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 

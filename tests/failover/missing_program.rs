@@ -1,5 +1,5 @@
-//! A VM is stopped for a failover only where the other site can start it, and one that was handed over and does not run
-//! is told of everywhere.
+//! A planned failover stops a VM only if the other site can start it. Both sites report a failed-over VM that is not
+//! running.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -18,7 +18,7 @@ fn install(folder: &Path) {
     symlink(LANDFALL, folder.join("guest")).unwrap();
 }
 
-/// The VM runs at `from`, and the cluster `to`, at `there`, has not its program: it is not failed over until that has it.
+/// Asserts that the failover from `from` to the site `to` is refused until the VM's program is installed on `there`.
 fn moves_once_its_program_is_there(from: &Node, there: &Node, to: &str) {
     let plan = failover(from, &["planned", WORK, "--dry-run"]).unwrap();
     let blocker = &plan["blockers"][0];
@@ -61,7 +61,7 @@ fn planned_failover_is_refused_in_both_directions_if_the_vms_program_is_missing(
     enable(&p, &["--timeout", "55s"]);
     goes_on(r1);
 
-    // On a quiet day.
+    // The missing program is reported before any failover.
     critical(r1, "replica_fault", "./guest");
     moves_once_its_program_is_there(p1, r1, R_CAP);
     at_step(r1, "running");
@@ -73,7 +73,7 @@ fn planned_failover_is_refused_in_both_directions_if_the_vms_program_is_missing(
     critical(p1, "replica_fault", "./guest");
     moves_once_its_program_is_there(r1, p1, P_CAP);
 
-    // It ends by itself.
+    // The guest crashes.
     assert_eq!(p1.kill_with_argument("write"), 1);
     critical(p1, "failed_over_stopped", "is not running");
     let shown = p1.cli(["vm", "show", WORK]);

@@ -1,6 +1,6 @@
-//! Failover addresses: what the guest of a test, an unplanned and a planned failover is told, and what becomes of it.
+//! The addresses that a guest receives in a test, unplanned and planned failover.
 //!
-//! The guest prints its `vm.toml` and the seed that it was started with, as they were when it started.
+//! The guest prints its `vm.toml` and its cloud-init seed when it starts.
 
 use std::fs;
 use std::path::Path;
@@ -16,8 +16,7 @@ const READ: &str = "cat vm.toml; echo; echo started as ${LANDFALL_FAILOVER:-prim
 
 const NONE: [&str; 0] = [];
 
-/// What the guest printed in the folder of its VM at a node at its `start`th start, once it has read all. Its output is
-/// appended to.
+/// Waits for the guest's `start`th start on `node`, and returns what it printed then.
 fn read_by_guest(node: &Node, vm: &str, start: usize) -> String {
     eventually(LONG, &format!("the guest of {vm} to have read"), || {
         let text = fs::read_to_string(node.vm_path().join(vm).join("stdout.log")).map_err(|error| error.to_string())?;
@@ -97,7 +96,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     assert!(run_images(r1, "test").is_empty());
     assert!(!r1.vm_path().join(&test_uuid).exists());
 
-    // For real.
+    // An unplanned failover.
     p1.lose();
     failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
     let real = read_by_guest(r1, &uuid, 1);
@@ -109,7 +108,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     let seed = file["seed"]["path"].as_str().unwrap().to_owned();
     assert!(Path::new(&seed).starts_with(r1.storage_path()), "{seed}");
 
-    // What is set now is for the next one; this one stays as it was started, whatever becomes of the agent.
+    // A new setting applies to the next failover. The running VM is unchanged, even after an agent restart.
     let before = fs::read(&seed).unwrap();
     network(r1, &["set", WORK, "--adapter", "eth0", "--ipv4", "10.7.0.5/24", "--gateway", "10.7.0.1"]);
     r1.restart_agent();
@@ -121,7 +120,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     assert_eq!(texts(&file, 0, "addresses"), ["10.1.7.5/24", "fd00:1::5/64"], "it is the replica of the primary again");
     assert!(!file.contains_key("seed") && !Path::new(&seed).exists());
 
-    // At home it was never told anything; its process was lost with the node, so that it is off there now.
+    // The original VM never got a seed. It is off now, because its process died with the host.
     p1.start();
     p1.wait_ready();
     assert!(!fs::read_to_string(folder.join("stdout.log")).unwrap().contains("instance-id"), "no seed at home");
@@ -135,7 +134,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     assert!(![instance(&test), instance(&real)].contains(&instance(&planned)));
 }
 
-/// Has a VM that was failed over from one node's cluster to the other's replicated back.
+/// Reverses the replication of a VM that has failed over from `from` to `to`.
 fn replicated_back(from: &Node, to: &Node) {
     failover(to, &["reverse", WORK, "--timeout", "55s"]).unwrap();
     is(to, "primary");
@@ -175,7 +174,7 @@ fn failback_restores_the_guests_original_addresses() {
     assert_eq!((texts(&file, 0, "addresses"), texts(&file, 1, "addresses")), (vec!["10.1.7.5/24".to_owned()], vec![]));
     assert!(Path::new(file["seed"]["path"].as_str().unwrap()).exists());
 
-    // And over again, to what is set there.
+    // A second failover uses the other site's addresses again.
     replicated_back(r1, p1);
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
@@ -188,7 +187,7 @@ fn guest_without_failover_addresses_keeps_its_own_and_gets_no_cloud_init_seed() 
     let uuid = vm.uuid().to_string();
     let (r, p, _) = replicated_vm(&["r1"], &vm);
     let (r1, p1) = (r.first(), p.first());
-    // The primary's own cluster has its own, for the way home, which no failover here uses.
+    // Addresses set at the primary site apply only to a failback.
     network(p1, &["set", WORK, "--adapter", "eth0", "--ipv4", "10.1.7.99/24"]);
     network(r1, &["set", WORK, "--adapter", "eth0", "--ipv4", "10.9.7.5/24"]);
     network(r1, &["clear", WORK, "--adapter", "eth0"]);

@@ -1,4 +1,4 @@
-//! Planned failover: the right to run goes over, and nothing is lost.
+//! Planned failover hands over the right to run a VM without losing data.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ fn planned_failover_loses_no_writes_and_cancel_restarts_the_vm_at_the_primary() 
     assert_eq!((running["loss_seconds"].as_u64(), guests(r1)), (Some(0), 1));
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "prepared_for_failover");
 
-    // Nobody starts it at the old place: not its VM service when it starts anew, nor an agent.
+    // Neither the restarted VM service nor the agent may start the VM at the old site.
     p1.lose();
     p1.start();
     p1.wait_ready();
@@ -40,7 +40,7 @@ fn planned_failover_loses_no_writes_and_cancel_restarts_the_vm_at_the_primary() 
     assert_eq!(r1.kill_with_argument("write"), 1);
     assert!(records(r1, &images[0]) >= last, "the newest record that was written there is here");
 
-    // Given back by whoever has it: the old primary learns of it by itself, and goes on.
+    // The site that runs the VM cancels. The old primary learns of it and resumes.
     failover(r1, &["cancel", WORK, "--yes", "--timeout", "50s"]).unwrap();
     runs(p1);
     assert_eq!((status(p1)["right_to_run"].as_bool(), guests(r1)), (Some(true), 0));
@@ -68,12 +68,12 @@ fn planned_failover_and_its_cancel_survive_agent_kills() {
     assert_eq!(r1.kill_with_argument("write"), 1);
     assert!(records(r1, &run_images(r1, "run")[0]) >= last);
 
-    // And while it comes back.
+    // Kill the agents during the cancellation too.
     std::thread::scope(|scope| {
         scope.spawn(|| insist(r1, &["cancel", WORK, "--yes"], &["no_failover"]));
         for node in [r1, p1, r1, p1] {
             node.restart_agent();
-            // Where it goes to first: whoever runs there has it from the other, which does not get it again.
+            // Count at the destination first: once the VM runs there, it cannot return to the source.
             assert!(guests(p1) + guests(r1) <= 1, "both sides run it");
         }
     });
@@ -100,8 +100,8 @@ fn planned_failover_to_an_unreachable_site_keeps_the_vm_running_and_can_be_cance
     assert_eq!(guests(r1), 0);
 }
 
-/// Two clusters with a replicated VM, and the way to the replica's agent: disks go past it. The VM does not stop
-/// before the file `gate` exists.
+/// Returns two sites with a replicated VM, and a relay before the replica host's control port. The VM does not stop
+/// until the file `gate` exists.
 fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let mut spec = quick("r1");
     let relay = Relay::before(Port::Control, &mut spec);
@@ -128,7 +128,7 @@ fn cancel_racing_a_handover_with_lost_messages_leaves_the_vm_at_one_site() {
     let (r, p, relay) = replicated_behind_a_relay(&gate);
     let (r1, p1) = (r.first(), p.first());
 
-    // R takes the right to run, and what it says of that is lost: the operator at P sees a release that nobody has taken.
+    // R accepts the handover but its answer is lost, so P shows the VM as released.
     begin_to_stop(p1, &gate);
     relay.leave_unanswered(p1);
     std::fs::write(&gate, "").unwrap();
@@ -144,7 +144,7 @@ fn cancel_racing_a_handover_with_lost_messages_leaves_the_vm_at_one_site() {
     runs(p1);
     goes_on(r1);
 
-    // R hears nothing of the release: until it has declined, P cannot know that.
+    // The release never reaches R, which P cannot know until R has declined it.
     begin_to_stop(p1, &gate);
     relay.lose_from(p1);
     relay.lose_to(p1);

@@ -1,4 +1,4 @@
-//! What differs between two points.
+//! `point diff`.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Reversing: the roles are swapped, and the way home is by delta.
+//! `failover reverse` swaps the roles of the sites, and sends only differences.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::stage::{
     replicated, run_images, runs, status, workload,
 };
 
-/// Waits until both sides were compared, and says how much has crossed the line since the sender has begun.
+/// Waits for the resync, and returns the wire bytes since the sender started.
 fn crossed(node: &Node) -> u64 {
     let shown = eventually(LONG, "the comparison", || {
         let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
@@ -58,7 +58,7 @@ fn reverse_and_failback_after_a_planned_failover_send_only_differences() {
     assert_eq!(status(r1)["right_to_run"], true);
     assert!(!r1.log().contains("request_refused"), "the notice that the old disks are taken in is welcome");
 
-    // Home, as planned, and the original direction again.
+    // Fail back, and restore the original direction.
     failover(r1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     let away = run_images(r1, "run");
     at_step(p1, "running");

@@ -1,4 +1,4 @@
-//! Going back to any tick: `--before` for every verb, labelled points, and restores that are undone, cancelled and killed.
+//! Rewind points: `--before` in every command, labelled points, and restores that are undone, cancelled or killed.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::site::{findings, make, sites, until};
 use crate::stage::{LONG, P_CAP, R_CAP, WORK, goes_on, guests, points, records, run_images, runs, twice, workload};
 
-/// Where the table lies on the first disk, beside what the guest writes.
+/// The range of the first disk that holds the test data. The guest does not write there.
 const TABLE: std::ops::Range<usize> = 4 << 20..6 << 20;
 
 struct Story {
@@ -35,7 +35,7 @@ fn has_table(folder: &std::path::Path, version: u64) {
     assert!(found[TABLE] == random_bytes(TABLE.len(), version), "{} lacks version {version}", folder.display());
 }
 
-/// Runs a command as a person's pipe gets it.
+/// Runs a command line that must succeed, and returns its output. `VM` stands for the workload's name.
 #[track_caller]
 fn typed(node: &Node, line: &str) -> String {
     let answer = node.call_within(LONG, line.split(' ').map(|word| if word == "VM" { WORK } else { word }));
@@ -71,7 +71,7 @@ impl Story {
         records(node, to.path());
     }
 
-    /// The VM runs at home alone with a `version`, which its newest point has too.
+    /// Asserts that the VM runs only at the primary site, and that its disk and its newest point have `version`.
     #[track_caller]
     fn runs_with(&self, version: u64) {
         eventually(LONG, "the VM to run", || guests(self.p.first()) == 1);
@@ -182,7 +182,7 @@ fn in_place_restore_overwrites_the_vms_images_and_can_be_undone() {
 
 #[test]
 fn restore_that_is_cancelled_or_loses_the_link_leaves_the_vm_running_unchanged() {
-    // Its guest takes until the test lets it go.
+    // The guest's shutdown blocks until the test releases it.
     let slow = "trap 'touch asked; while [ -e asked ]; do sleep 0.1; done; exit' TERM; \"$@\" & wait";
     let story = Story::new(&["r1"], "minute_ms = 1000", slow);
     let (r1, p1, asked) = (story.r.first(), story.p.first(), story.folder.join("asked"));
@@ -251,7 +251,7 @@ fn rewind_journal_is_pruned_for_quota_and_reserve_and_doctor_reports_it() {
     let (r1, p1) = (story.r.first(), story.p.first());
     let first = story.write(0);
     let labelled = p1.cli(["point", "create", WORK])["point"].clone();
-    // Its primary cannot end it by a command.
+    // The primary cannot delete the rewind journal by disabling replication.
     typed(p1, "vm disable VM");
     story.exports(r1, &format!("--before {first}"), 0);
     typed(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));

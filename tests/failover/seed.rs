@@ -1,4 +1,4 @@
-//! Seed by disk: the first copy is carried, only what changed since is sent.
+//! Seeding: the initial replication is carried on a disk, and only later changes are sent.
 
 use std::fs;
 use std::path::Path;
@@ -18,7 +18,7 @@ fn refused(node: &Node, verb: &str, vm: &str, folder: &Path, wanted: (i32, &str)
     assert!(failure.field.is_some() && failure.remedy.is_some(), "{failure}");
 }
 
-/// Every file of a folder has the same name and bytes in another one.
+/// Copies every file in `from` to `to`.
 fn copied(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().flatten() {
@@ -42,7 +42,7 @@ fn after_a_seed_import_only_later_changes_are_sent() {
     assert!(records(p1, &out) > 0, "one instant of both disks: {written}");
     refused(p1, "export", WORK, &out, (3, "file_exists"));
 
-    // Carried to where the replica is, badly at first.
+    // Import at the replica site, starting with incomplete and damaged seeds.
     let carried = r.folder().join("seed");
     refused(r1, "import", WORK, &carried, (3, "bad_seed"));
     copied(&out, &carried);

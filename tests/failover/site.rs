@@ -1,4 +1,4 @@
-//! A whole site: protected, drilled, lost, brought up in order and brought home, also while its agents are killed.
+//! Protection, drill, failover and failback of a whole site.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -115,7 +115,7 @@ fn site_is_protected_drilled_failed_over_and_failed_back_to_its_original_images(
         (json!(["dns", "db", "old", "web"]), &json!(["scratch"]))
     );
 
-    // Nothing can ask these guests, and a drill says so.
+    // These guests cannot be probed, which the drill reports.
     assert_eq!(r1.try_cli(["site", "drill"]).unwrap_err().code, "nothing_proven");
     let drill = r1.cli(["site", "status", "last"]);
     assert_eq!(drill["state"], "failed");

@@ -1,4 +1,4 @@
-//! VMs that come and go, more of them than one frame names, and the verdict on it all.
+//! Site readiness as VMs are created and deleted, and sites with more VMs than fit in one log entry.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Two paired clusters, a VM with a guest that writes over two disks, and how to look at a failover of it.
+//! Shared setup: two paired sites, a VM whose guest writes to two disks, and helpers that inspect a failover.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_kit::process::{Cluster, Failure, Node, NodeSpec, VmFolder, eventually, pair_and_enable};
 use serde_json::Value;
 
-/// For what includes an election, a node's loss or an initial copy on a machine with other work.
+/// The deadline for an election, a host's loss or an initial replication on a busy machine.
 pub const LONG: Duration = Duration::from_secs(120);
 
 /// The workload's name.
@@ -129,7 +129,7 @@ pub fn points(node: &Node) -> Result<Vec<u64>, String> {
     Ok(listed.filter_map(|point| point["point"].as_u64()).collect())
 }
 
-/// Waits for a point that is newer than every one that is listed now, twice over: the first may have been on its way.
+/// Waits for two successive new points, because the first may already have been in flight.
 #[track_caller]
 pub fn goes_on(node: &Node) -> u64 {
     node.wait_for_new_points(LONG, WORK)
@@ -151,12 +151,12 @@ pub fn at_step(node: &Node, step: &str) -> Value {
     )
 }
 
-/// A verb of failover.
+/// Runs a subcommand of `failover`.
 pub fn failover<'a>(node: &Node, verb: &[&'a str]) -> Result<Value, Failure> {
     node.try_cli(["failover"].into_iter().chain(verb.iter().copied()).collect::<Vec<&'a str>>())
 }
 
-/// Makes the call, which must be refused for safety with this word and a remedy.
+/// Asserts that the subcommand is refused with exit status 3, `code` and a remedy.
 #[track_caller]
 pub fn refused(node: &Node, verb: &[&str], code: &str) {
     let failure = failover(node, verb).expect_err("a refusal");
@@ -164,7 +164,7 @@ pub fn refused(node: &Node, verb: &[&str], code: &str) {
     assert!(failure.remedy.is_some(), "{failure}");
 }
 
-/// The records on the disks in a folder; panics where they are no instant.
+/// Returns the number of records on the disks in `folder`. Panics if the disks are inconsistent.
 pub fn records(node: &Node, folder: &Path) -> u64 {
     let disks: Vec<String> =
         DISKS.iter().map(|(target, _)| folder.join(format!("{target}.raw")).display().to_string()).collect();
@@ -182,7 +182,7 @@ pub fn records_of_point(cluster: &Cluster, point: u64) -> u64 {
     records(cluster.first(), &to)
 }
 
-/// The same of the newest point. One that is named may be gone by then, while cycles run.
+/// Like [`records_of_point`] for the newest point. A point given by number could be pruned before the export.
 pub fn records_of_newest(cluster: &Cluster) -> u64 {
     let to = cluster.folder().join("point-newest");
     cluster.first().cli(["point", "export", WORK, &to.display().to_string()]);
@@ -202,7 +202,7 @@ pub fn node_of<'a>(cluster: &'a Cluster, status: &Value) -> &'a Node {
     cluster.node(status["node"].as_str().expect("a host"))
 }
 
-/// Waits until the VM has this part at a node's cluster.
+/// Waits until the VM has `role` at the site of `node`.
 #[track_caller]
 pub fn is(node: &Node, role: &str) -> Value {
     node.wait_for(LONG, &format!("the VM to be a {role} at {}", node.name()), ["vm", "show", WORK], |shown| {
@@ -210,8 +210,8 @@ pub fn is(node: &Node, role: &str) -> Value {
     })
 }
 
-/// Gives the command again until it is taken: an agent that was just killed answers nothing, and one that has taken it before
-/// says so.
+/// Retries the subcommand until it succeeds, or fails with a code in `taken`, which means that an earlier attempt
+/// succeeded.
 pub fn insist(node: &Node, verb: &[&str], taken: &[&str]) {
     eventually(LONG, &format!("{} to take {verb:?}", node.name()), || match failover(node, verb) {
         Ok(_) => Ok(()),

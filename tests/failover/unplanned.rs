@@ -10,7 +10,7 @@ use crate::stage::{
     run_images, runs, status, twice, workload,
 };
 
-/// A dry run shows a plan with nothing in its way, and leaves everything as it is.
+/// Asserts that the dry run has no blockers and changes nothing.
 fn unchanged(node: &Node, verb: &[&str]) {
     let before = status(node);
     let plan = failover(node, verb).unwrap();
@@ -50,7 +50,7 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     let shown = r1.cli(["vm", "show", WORK]);
     assert_eq!((&shown["state"], &shown["vm_state"]), (&"failed_over_waiting_completion".into(), &"running".into()));
 
-    // It stays where it runs, whatever becomes of the agents.
+    // The VM stays on its host, even if the agents restart.
     let holder = node_of(&r, &begun);
     let other = r.nodes().iter().find(|node| node.name() != holder.name()).unwrap();
     let moved = r1.try_cli(["vm", "move", WORK, "--to", other.name()]).unwrap_err();
@@ -89,7 +89,7 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     goes_on(r1);
     twice(r1);
 
-    // For good, from an older point. The pause keeps new points from pushing it out.
+    // Fail over from an older point and complete. The pause keeps that point from being pruned.
     p1.cli(["vm", "pause", WORK]);
     eventually(LONG, "the pause", || p1.cli(["vm", "show", WORK])["activity"] == "paused");
     let older = points(r1).unwrap().into_iter().nth_back(1).unwrap();

@@ -1,4 +1,4 @@
-//! A site that does not answer: on a line that passes one way it is heard all the same; once it is dead, its loss stops growing.
+//! A site behind a one-way link still counts as alive. Once it is dead, the estimate of its data loss stops growing.
 
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 use serde_json::Value;

@@ -19,7 +19,7 @@ fn host_key_in_use_at_two_addresses_raises_an_alarm_and_removal_locks_out_the_cl
         let found = report["findings"].as_array().cloned().unwrap_or_default();
         found.into_iter().find(|finding| finding["code"] == "identity_twice")
     };
-    // The node's own address, to which it comes back after a death: no alarm.
+    // A restart at the same address raises no alarm.
     r3.restart_agent();
     r3.wait_ready();
     assert!(critical(r1).is_none());
@@ -32,7 +32,7 @@ fn host_key_in_use_at_two_addresses_raises_an_alarm_and_removal_locks_out_the_cl
     };
     let finding = eventually(LONG, "the alarm", || {
         assert!(matches!(asks(), Ok(ControlAnswer::Alive { .. })), "a member's key opens what a member may ask");
-        // Any node tells what one of them hears.
+        // Every host reports what one of them has detected.
         critical(r2).ok_or("no finding")
     });
     assert!(finding["level"] == "critical" && finding["about"] == "r3", "{finding}");

@@ -1,4 +1,4 @@
-//! A member that sends what is no message, to each port of an agent that runs.
+//! A member sends malformed frames to each port of a running agent.
 
 use landfall_kit::process::{Node, entry, eventually};
 use landfall_proto::alpn::Alpn;
@@ -8,7 +8,7 @@ use landfall_proto::endpoint::Target;
 use crate::impostor::Double;
 use crate::{SOON, cluster};
 
-/// What is sent, and what both ends are told: too long by far and by a byte, empty, of another format, and malformed.
+/// Each frame with its expected error and field: too long, empty, of an unknown format, and malformed.
 const FRAMES: [(&[u8], &str, &str); 4] = [
     (&[0xff, 0xff, 0xff, 0xff], "a frame of 4294967295 bytes is longer than the ", "length"),
     (&[0, 0, 0, 0], "the message is empty", "length"),
@@ -23,7 +23,7 @@ fn malformed_frame_closes_the_connection_and_logs_the_sender() {
     let settings = victim.cli(["settings", "set", "apply_vm_limit=7"]);
     let term = victim.cli(["broker", "status"])["term"].clone();
     let double = Double::of(bad, victim, "127.0.0.1:0".parse().unwrap());
-    // The data port first: only the first events are told, and each port has its own way to them.
+    // Start with the data port: only the first events are logged, and each port has its own code path.
     for alpn in [Alpn::Data, Alpn::Raft, Alpn::Control] {
         for (frame, told, field) in FRAMES {
             let before = events(victim).len();
@@ -31,7 +31,7 @@ fn malformed_frame_closes_the_connection_and_logs_the_sender() {
             let (close, reason) = Close::of(&end).unwrap_or_else(|| panic!("{alpn:?} {frame:?}: {end}"));
             assert_eq!(close, Close::Protocol, "{alpn:?} {frame:?}");
             assert!(reason.starts_with(told), "{alpn:?} {frame:?}: {reason}");
-            // Of many alike only some are told.
+            // Repeated events are rate-limited.
             if before < 2 {
                 let event = eventually(SOON, "the event", || events(victim).get(before).cloned().ok_or("none"));
                 let (text, fields) = (event["message"].to_string(), &event["fields"]);

@@ -1,4 +1,4 @@
-//! A member that gossips lies: about others, about nodes that do not exist, about itself without end.
+//! A member forges gossip about other hosts, nonexistent hosts and itself.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,7 @@ fn forged_gossip_moves_no_role_marks_no_host_down_and_uses_bounded_memory() {
     p.first().wait_for(SOON, "the VM to be found", ["vm", "show", "web"], |shown| shown["fault"].is_null());
     p.first().cli(["vm", "enable", "web", "--to", r.cap(), "--recovery-points", "4", "--timeout", "120s"]);
 
-    // Whoever neither owns the CAP nor has the replica goes bad; it is dead for the others, as is right.
+    // The compromised host is neither leader nor replica host. The others correctly see it as down.
     let located = r.first().cli(["vm", "locate", "web"]);
     let owner = r.first().cli(["broker", "status"])["owner"].clone();
     let bad = r.nodes().iter().find(|node| node.name() != owner && node.name() != located["node"]).unwrap();
@@ -69,7 +69,7 @@ fn forged_gossip_moves_no_role_marks_no_host_down_and_uses_bounded_memory() {
         };
         assert!(!good.iter().any(lost), "{events:?}");
     }
-    // What each says of itself still arrives, and the node is heard again once it is itself again.
+    // Genuine gossip still arrives, and the host is seen as up once its real agent runs.
     drop(liar);
     let revision = &good[0].cli(["settings", "set", "--wait", "scrub_rate=32"])["revision"];
     eventually(SOON, "the revision to be told", || {
@@ -91,7 +91,7 @@ fn states(at: &Node, name: &str) -> (String, String) {
     (text("state"), text("vm_service"))
 }
 
-/// Who owns the CAP, under which term, and who has the replica, at which epoch.
+/// Returns the leader, its term, the replica host and its epoch.
 pub fn standing(at: &Node) -> [serde_json::Value; 4] {
     let (broker, located) = (at.cli(["broker", "status"]), at.cli(["vm", "locate", "web"]));
     [broker["owner"].clone(), broker["term"].clone(), located["node"].clone(), located["epoch"].clone()]
@@ -116,14 +116,14 @@ fn watch(at: &Node, good: &[&Node], done: &AtomicBool) -> usize {
     looks
 }
 
-/// A member that lies, and knows in which lives the others are: they tell it.
+/// A member that forges gossip, using the generations that the other hosts announce.
 struct Liar {
     double: Double,
     lives: BTreeMap<MemberId, ChitchatId>,
 }
 
 impl Liar {
-    /// In the place of `bad`, once it has learned in which lives `good` are.
+    /// Replaces `bad`, and waits to learn the generations of `good`.
     fn of(bad: &Node, good: &[&Node]) -> Self {
         let double = Double::of(bad, good[0], bad.address().parse().unwrap());
         let heard: Arc<Mutex<BTreeMap<MemberId, ChitchatId>>> = Arc::default();
@@ -196,7 +196,7 @@ impl Liar {
         let forged = match number % KINDS {
             // Heartbeats that no real one can follow.
             0 => message(lives.map(|id| known(id, u64::MAX)).collect(), Vec::new()),
-            // Later lives, which would make the real ones count for nothing.
+            // Later generations, which would supersede the real ones.
             1 => message(lives.clone().map(|id| known(&later(id), 1)).collect(), Vec::new()),
             2 => message(
                 lives.clone().map(|id| known(&later(id), 1)).collect(),
@@ -208,12 +208,12 @@ impl Liar {
                 (0..50).map(|at| known(&unknown(at / 2), at)).collect(),
                 (0..50).map(|at| about(&unknown(at), 0, 1)).collect(),
             ),
-            // What others, and the receiver itself, say of themselves; the last version there can be.
+            // Forged state of other hosts and of the receiver, including the highest possible version.
             5 => message(Vec::new(), lives.map(|id| about(id, 0, 1_000_000 + n)).collect()),
             6 => message(Vec::new(), lives.map(|id| about(id, 0, u64::MAX)).collect()),
             // A state that is to be thrown away.
             7 => message(Vec::new(), lives.map(|id| about(id, 1 << 40, (1 << 41) + n)).collect()),
-            // Itself without end: lives, values and their size.
+            // Unbounded state of its own: generations, values and value sizes.
             8 => message(
                 vec![known(&self.myself(n), n), known(&self.myself(n), n + 1)],
                 vec![about(&self.myself(n), 0, 1)],
@@ -232,7 +232,7 @@ impl Liar {
                     vec![NodeDelta { id: mine, last_gc_version: 0, from_version: 0, values }],
                 )
             }
-            // No message; the bytes that chitchat's own assertion falls over; one beyond the bound.
+            // Garbage, an oversized message, and bytes that trigger an assertion in chitchat.
             _ => return self.broken(n),
         };
         forged.encode()

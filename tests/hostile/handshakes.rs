@@ -1,4 +1,4 @@
-//! Handshakes of twelve kinds that must not succeed, by the hundred and by the thousand.
+//! Hundreds or thousands of invalid handshakes of twelve kinds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -149,7 +149,7 @@ fn twelve_kinds_of_bad_handshakes_are_refused_and_logged_and_leak_no_resources()
 
     let told = r1.events().iter().filter(|event| event["kind"] == "connection_refused").count();
     assert!((1..100).contains(&told), "{told} events of {total} refusals");
-    // Whoever may come in still does: a commit by the owner, and a peer's question.
+    // Legitimate callers still get through: a commit by the leader, and a peer's connection.
     r1.cli(["settings", "set", "scrub_rate=7"]);
     let peer = Double::of(p1, r1, "127.0.0.1:0".parse().unwrap());
     peer.link(r1, Alpn::Broker);

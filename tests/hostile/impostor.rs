@@ -1,4 +1,4 @@
-//! A program that has a node's own key and certificate: a clone of it, or what a member that has gone bad could do.
+//! A client with a host's key and certificate, which acts as a clone or a compromised member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 use landfall_store::files::DiskFiles;
 
-/// The endpoints of a node's double.
+/// Endpoints that use the identity of a host.
 pub struct Double {
     pub runtime: tokio::runtime::Runtime,
     pub calls: Calls,

@@ -1,5 +1,5 @@
-//! Hostile peers, given to real agents: whoever has a member's key and certificate and speaks the protocols by hand, and
-//! whoever has neither. Nothing moves by it, nobody is held for dead, and it costs next to nothing (R7, R10).
+//! Hostile peers against real agents, with and without a member's credentials. They must move no role, get no host
+//! marked down, and use few resources (R7, R10).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use landfall_kit::process::{Cluster, ClusterBuilder, NodeSpec};
 
-/// For what is a matter of a moment.
+/// The deadline for quick events.
 const SOON: Duration = Duration::from_secs(60);
-/// For what includes an election or an initial copy on a machine with other work.
+/// The deadline for an election or an initial replication on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
 /// The program under test.

@@ -1,4 +1,5 @@
-//! Every request of every kind of caller, on real connections: what is not for it is refused and told, nothing moves.
+//! Every request from every kind of caller, on real connections: forbidden ones are refused and logged, and change
+//! nothing.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -49,7 +50,7 @@ fn target(double: &Double, address: std::net::SocketAddr) -> Target {
     Target { cap: double.other.clone(), address, key: None }
 }
 
-/// Asks for everything, and says what was refused as not being for this caller.
+/// Sends every request, and asserts that exactly those forbidden to `party` are refused.
 fn tries(double: &Double, node: &Node, party: Party) {
     for request in requests() {
         let verb = Verb::of_control(&request);
@@ -59,7 +60,7 @@ fn tries(double: &Double, node: &Node, party: Party) {
     }
 }
 
-/// What a node that receives `vm` says to a session.
+/// Opens a data session to `node`, and returns its answer to `hello`.
 fn opens(double: &Double, node: &Node, hello: &Hello) -> Result<Welcome, String> {
     let mut address: std::net::SocketAddr = node.address().parse().unwrap();
     // The kit's nodes listen for data on the next port.
@@ -102,7 +103,7 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     tries(&peer, owner, Party::Paired);
     assert_eq!(standing(r1), before, "nothing of all this moved anything");
 
-    // Commands that are another's to say: each is refused by the owner, whoever it is given to.
+    // The leader refuses commands that only another host may propose.
     let id = |double: &Double, name: &str| double.list.members.iter().find(|m| m.node.as_str() == name).unwrap().id;
     let epoch = Epoch::from_number(before[3].as_u64().unwrap());
     let others: Vec<Command> = vec![
@@ -123,7 +124,7 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     }
     assert_eq!(standing(r1), before);
 
-    // Data: a member sends nothing, a witness copies nothing, neither passes anything on to whom it does not belong.
+    // Data sessions: a member may not send, a peer may not copy, and a witness may do neither.
     let send =
         Hello::Send { vm, epoch, sender_epoch: SenderEpoch::from_number(u64::MAX >> 1), disks: vec![], known: vec![] };
     let copy = Hello::Copy { vm, epoch };
@@ -141,7 +142,7 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     strangers(&r, owner, member, &bad);
 }
 
-/// A thousand refusals are a few events, which say how many were left out.
+/// Asserts that a thousand refusals produce only a few events.
 fn flooded(peer: &Double, node: &Node) {
     let name = peer.own_name.clone();
     let others = || node.events().iter().filter(|event| event["kind"] != "request_refused").count();
@@ -154,7 +155,7 @@ fn flooded(peer: &Double, node: &Node) {
     assert!(others() >= kept, "what else happened is still told");
 }
 
-/// Whoever has no certificate, or was removed, gets no connection, which is told as well.
+/// Asserts that a removed host and a host without a certificate are refused, and that the first is logged.
 fn strangers(r: &landfall_kit::process::Cluster, node: &Node, removed: &Node, double: &Double) {
     removed.kill_agent();
     eventually(LONG, "the removal", || node.try_cli(["node", "remove", removed.name()]).map_err(|f| f.to_string()));
@@ -171,7 +172,7 @@ fn strangers(r: &landfall_kit::process::Cluster, node: &Node, removed: &Node, do
     assert!(asks(&stranger, node, &ControlRequest::Probe).is_err());
 }
 
-/// A leader's call without entries, as bytes: that of `speaker` in vote term 90.
+/// Encodes an empty append request from `speaker` in term 90.
 fn heartbeat(speaker: MemberId) -> RaftFrame {
     let row = [codec::FORMAT, 90, 1, speaker.number() as u8, 1, 0, 0];
     let payload = [(row.len() as u32).to_le_bytes().as_slice(), &row].concat();
@@ -191,14 +192,14 @@ fn member_cannot_send_raft_messages_as_another_member() {
         let answer = double.runtime.block_on(double.calls.call(&target, Alpn::Raft, &frame, SOON));
         answer.map_err(|error| error.to_string())
     };
-    // Would it count, r1 followed r3 from here on, which knows nothing of it.
+    // If this were accepted, r1 would follow r3, which never claimed to be leader.
     says(heartbeat(third)).unwrap_err();
     says(RaftFrame { rpc: Rpc::Vote, payload: vec![1, 2, 3] }).unwrap_err();
     assert!(told(r1, "request_refused", "r2") > 0, "{:?}", r1.events());
     assert_eq!(r1.cli(["broker", "status"])["term"], term, "the owner goes on");
 }
 
-/// The user of those who are nobody (Debian's `nobody`).
+/// The UID of Debian's `nobody`.
 const NOBODY: u32 = 65534;
 
 #[test]

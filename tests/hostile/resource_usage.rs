@@ -1,4 +1,4 @@
-//! What an agent's process costs, as the kernel counts it.
+//! The resource usage of an agent's process, as the kernel reports it.
 
 use std::fs;
 

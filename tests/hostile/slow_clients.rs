@@ -1,5 +1,4 @@
-//! Peers that begin and never end: a thousand half-open handshakes, two hundred requests that drip, a thousand watchers of
-//! settings that never read. Meanwhile others are answered.
+//! Half-open handshakes, very slow requests and watchers that never read must not block other clients.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, UdpSocket};
@@ -20,11 +19,11 @@ use crate::{LONG, SOON, cluster, resource_usage};
 const HALF_OPEN: usize = 1000;
 const DRIPPING: usize = 200;
 const WATCHERS: usize = 1000;
-/// Replicas placed while nobody disturbs, and while everybody does.
+/// The number of placements measured without and with the load.
 const PLACINGS: usize = 200;
-/// What all of them may take of the agent's memory.
+/// The limit on the growth of the agent's memory.
 const GROWTH_MAX: u64 = 64 << 20;
-/// For one of them.
+/// The deadline for one request.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The first flight of a handshake, as often as asked for, no two of one connection.
@@ -46,7 +45,7 @@ fn first_flights(runtime: &tokio::runtime::Runtime, count: usize) -> Vec<Vec<u8>
     (0..count).map(flight).collect()
 }
 
-/// How long it took to place each of so many replicas, the longest last; every one finds its place, and goes again.
+/// Places and removes replicas, and returns the sorted placement times.
 fn placings(peer: &Double, node: &Node) -> Vec<Duration> {
     let broker = BrokerClient::new(peer.calls.clone(), peer.other.clone(), vec![node.address().parse().unwrap()]);
     let mut took: Vec<Duration> = (0..PLACINGS)
@@ -91,10 +90,10 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
     let victim: SocketAddr = owner.address().parse().unwrap();
     let done = Arc::new(AtomicBool::new(false));
     std::thread::scope(|scope| {
-        // From an address of their own: each has a bound, so that one that is crowded shuts out nobody else.
+        // Use a separate source address. Limits are per address, so other clients stay unaffected.
         let (half, over) = (UdpSocket::bind("127.0.0.9:0").unwrap(), &done);
         scope.spawn(move || {
-            // Again and again: what was given up is begun anew, a hundred a second.
+            // Resend a hundred handshakes per second, to replace those that time out.
             while !over.load(Ordering::Relaxed) {
                 for flight in &flights {
                     half.send_to(flight, victim).unwrap();
@@ -123,8 +122,7 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
     assert!(events.iter().filter(|event| event.to_string().contains("_refused")).count() < 100, "{events:?}");
 }
 
-/// Opens requests that say one byte of their length every half second and never more; they live as long as what is
-/// returned.
+/// Starts tasks whose requests send one byte every half second and never complete.
 fn drips(peer: &Double, node: &Node) -> Vec<tokio::task::JoinHandle<()>> {
     let target = Target { cap: peer.other.clone(), address: node.address().parse().unwrap(), key: None };
     let calls = peer.calls.clone();

@@ -1,4 +1,4 @@
-//! Strangers at the TCP port: silent ones, many, and ones that greet and then send noise.
+//! Unauthenticated clients at the TCP port: idle ones, too many, and ones that send garbage after the greeting.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

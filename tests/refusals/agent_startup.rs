@@ -1,4 +1,4 @@
-//! A node's file, port, socket and data folder.
+//! Errors at agent startup: the configuration file, ports, socket and data directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use landfall_kit::process::{Answer, Node, eventually};
 
 use crate::{LONG, cluster, failures};
 
-/// Starts a second agent from a copy of `node`'s file, changed; it must end by itself. Returns how.
+/// Runs a second agent with a changed copy of the configuration of `node`, and returns its output once it exits.
 fn second_agent(node: &Node, change: impl FnOnce(&mut toml::Table)) -> Answer {
     let mut config: toml::Table = fs::read_to_string(node.config_file()).unwrap().parse().unwrap();
     change(&mut config);
@@ -70,7 +70,7 @@ fn agent_refuses_bad_config_busy_socket_or_port_and_foreign_or_damaged_data() {
     let found = failures(&answer);
     assert_eq!((answer.code, found[0].1.as_str()), (Some(1), "data_listen"), "{answer}");
     assert!(found[0].2.contains(&node.ports().1.to_string()), "the value is named: {answer}");
-    // The first one is none the worse for it.
+    // The first agent is unaffected.
     assert_eq!(node.cli(["cluster", "status"])["quorate"], true);
     assert!(node.exit_status().is_none());
 
@@ -121,7 +121,7 @@ fn foreign_data_folder(node: &Node) {
 
 fn corrupted_store(node: &Node) {
     node.lose();
-    // What one of them has lost the other one brings back.
+    // Corrupt both files, because either can restore the other.
     for file in ["db", "journal"].map(|file| node.data_dir().join("store").join(file)) {
         let length = fs::metadata(&file).unwrap().len() as usize;
         let rubbish: Vec<u8> = (0..length).map(|at| (at * 31 + at / 251) as u8).collect();

@@ -1,4 +1,4 @@
-//! One account of room: writers share it, `work_dir` relieves it, guests come first, and a run that cannot fit is refused.
+//! Disk space accounting: shared reservations, `work_dir`, priority for guests, and runs that do not fit.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

@@ -1,5 +1,4 @@
-//! Bad input, given to real agents: each refusal names the field, the value and what would be right, and nothing was
-//! changed by it (R12).
+//! Invalid input to real agents: each error names the field, the value and a remedy, and changes nothing (R12).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
@@ -15,9 +14,9 @@ use std::time::Duration;
 
 use landfall_kit::process::{Cluster, ClusterBuilder, Failure, Node, NodeSpec};
 
-/// For what is a matter of a moment.
+/// The deadline for quick events.
 const SOON: Duration = Duration::from_secs(30);
-/// For what includes an election or an initial copy on a machine with other work.
+/// The deadline for an election or an initial replication on a busy machine.
 const LONG: Duration = Duration::from_secs(60);
 
 /// The program under test.
@@ -35,7 +34,7 @@ fn quick(node: &str) -> NodeSpec {
     spec
 }
 
-/// Makes the call, which must be refused with this exit code, word and field, and with a remedy.
+/// Asserts that the command fails with this exit status, code and field, and with a remedy.
 #[track_caller]
 fn refused<'a>(
     node: &Node,
@@ -57,7 +56,7 @@ fn refused<'a>(
     }
 }
 
-/// Makes the call, one of whose arguments, `value`, the command line must refuse by itself.
+/// Asserts that the command line itself rejects the argument `value`.
 #[track_caller]
 fn mistyped<'a>(node: &Node, call: impl IntoIterator<Item = &'a str>, value: &str) -> Failure {
     match node.try_cli(call) {
@@ -72,7 +71,7 @@ fn mistyped<'a>(node: &Node, call: impl IntoIterator<Item = &'a str>, value: &st
     }
 }
 
-/// The failures that a call printed, one JSON object a line: exit code, and (code, field, message) each.
+/// Returns the code, field and message of each JSON error that a command printed.
 fn failures(answer: &landfall_kit::process::Answer) -> Vec<(String, String, String)> {
     let failure = |line: &str| {
         let value: serde_json::Value = serde_json::from_str(line).ok()?;

@@ -1,4 +1,4 @@
-//! Failover addresses that no adapter can have.
+//! Invalid failover addresses and subnet rules.
 
 use landfall_kit::process::{Node, VmFolder, pair_and_enable};
 
@@ -33,7 +33,7 @@ fn invalid_failover_addresses_and_subnet_rules_are_rejected() {
     refused(r1, set(&["--ipv4", "10.9.0.5/24"]), (4, "not_found", "vm"));
     p1.cli(["vm", "enable", "web", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"]);
 
-    // What is no address at all is told by the command line itself.
+    // The command line itself rejects malformed addresses.
     for (flag, value) in [
         ("--ipv4", "10.9.0.5"),
         ("--ipv4", "10.9.0.0/24"),

@@ -1,5 +1,5 @@
-//! A data folder on a small disk, and changes of a VM that do not fit there: the agent's own state keeps its room.
-//! And a small storage location that two primaries share, or that points fill.
+//! Small file systems: a data directory that keeps space for the agent's state, and replica storage that is shared or
+//! full.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -91,7 +91,7 @@ fn changes_too_large_for_the_data_dir_harm_neither_the_agent_nor_its_state() {
     change(&disk, 1);
     arrives(r.first(), &disk);
 
-    // Not even a part fits beside the state's room.
+    // Not even one batch fits beside the space reserved for the state.
     mount_remount(&data_dir, MountFlags::empty(), c"size=100m").unwrap();
     change(&disk, 2);
     lack(node);

@@ -1,4 +1,4 @@
-//! Tokens and pairing codes that admit nobody.
+//! Invalid tokens and pairing codes.
 
 use std::fs;
 
@@ -55,7 +55,7 @@ fn malformed_expired_revoked_used_and_foreign_tokens_are_rejected() {
     refused(s1, ["cluster", "join", &witness], (3, "witness_mismatch", "witness"));
     unmoved(s1);
 
-    // Of a cluster that is gone: at its address another one answers, with another CA.
+    // The token's site was reinstalled, so a site with another CA answers at its address.
     let [token, _] = create(b.first(), "1h");
     b.first().kill_agent();
     fs::remove_dir_all(b.first().data_dir()).unwrap();
@@ -67,7 +67,7 @@ fn malformed_expired_revoked_used_and_foreign_tokens_are_rejected() {
     assert!(failure.message.contains(&b.first().address()), "{failure}");
     unmoved(s1);
 
-    // Used: the same key may come again, another may not.
+    // A used token admits no other key.
     let [token, _] = create(a.first(), "1h");
     s1.cli(["cluster", "join", &token]);
     let failure = refused(s2, ["cluster", "join", &token], (3, "ticket_used", "token"));

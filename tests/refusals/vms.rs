@@ -120,7 +120,7 @@ fn names(node: &Node) {
         let failure = node.try_cli(["vm", "enable", &uuid, "--to", "r.contoso.test"]).unwrap_err();
         assert!(failure.remedy.is_some() && failure.message.contains("name"), "{failure:?}");
     }
-    // None of them names a VM, whatever is made of them on the way.
+    // These names match no VM, however they are normalized.
     for name in ["../../etc", &"n".repeat(300), ".."] {
         let failure = node.try_cli(["vm", "show", name]).unwrap_err();
         assert!(matches!(failure.exit, 2 | 4), "{failure}");
@@ -160,7 +160,7 @@ fn wrong_trust_group(r: &Cluster) {
     assert_eq!(q.first().cli(["vm", "show", "good"])["state"], "disabled");
 }
 
-/// An image that lost its end; one that grows makes the replica grow (`tests/broker`: disks).
+/// Checks a shrunk image. `tests/broker/disks.rs` covers growing ones.
 fn shrunk(r: &Cluster, node: &Node) {
     let listed = |node: &Node| node.cli(["point", "list", "good"]).as_array().unwrap().last().unwrap()["point"].clone();
     let image = node.vm_path().join("good/vda.raw");
