@@ -55,10 +55,10 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     q1.lose();
 
     let next = begin(&r, &old);
-    killed_meanwhile(&r, &p, &next);
+    kill_agents_during_rotation(&r, &p, &next);
     goes_on(r1, WORK);
     follows(p1, R_CAP, &next);
-    waits_for_those_who_are_away(&r, &next);
+    check_rotation_waits_for_absent_hosts(&r, &next);
     double.probes(r1).expect("both count until the end");
 
     let done = r.node("r3").cli(["cluster", "rotate-ca", "--finish", "--wait"]);
@@ -81,7 +81,7 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     let folder = r.folder().join("after-the-rotation");
     export(r1, WORK, None, &folder).unwrap();
     check(r1, &folder);
-    another_one_ends_by_itself(&r, &p, &q, &next);
+    check_rotation_finishes_automatically(&r, &p, &q, &next);
     assert!(goes_on(r1, WORK) > before);
 }
 
@@ -101,7 +101,7 @@ fn begin(r: &Cluster, old: &Value) -> Value {
 }
 
 /// Kills the leader during the rotation, then every other data host and the primary site's agents.
-fn killed_meanwhile(r: &Cluster, p: &Cluster, next: &Value) {
+fn kill_agents_during_rotation(r: &Cluster, p: &Cluster, next: &Value) {
     let first = owner(r.first());
     r.node(&first).kill_agent();
     r.node(&first).restart_agent();
@@ -120,7 +120,7 @@ fn killed_meanwhile(r: &Cluster, p: &Cluster, next: &Value) {
     }
 }
 
-fn waits_for_those_who_are_away(r: &Cluster, next: &Value) {
+fn check_rotation_waits_for_absent_hosts(r: &Cluster, next: &Value) {
     let r1 = r.first();
     let status = eventually(LONG, "everybody who is there to have followed", || {
         let ca = ca(r1)?;
@@ -180,7 +180,7 @@ fn an_old_token_still_joins(r: &Cluster, token: &str) {
 }
 
 /// With all hosts and peers up, a rotation takes one command.
-fn another_one_ends_by_itself(r: &Cluster, p: &Cluster, q: &Cluster, before: &Value) {
+fn check_rotation_finishes_automatically(r: &Cluster, p: &Cluster, q: &Cluster, before: &Value) {
     let done = eventually(LONG, "a rotation that ends by itself", || {
         let answer = r.first().try_cli(["cluster", "rotate-ca", "--timeout", "120s"]);
         answer.map_err(|failure| failure.to_string())

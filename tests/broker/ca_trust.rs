@@ -100,7 +100,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
 }
 
 /// Creates an unknown CA with the primary site's name.
-fn rogue() -> Authority {
+fn unknown_ca() -> Authority {
     Authority::found(&P_CAP.parse().unwrap(), Outside::machine().random.as_ref(), &MachineClock).unwrap()
 }
 
@@ -121,11 +121,11 @@ fn new_peer_ca_not_signed_by_the_pinned_ca_is_rejected_with_a_warning() {
     // A compromised primary host has a valid certificate, but announces false CAs.
     let (papers, enrolment, theirs) = cluster_of(p1);
     let own = papers.authority(enrolment.line.newest()).unwrap().expect("a data host has the CA's key");
-    let (next, random) = (rogue(), Outside::machine().random);
+    let (next, random) = (unknown_ca(), Outside::machine().random);
     let at = Position::from_number(u64::MAX >> 17);
-    let signed_by_itself = rogue().warrant(&next, at, random.as_ref(), &MachineClock).unwrap();
+    let signed_by_itself = unknown_ca().warrant(&next, at, random.as_ref(), &MachineClock).unwrap();
     let for_another = Succession {
-        ca: rogue().certificate().to_vec(),
+        ca: unknown_ca().certificate().to_vec(),
         ..own.warrant(&next, at, random.as_ref(), &MachineClock).unwrap()
     };
     let refusals = || {

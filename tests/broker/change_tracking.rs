@@ -34,7 +34,7 @@ fn replicated(nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
 }
 
 /// Asserts that the newest point equals the disk.
-fn same(r: &Cluster, disk: &Path, name: &str) {
+fn assert_point_equals_disk(r: &Cluster, disk: &Path, name: &str) {
     let to = r.folder().join(name);
     export(r.first(), WORK, None, &to).unwrap();
     assert!(fs::read(to.join("vda.raw")).unwrap() == fs::read(disk).unwrap(), "{name}: the point is not the disk");
@@ -58,7 +58,7 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
     fs::rename(&older, &disk).unwrap();
     goes_on(r1, WORK);
     assert_eq!(traffic(p1).0 - before, MIB, "what the older copy has of its own");
-    same(&r, &disk, "restored");
+    assert_point_equals_disk(&r, &disk, "restored");
 
     // Replaced by another disk that differs in ten blocks, and then in nothing.
     let other = disk.with_extension("other");
@@ -68,13 +68,13 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
     fs::rename(&other, &disk).unwrap();
     goes_on(r1, WORK);
     assert_eq!(traffic(p1).0 - before, 10 * BLOCK);
-    same(&r, &disk, "replaced");
+    assert_point_equals_disk(&r, &disk, "replaced");
     let before = traffic(p1).0;
     fs::copy(&disk, &other).unwrap();
     fs::rename(&other, &disk).unwrap();
     goes_on(r1, WORK);
     assert_eq!(traffic(p1).0 - before, 0, "the same content in another file");
-    same(&r, &disk, "the same");
+    assert_point_equals_disk(&r, &disk, "the same");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_point() {
     write(&disk, &vec![0; 4 << 20], 8 * MIB);
     write(&disk, &noise(BLOCK, 6), 16 * MIB);
     assert_eq!(changed("trimmed"), BLOCK);
-    same(&r, &disk, "trimmed");
+    assert_point_equals_disk(&r, &disk, "trimmed");
 }
 
 #[test]
@@ -110,10 +110,10 @@ fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_a_stale_index() 
 
     let there = p2.vm_path().join(WORK);
     fs::rename(p1.vm_path().join(WORK), &there).unwrap();
-    sends(p2, "new_sender");
+    wait_for_sender(p2, "new_sender");
     write(&there.join("vda.raw"), &noise(BLOCK, 2), 7 * BLOCK);
     goes_on(r.first(), WORK);
-    same(&r, &there.join("vda.raw"), "changed");
+    assert_point_equals_disk(&r, &there.join("vda.raw"), "changed");
 
     // Revert the block while no host has the VM. The stale index of p1 then shows no change.
     let between = p.folder().join("between");
@@ -121,13 +121,13 @@ fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_a_stale_index() 
     write(&between.join("vda.raw"), &noise(BLOCK, 1), 7 * BLOCK);
     let before = newest(r.first(), WORK).unwrap();
     fs::rename(&between, p1.vm_path().join(WORK)).unwrap();
-    sends(p1, "sent_elsewhere");
+    wait_for_sender(p1, "sent_elsewhere");
     assert!(goes_on(r.first(), WORK) > before);
-    same(&r, &disk, "changed back");
+    assert_point_equals_disk(&r, &disk, "changed back");
 }
 
 /// Waits until `node` replicates the VM after a resync with the reason `code`.
-fn sends(node: &Node, code: &str) {
+fn wait_for_sender(node: &Node, code: &str) {
     eventually(LONG, &format!("{} to send", node.name()), || {
         let shown = shown(node)?;
         let here = shown["primary_host"].as_str().is_some_and(|host| host.starts_with(node.name()));
@@ -172,6 +172,6 @@ fn interrupted_change_set_resumes_from_its_durable_offset() {
         goes_on(r1, WORK);
         let sent = traffic(counting).0 - before;
         assert!((LARGE..LARGE + AGAIN).contains(&sent), "{sent} bytes for {LARGE}, cut off at the {who}");
-        same(&r, &disk, who);
+        assert_point_equals_disk(&r, &disk, who);
     }
 }

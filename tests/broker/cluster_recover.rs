@@ -47,14 +47,14 @@ fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     let done = left.cli(["cluster", "recover", "--yes"]);
     assert_eq!((done["recovered"].as_bool(), done["incarnation"].as_u64()), (Some(true), Some(1)), "{done}");
     assert_eq!(owner(left), left.name());
-    alone(left);
+    assert_is_only_member(left);
     left.cli(["settings", "set", "apply_vm_limit=7"]);
     let after = left.cli(["vm", "locate", WORK]);
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     assert_eq!(after["node"], left.name());
     // The primary follows by itself, from the last acknowledged point.
     goes_on(left, WORK);
-    knows_the_new_life(p1, left);
+    wait_until_both_sites_know_of_recovery(p1, left);
     the_old_node_does_no_harm(&r, left, lost);
     joins_anew(&r, left, lost);
     let folder = r.folder().join("after-the-recovery");
@@ -69,13 +69,13 @@ fn refused(node: &Node, command: &[&str], code: &str) -> String {
     failure.to_string()
 }
 
-fn alone(node: &Node) {
+fn assert_is_only_member(node: &Node) {
     let status = node.cli(["cluster", "status"]);
     assert_eq!((names(&status["members"]), status["quorate"].as_bool()), (vec![node.name()], Some(true)), "{status}");
 }
 
 #[track_caller]
-fn knows_the_new_life(p1: &Node, left: &Node) {
+fn wait_until_both_sites_know_of_recovery(p1: &Node, left: &Node) {
     p1.wait_for(SOON, "the right to run the VM to be known", ["failover", "status", WORK], |status| {
         status["right_to_run"] == true
     });
@@ -102,7 +102,7 @@ fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
         says == 1 && status["quorate"] == false
     });
     goes_on(left, WORK);
-    alone(left);
+    assert_is_only_member(left);
     assert_eq!(left.cli(["broker", "status"])["term"], term, "nobody was disturbed");
     assert_eq!(lost.try_cli(["settings", "set", "apply_vm_limit=9"]).unwrap_err().exit, 5);
     assert_eq!(r.owner_seen_by(left.name()).as_deref(), Some(left.name()));

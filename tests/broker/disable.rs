@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::stage::{LONG, WORK, enable, findings, found, goes_on, join_up, newest, primaries, replicas, text};
 
 /// Returns the VMs for which `doctor` reports that the replica site has not been notified.
-fn left_behind(node: &Node) -> Result<Vec<String>, String> {
+fn vms_with_pending_disable(node: &Node) -> Result<Vec<String>, String> {
     Ok(findings(node, &["replica_left"])?.iter().map(|finding| text(&finding["about"])).collect())
 }
 
@@ -30,7 +30,7 @@ fn disable_while_replica_site_is_down_completes_there_when_it_returns() {
         "{answer}"
     );
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "disabled");
-    assert_eq!(left_behind(p1), Ok(vec![WORK.to_owned()]));
+    assert_eq!(vms_with_pending_disable(p1), Ok(vec![WORK.to_owned()]));
     // The request is committed, so it survives an agent restart.
     p1.restart_agent();
     r1.start();
@@ -41,7 +41,7 @@ fn disable_while_replica_site_is_down_completes_there_when_it_returns() {
     });
     eventually(LONG, "that to be told", || {
         let told = p1.events().iter().any(|event| event["kind"] == "replica_ended");
-        if told && left_behind(p1)?.is_empty() { Ok(()) } else { Err("not yet") }.map_err(str::to_owned)
+        if told && vms_with_pending_disable(p1)?.is_empty() { Ok(()) } else { Err("not yet") }.map_err(str::to_owned)
     });
     let files = r1.storage_path().join(vm.uuid().to_string());
     assert!(std::fs::read_dir(&files).unwrap().count() > 0, "no file is removed");

@@ -13,7 +13,7 @@ use crate::stage::{LONG, R_CAP, enable, export, found, join_up, newest, number, 
 const BRANCH: &str = "Branch_Office";
 
 /// Waits for a point with these disks, in bytes, and compares each with its image.
-fn has_disks(r: &Cluster, folder: &Path, expected: &[(&str, u64)], name: &str) -> u64 {
+fn wait_for_point_with_disks(r: &Cluster, folder: &Path, expected: &[(&str, u64)], name: &str) -> u64 {
     let to = r.folder().join(name);
     eventually(LONG, &format!("a point with {expected:?}"), || {
         let point = newest(r.first(), BRANCH)?;
@@ -54,12 +54,12 @@ fn grow(image: &Path, bytes: u64) {
 fn grown_added_and_removed_disks_are_replicated_and_old_points_keep_their_size() {
     let (r, p, folder) = branch_office();
     enable(p.first(), BRANCH);
-    let first = has_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", 1 << 20)], "first");
+    let first = wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", 1 << 20)], "first");
 
     let sent = |shown: &Value| number(&shown["sent_bytes"]);
     let whole = sent(&p.first().cli(["vm", "show", BRANCH]));
     grow(&folder.join("vdb.raw"), (1 << 20) + 70_144);
-    has_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144)], "grown");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144)], "grown");
     let shown = p.first().cli(["vm", "show", BRANCH]);
     assert_eq!(shown["disks"][1]["bytes"], (1 << 20) + 70_144, "{shown}");
     assert_eq!(shown["compared"]["code"], "reshaped", "{shown}");
@@ -69,11 +69,11 @@ fn grown_added_and_removed_disks_are_replicated_and_old_points_keep_their_size()
     let file = folder.join("vm.toml");
     let before = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{before}\n[[disk]]\ntarget = \"vdc\"\npath = \"vdc.raw\"\n")).unwrap();
-    has_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144), ("vdc", 300_032)], "added");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144), ("vdc", 300_032)], "added");
     let added = sent(&p.first().cli(["vm", "show", BRANCH])) - whole;
     assert!((300_032..300_032 + 4096).contains(&added), "{added} bytes for a new disk of 300032");
     std::fs::write(&file, before).unwrap();
-    has_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144)], "removed");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", (1 << 20) + 70_144)], "removed");
     let events = p.first().call(["event", "tail", "--recent", "1000", "--no-follow"]).stdout;
     assert!(events.contains("vdb has grown from 1048576") && events.contains("vdc was added"), "{events}");
     assert!(events.contains("vdc was removed"), "{events}");
@@ -100,7 +100,7 @@ fn grown_disk_is_a_warning_and_becomes_critical_if_the_resize_cannot_commit() {
     let folder = vm.create_in(&p.first().vm_path()).unwrap();
     found(p.first(), BRANCH);
     enable(p.first(), BRANCH);
-    has_disks(&r, &folder, &[("vda", 2 << 20)], "first");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20)], "first");
 
     // Without quorum the new size cannot be committed, so the normally brief state persists.
     let away = ["p2", "pw"].map(|name| p.node(name));
@@ -123,7 +123,7 @@ fn grown_disk_is_a_warning_and_becomes_critical_if_the_resize_cannot_commit() {
     assert_eq!(events.iter().filter(|event| event["kind"] == "disks_not_followed").count(), 1, "told once");
 
     away.iter().for_each(|node| node.continue_agent());
-    has_disks(&r, &folder, &[("vda", 3 << 20)], "grown");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 3 << 20)], "grown");
     eventually(LONG, "nothing to be wrong any more", || match health(&p)? {
         (codes, _) if codes.is_empty() => Ok(()),
         (codes, told) => Err(format!("{codes:?}: {told}")),
@@ -142,7 +142,7 @@ fn excluded_disk_is_absent_from_the_replica() {
         assert!(format!("{failure:?}").contains(told), "{failure:?}");
     }
     p1.cli(["vm", "enable", BRANCH, "--to", R_CAP, "--frequency", "30", "--exclude", "vdb", "--timeout", "120s"]);
-    has_disks(&r, &folder, &[("vda", 2 << 20)], "without");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20)], "without");
     let shown = p1.cli(["vm", "show", BRANCH]);
     assert_eq!(shown["excluded_disks"], Value::from(vec!["vdb"]), "{shown}");
     let replica = r.first().storage_path().join(text(&shown["uuid"]));
@@ -153,7 +153,7 @@ fn excluded_disk_is_absent_from_the_replica() {
     // Changes to the excluded disk must not affect replication.
     grow(&folder.join("vdb.raw"), 3 << 20);
     grow(&folder.join("vda.raw"), 3 << 20);
-    has_disks(&r, &folder, &[("vda", 3 << 20)], "grown");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 3 << 20)], "grown");
 }
 
 /// The test uses a replica file as its qcow2 image, so it needs no external program.
@@ -199,7 +199,7 @@ fn raw_disk_with_a_qcow2_header_stays_raw_after_the_vm_migrates() {
     let folder = VmFolder::new(BRANCH).disk("vda", 2 << 20, 3).create_in(&p1.vm_path()).unwrap();
     found(p1, BRANCH);
     enable(p1, BRANCH);
-    has_disks(&r, &folder, &[("vda", 2 << 20)], "first");
+    wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20)], "first");
 
     // What `dd of=/dev/vda` of an empty qcow2 image of 64 MiB leaves at the beginning of the disk.
     let mut image = vec![0; 4096];
@@ -215,7 +215,7 @@ fn raw_disk_with_a_qcow2_header_stays_raw_after_the_vm_migrates() {
     // Only the node that has the VM now can send this.
     disk.write_all_at(b"payroll", 1 << 20).unwrap();
     drop(disk);
-    has_disks(&r, &moved, &[("vda", 2 << 20)], "moved");
+    wait_for_point_with_disks(&r, &moved, &[("vda", 2 << 20)], "moved");
 
     let shown = p1.cli(["vm", "show", BRANCH]);
     let at = [&shown["primary_host"], &shown["disks"][0]["node"]].map(text);

@@ -19,7 +19,7 @@ fn codes(report: &Value) -> Vec<&str> {
 }
 
 /// Waits until doctor at `node` finds exactly this.
-fn finds(node: &Node, expected: &[&str]) -> Value {
+fn wait_for_findings(node: &Node, expected: &[&str]) -> Value {
     eventually(LONG, &format!("doctor at {} to find {expected:?}", node.name()), || {
         let (report, code, _) = doctor(node, "15s");
         let right = codes(&report) == expected && code == i32::from(!expected.is_empty());
@@ -37,12 +37,12 @@ fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_host
     eventually(LONG, "the VM to be found", || p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string()));
     p1.cli(["vm", "enable", WORK, "--to", R_CAP, "--frequency", "30"]);
 
-    let report = finds(r1, &["static_adapter"]);
+    let report = wait_for_findings(r1, &["static_adapter"]);
     assert_eq!((&report["level"], &report["findings"][0]["about"]), (&"warning".into(), &WORK.into()), "{report}");
     assert!(report["findings"][0]["remedy"].as_str().unwrap().starts_with("landfall network set"), "{report}");
     r1.cli(["network", "map", "add", "10.1.0.0/16", "10.9.0.0/16"]);
     for node in [r1, p1] {
-        let report = finds(node, &[]);
+        let report = wait_for_findings(node, &[]);
         assert_eq!(report["level"], "ok", "{report}");
         // These include four connectivity checks to the other site's only agent.
         assert!(report["checks"].as_u64().unwrap() > 10, "{report}");
@@ -55,11 +55,11 @@ fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_host
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     let q = Cluster::of(LANDFALL, "Cluster-Q", "q-broker-cap.contoso.test").spec(spec).start();
     join_up(&q, &r);
-    let report = finds(q.first(), &[]);
+    let report = wait_for_findings(q.first(), &[]);
     let heard = json!([{"from": "r1.contoso.test", "to": "q1", "port": "control", "route": "heard"}]);
     assert_eq!(report["routes"], heard, "{report}");
     r1.cli(["peer", "remove", "q-broker-cap.contoso.test"]);
-    finds(r1, &[]);
+    wait_for_findings(r1, &[]);
 
     // A lost host is reported by the other site within the timeout.
     p1.lose();
@@ -78,10 +78,10 @@ fn doctor_checks_a_host_that_has_no_site_yet() {
     let r = replicas().node("r1").create();
     r.start_agents();
     let r1 = r.first();
-    assert_eq!(finds(r1, &["no_cluster"])["level"], "warning");
+    assert_eq!(wait_for_findings(r1, &["no_cluster"])["level"], "warning");
 
     r1.stop_vm_service();
-    let report = finds(r1, &["vm_service", "no_cluster"]);
+    let report = wait_for_findings(r1, &["vm_service", "no_cluster"]);
     r1.continue_vm_service();
     assert_eq!((&report["level"], &report["findings"][0]["about"]), (&"critical".into(), &"r1".into()), "{report}");
     assert!(report["findings"][0]["message"].as_str().unwrap().contains("VM service is stopped"), "{report}");

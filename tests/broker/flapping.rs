@@ -15,7 +15,7 @@ fn listed(asked: &Node, node: &Node) -> Result<Value, String> {
 }
 
 /// Waits until `asked` lists `node` as up or down.
-fn is(asked: &Node, node: &Node, up: bool) {
+fn wait_for_host_state(asked: &Node, node: &Node, up: bool) {
     eventually(LONG, &format!("{} to see {} up: {up}", asked.name(), node.name()), || {
         let seen = listed(asked, node)?;
         if (seen["state"] == "up") == up && (seen["state"] == "down") != up { Ok(()) } else { Err(seen.to_string()) }
@@ -23,7 +23,7 @@ fn is(asked: &Node, node: &Node, up: bool) {
 }
 
 /// Returns how many failures of `node` do not count toward quarantine, according to the log of `asked`.
-fn excused(asked: &Node, node: &Node) -> usize {
+fn uncounted_failures(asked: &Node, node: &Node) -> usize {
     let (why, whose) = ("does not count toward quarantine", format!("node={}", node.name()));
     asked.log().lines().filter(|line| line.contains(why) && line.contains(&whose)).count()
 }
@@ -44,13 +44,13 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
     let mut lost = 0;
     eventually(LONG, "the quarantine after so many losses that count", || {
         // On a busy machine the leader may stall and not count a failure, so one more is needed.
-        while lost < LOSSES + excused(r1, it) {
+        while lost < LOSSES + uncounted_failures(r1, it) {
             assert_eq!(listed(r1, it).unwrap()["quarantine"], Value::Null, "after {lost} losses");
             it.kill_agent();
-            is(r1, it, false);
+            wait_for_host_state(r1, it, false);
             it.start();
             it.wait_ready();
-            is(r1, it, true);
+            wait_for_host_state(r1, it, true);
             lost += 1;
         }
         held(r1)

@@ -27,7 +27,7 @@ fn pause_at_either_site_survives_restarts_and_moves_and_resume_sends_only_change
     goes_on(r.first(), WORK);
     paused_at_the_primary(&p, &r);
     paused_at_the_replica(&p, &r);
-    compared_by_wish(&p, &r);
+    check_manual_resync(&p, &r);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn timed_pause_expires_automatically_but_does_not_end_an_indefinite_pause() {
     let shown = p1.cli(["vm", "pause", WORK, "--for", "1s"]);
     assert!(!shown["notes"].to_string().contains("replication resumes automatically at"), "{shown}");
     assert!(shown["notes"].to_string().contains("--for does not end the pause"), "{shown}");
-    quiet(&r);
+    wait_until_points_stop(&r);
     assert_eq!(p1.cli(["vm", "show", WORK])["state"], "suspended");
 }
 
@@ -128,21 +128,21 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_auto_resync() {
 
     let begun = p1.cli(enable("+1h"));
     assert!(begun["starts_at"].is_string(), "{begun}");
-    let shown = stands(p1, "ready_for_initial_replication", "warning");
+    let shown = wait_for_state(p1, "ready_for_initial_replication", "warning");
     assert_eq!(shown["health_details"][0]["code"], "initial_copy_scheduled", "{shown}");
     restart(&p);
-    let shown = stands(p1, "ready_for_initial_replication", "warning");
+    let shown = wait_for_state(p1, "ready_for_initial_replication", "warning");
     assert_eq!((&shown["activity"], number(&shown["sent_bytes"])), (&"scheduled".into(), 0), "{shown}");
     p1.cli(["vm", "resume", WORK]);
     goes_on(r1, WORK);
 
     p1.cli(["settings", "set", "auto_resync=never"]);
     lose_indexes(p1);
-    let shown = stands(p1, "waiting_to_resynchronize", "critical");
+    let shown = wait_for_state(p1, "waiting_to_resynchronize", "critical");
     let reason = &shown["health_details"][0];
     assert_eq!(reason["code"], "resync_required", "{shown}");
     assert!(text(&reason["command"]).starts_with("landfall vm resync "), "{shown}");
-    let last = quiet(&r);
+    let last = wait_until_points_stop(&r);
     p1.cli(["vm", "resync", WORK]);
     assert!(goes_on(r1, WORK) > last);
     assert_eq!(p1.cli(["vm", "show", WORK])["compared"]["code"], "asked");
@@ -172,7 +172,7 @@ fn lose_indexes(node: &Node) {
 
 /// Waits until `node` shows the VM in `state` and `health`.
 #[track_caller]
-fn stands(node: &Node, state: &str, health: &str) -> Value {
+fn wait_for_state(node: &Node, state: &str, health: &str) -> Value {
     node.wait_for(
         LONG,
         &format!("{WORK} to be {state} and {health} at {}", node.name()),
@@ -182,7 +182,7 @@ fn stands(node: &Node, state: &str, health: &str) -> Value {
 }
 
 /// Waits until no more points arrive, and returns the newest.
-fn quiet(r: &Cluster) -> u64 {
+fn wait_until_points_stop(r: &Cluster) -> u64 {
     let (mut last, mut looks) = (0, 0);
     eventually(LONG, "no more points", || {
         let now = newest(r.first(), WORK)?;
@@ -215,14 +215,14 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
     let [p1, p2] = ["p1", "p2"].map(|name| p.node(name));
     let answer = p2.cli(["vm", "pause", WORK]);
     assert_eq!((&answer["state"], &answer["health"]), (&"suspended".into(), &"warning".into()), "{answer}");
-    let last = quiet(r);
-    assert_eq!(stands(p1, "suspended", "warning")["activity"], "paused");
+    let last = wait_until_points_stop(r);
+    assert_eq!(wait_for_state(p1, "suspended", "warning")["activity"], "paused");
 
     restart(p);
     restart(r);
-    let shown = stands(p1, "suspended", "warning");
+    let shown = wait_for_state(p1, "suspended", "warning");
     assert_eq!(shown["vm_state"], "running", "{shown}");
-    assert_eq!(quiet(r), last, "it is paused over restarts");
+    assert_eq!(wait_until_points_stop(r), last, "it is paused over restarts");
 
     // The VM goes to another node meanwhile, and the role with it.
     fs::rename(p1.vm_path().join(WORK), p2.vm_path().join(WORK)).unwrap();
@@ -230,7 +230,7 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
         let host = shown["primary_host"].as_str().unwrap_or_default();
         host.starts_with("p2") && shown["state"] == "suspended"
     });
-    assert_eq!(quiet(r), last, "a new sender is paused, too");
+    assert_eq!(wait_until_points_stop(r), last, "a new sender is paused, too");
     let to = moved(r);
     p1.wait_for(
         SOON,
@@ -251,9 +251,9 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
 fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
     let [r1, r2] = ["r1", "r2"].map(|name| r.node(name));
     r1.cli(["vm", "pause", WORK]);
-    let last = quiet(r);
-    stands(r2, "suspended", "critical");
-    let shown = stands(p.first(), "suspended", "critical");
+    let last = wait_until_points_stop(r);
+    wait_for_state(r2, "suspended", "critical");
+    let shown = wait_for_state(p.first(), "suspended", "critical");
     assert_eq!(shown["fault"]["code"], "paused_at_replica", "{shown}");
     let reason = &shown["health_details"][0];
     assert_eq!((&reason["code"], &reason["severity"]), (&"paused_at_replica".into(), &"critical".into()), "{shown}");
@@ -266,8 +266,8 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
     let to = moved(r);
     restart(p);
     restart(r);
-    stands(p.first(), "suspended", "critical");
-    assert_eq!(quiet(r), last, "it is paused over restarts and a move");
+    wait_for_state(p.first(), "suspended", "critical");
+    assert_eq!(wait_until_points_stop(r), last, "it is paused over restarts and a move");
 
     let begun = Instant::now();
     r2.cli(["vm", "resume", WORK]);
@@ -285,7 +285,7 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
     check(r.node(to), &folder);
 }
 
-fn compared_by_wish(p: &Cluster, r: &Cluster) {
+fn check_manual_resync(p: &Cluster, r: &Cluster) {
     let before = number(&p.first().cli(["vm", "show", WORK])["sent_bytes"]);
     p.first().cli(["vm", "resync", WORK]);
     p.first().wait_for(LONG, "the comparison", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "asked");
@@ -308,7 +308,7 @@ fn compared_by_wish(p: &Cluster, r: &Cluster) {
     // The resync runs only once, even if the sender restarts.
     let at = shown["compared"]["at"].clone();
     p.first().cli(["vm", "pause", WORK]);
-    let last = quiet(r);
+    let last = wait_until_points_stop(r);
     p.first().cli(["vm", "resume", WORK]);
     assert!(goes_on(r.first(), WORK) > last);
     assert_eq!(p.first().cli(["vm", "show", WORK])["compared"]["at"], at);

@@ -21,7 +21,7 @@ fn listed_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() {
     let mut earlier = 0;
     for look in 0..LOOKS {
         goes_on(r.first(), WORK);
-        earlier = all_are_instants(&r, look).max(earlier);
+        earlier = assert_points_are_consistent(&r, look).max(earlier);
     }
 
     assert_eq!(p.first().kill_with_argument("write"), 1, "one guest");
@@ -38,7 +38,7 @@ fn listed_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() {
 }
 
 /// Exports every point that is listed, and returns the records of the newest.
-fn all_are_instants(r: &Cluster, look: u64) -> u64 {
+fn assert_points_are_consistent(r: &Cluster, look: u64) -> u64 {
     let points = r.first().cli(["point", "list", WORK]);
     let points = points.as_array().unwrap();
     assert!((1..=5).contains(&points.len()), "the newest and at most four older: {points:?}");

@@ -19,7 +19,7 @@ fn two_hosts_and_a_witness_keep_quorum_after_one_loss_but_not_after_two() {
     all_killed_and_started_again(&r);
 }
 
-fn back(cluster: &Cluster, node: &Node) {
+fn restart_and_rejoin(cluster: &Cluster, node: &Node) {
     node.start();
     node.wait_ready();
     cluster.wait_formed();
@@ -34,7 +34,7 @@ fn any_one_may_be_gone(r: &Cluster) {
                 at.try_cli(["settings", "set", &value])
             });
         }
-        back(r, lost);
+        restart_and_rejoin(r, lost);
     }
 }
 

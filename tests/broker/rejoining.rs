@@ -64,7 +64,7 @@ fn missed_two_thousand_commits(r: &Cluster) {
     eventually(SOON, "the watcher's own host to have them", || {
         number(&r2.cli(["settings", "show"])["revision"]) == revision
     });
-    told_all_or_to_resync(&mut unread, revision, &now["settings"]["maximum_active_transfers"]);
+    assert_stream_is_complete_or_resyncs(&mut unread, revision, &now["settings"]["maximum_active_transfers"]);
 
     r3.start();
     r3.wait_ready();
@@ -93,7 +93,7 @@ fn write_many(node: &Node, writer: u64) {
 }
 
 /// Reads a previously unread stream up to the revision `newest`, whose value must be `value`.
-fn told_all_or_to_resync(stream: &mut Api, newest: u64, value: &Value) {
+fn assert_stream_is_complete_or_resyncs(stream: &mut Api, newest: u64, value: &Value) {
     const KEY: &str = "maximum_active_transfers";
     let (mut reached, mut changes, mut resyncs) = (0, 0, 0);
     let mut last: Option<Value> = None;

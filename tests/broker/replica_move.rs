@@ -12,7 +12,7 @@ const CHANGES_MAX: u64 = DISKS[0].1 / 4;
 #[test]
 fn primary_follows_a_moved_replica_after_the_move_notice() {
     let r = replicas().node("r1").node("r2").start();
-    moved_and_followed(&r);
+    check_primary_follows_moves(&r);
     let told = r.nodes().iter().any(|node| events(&r, node.name()).iter().any(|event| event == "replica_moved"));
     assert!(told, "the hand-over is an event");
 }
@@ -21,13 +21,13 @@ fn primary_follows_a_moved_replica_after_the_move_notice() {
 fn primary_finds_a_moved_replica_without_the_move_notice() {
     let quiet = |name| testing(name, "drop_moved_notices", true.into());
     let r = replicas().spec(quiet("r1")).spec(quiet("r2")).start();
-    moved_and_followed(&r);
+    check_primary_follows_moves(&r);
     for node in r.nodes() {
         assert!(node.log().contains("notices of moved replicas are dropped"), "the test's setting is printed");
     }
 }
 
-fn moved_and_followed(r: &Cluster) {
+fn check_primary_follows_moves(r: &Cluster) {
     let p = one_to(r);
     goes_on(r.first(), WORK);
     let mut records = 0;

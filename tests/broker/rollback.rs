@@ -27,7 +27,7 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     victim.start();
     victim.wait_ready();
     let settings = set(lead, 10..30);
-    has(victim, &settings);
+    wait_for_settings(victim, &settings);
     victim.kill_agent();
     std::fs::remove_dir_all(victim.data_dir()).unwrap();
     copy(&aside, &victim.data_dir());
@@ -35,12 +35,12 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     for start in 0..2 {
         victim.start();
         victim.wait_ready();
-        says_so_everywhere(&r, victim, start == 0);
+        assert_all_hosts_report_rollback(&r, victim, start == 0);
         if start == 0 {
             victim.kill_agent();
         }
     }
-    without_it_nobody_owns(lead, victim, third, &settings);
+    assert_rolled_back_host_elects_no_leader(lead, victim, third, &settings);
 
     // Follow the remedy in the warning.
     let remedy = warning(victim, victim.name()).unwrap();
@@ -53,7 +53,7 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     victim.cli(["cluster", "join", &token]);
     r.wait_formed();
     victim.wait_for(LONG, "three voters", ["cluster", "status"], |status| status["role"] == "voter");
-    has(victim, &settings);
+    wait_for_settings(victim, &settings);
     assert_eq!(warning(lead, victim.name()), None);
     third.lose();
     owner(lead);
@@ -72,7 +72,7 @@ fn restarts_raise_no_alarm(r: &Cluster) {
     r.data_nodes().for_each(Node::wait_ready);
     r.wait_formed();
     for node in r.data_nodes() {
-        has(node, &settings);
+        wait_for_settings(node, &settings);
         for about in r.data_nodes() {
             assert_eq!(warning(node, about.name()), None);
         }
@@ -92,7 +92,7 @@ fn set(node: &Node, values: std::ops::Range<u32>) -> Value {
 }
 
 #[track_caller]
-fn has(node: &Node, settings: &Value) {
+fn wait_for_settings(node: &Node, settings: &Value) {
     node.wait_for(LONG, &format!("{} to have the settings", node.name()), ["settings", "show"], |shown| {
         number(&shown["revision"]) >= number(&settings["revision"])
     });
@@ -106,7 +106,7 @@ fn warning(node: &Node, about: &str) -> Option<String> {
     warnings.map(str::to_owned).find(|text| text.contains(&format!("the data directory of {about} was rolled back")))
 }
 
-fn says_so_everywhere(r: &Cluster, victim: &Node, first: bool) {
+fn assert_all_hosts_report_rollback(r: &Cluster, victim: &Node, first: bool) {
     for node in r.data_nodes() {
         eventually(SOON, &format!("{} to say that {} was rolled back", node.name(), victim.name()), || {
             warning(node, victim.name()).ok_or_else(|| node.cli(["cluster", "status"]).to_string())
@@ -123,7 +123,7 @@ fn says_so_everywhere(r: &Cluster, victim: &Node, first: bool) {
 }
 
 /// Without `third`, a majority needs the rolled-back host, so no leader may be elected.
-fn without_it_nobody_owns(lead: &Node, victim: &Node, third: &Node, settings: &Value) {
+fn assert_rolled_back_host_elects_no_leader(lead: &Node, victim: &Node, third: &Node, settings: &Value) {
     third.lose();
     let nobody = |node: &Node| {
         let status = node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;

@@ -32,7 +32,7 @@ fn owners(at: &Node) -> Vec<String> {
     owners
 }
 
-fn nobody_else_is_accused(r: &Cluster, slow: &Node) {
+fn assert_no_other_host_marked_down(r: &Cluster, slow: &Node) {
     for node in r.nodes() {
         for event in node.events().into_iter().filter(|event| event["kind"] == "node_down") {
             assert!(
@@ -67,7 +67,7 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
         let owners = owners(well);
         println!("with {percent} % of a core for {} the CAP was owned by {owners:?}", slow.name());
         assert!(owners.len() <= CHANGES_MAX + 1, "{owners:?}");
-        nobody_else_is_accused(&r, slow);
+        assert_no_other_host_marked_down(&r, slow);
         assert_eq!(holder(well, WORK), home, "what is on a host that is well stays there");
         goes_on(well, WORK);
     }
@@ -78,11 +78,11 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
     found(p.first(), late.name());
     let enable = ["vm", "enable", late.name(), "--to", R_CAP, "--frequency", "30", "--timeout", "5m", "-o", "json"];
     p.first().call_within(Duration::from_secs(360), enable).json().unwrap();
-    nobody_else_is_accused(&r, slow);
+    assert_no_other_host_marked_down(&r, slow);
     drop(limp);
     well.wait_for(LONG, "the host that limped to be up again", ["node", "list"], |nodes| {
         nodes.as_array().into_iter().flatten().all(|node| node["state"] == "up")
     });
-    nobody_else_is_accused(&r, slow);
+    assert_no_other_host_marked_down(&r, slow);
     goes_on(well, WORK);
 }

@@ -22,7 +22,7 @@ fn founder_with_a_missing_or_damaged_store_exits_and_rejoins_by_the_printed_step
     founder.end_agent();
     let (store, away) = (founder.data_dir().join("store"), founder.data_dir().join("away"));
     fs::rename(&store, &away).unwrap();
-    let told = ends(founder, "store_missing");
+    let told = start_and_expect_exit(founder, "store_missing");
     assert!(told.contains(&*store.to_string_lossy()), "{told}");
     assert!(!store.exists(), "nothing is made in its place");
     // A hand-over to the third host does not wait for this one.
@@ -38,8 +38,8 @@ fn founder_with_a_missing_or_damaged_store_exits_and_rejoins_by_the_printed_step
         let length = fs::metadata(&file).unwrap().len() as usize;
         fs::write(&file, vec![7; length]).unwrap();
     }
-    let told = ends(founder, "store_damaged");
-    as_told(&r, founder, other, &told);
+    let told = start_and_expect_exit(founder, "store_damaged");
+    run_printed_recovery_steps(&r, founder, other, &told);
     assert_eq!(founder.cli(["settings", "show"]), other.cli(["settings", "show"]));
     runs_at(founder, GUEST);
 }
@@ -58,7 +58,7 @@ fn cluster_reset_is_refused_while_the_agent_runs_and_archives_only_its_state() {
     for file in ["enrolment", "enrolment.copy"] {
         fs::write(r1.data_dir().join(file), "damaged").unwrap();
     }
-    assert!(ends(r1, "data_folder").contains("landfall cluster reset"));
+    assert!(start_and_expect_exit(r1, "data_folder").contains("landfall cluster reset"));
     let done = reset(r1).unwrap();
     let archive = PathBuf::from(text(&done["set_aside"]));
     assert_eq!(fs::read_to_string(archive.join("enrolment")).unwrap(), "damaged");
@@ -76,7 +76,7 @@ fn reset(node: &Node) -> Result<Value, Failure> {
 }
 
 /// Starts the agent, asserts that it exits with status 1 and logs `code`, and returns its new log text.
-fn ends(node: &Node, code: &str) -> String {
+fn start_and_expect_exit(node: &Node, code: &str) -> String {
     let before = node.log().len();
     node.start();
     let status = eventually(SOON, "the agent to end by itself", || node.exit_status());
@@ -87,7 +87,7 @@ fn ends(node: &Node, code: &str) -> String {
 }
 
 /// Runs the commands that `told` quotes, at `node` and at `other`.
-fn as_told(r: &Cluster, node: &Node, other: &Node, told: &str) {
+fn run_printed_recovery_steps(r: &Cluster, node: &Node, other: &Node, told: &str) {
     let commands: Vec<&str> = told.split('`').skip(1).step_by(2).collect();
     let [first, token, join, ..] = commands[..] else { panic!("three commands: {told}") };
     assert_eq!(first, "landfall cluster reset");

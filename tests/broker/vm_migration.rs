@@ -26,13 +26,13 @@ fn migrated_vm_needs_no_full_copy_and_a_vm_on_two_hosts_is_a_conflict() {
     put(&workload(WORK), p1);
     enable(p1, WORK);
     goes_on(r.first(), WORK);
-    migrates(&r, p1, p2);
+    check_migration(&r, p1, p2);
 
     // R does not know this host yet, so the sites must exchange their member lists.
     p3.start();
     p3.wait_ready();
     join(p1, p3);
-    migrates(&r, p2, p3);
+    check_migration(&r, p2, p3);
     conflict(&r, p3, p1);
 }
 
@@ -46,7 +46,7 @@ fn join(at: &Node, node: &Node) {
 }
 
 /// Returns the state at the replica site that a migration must not change.
-fn untouched(r: &Cluster) -> Vec<Value> {
+fn replica_site_state(r: &Cluster) -> Vec<Value> {
     let shown = r.first().cli(["vm", "show", WORK]);
     let fields = ["replica_host", "in_sync", "epoch", "connection_point", "storage", "trust_group"];
     let of_vm = fields.iter().map(|field| shown[field].clone());
@@ -55,8 +55,8 @@ fn untouched(r: &Cluster) -> Vec<Value> {
     of_vm.chain(all).collect()
 }
 
-fn migrates(r: &Cluster, from: &Node, to: &Node) {
-    let before = untouched(r);
+fn check_migration(r: &Cluster, from: &Node, to: &Node) {
+    let before = replica_site_state(r);
     let listed = newest(r.first(), WORK).unwrap();
     let shown = from.cli(["vm", "show", WORK]);
     let (epoch, sent_before) = (number(&shown["sender_epoch"]), number(&shown["sent_bytes"]));
@@ -76,7 +76,7 @@ fn migrates(r: &Cluster, from: &Node, to: &Node) {
     assert!(told.contains("compared"), "the new sender compares instead of sending:\n{told}");
     runs_at(to, WORK);
     assert!(goes_on(r.first(), WORK) > listed);
-    assert_eq!(untouched(r), before);
+    assert_eq!(replica_site_state(r), before);
     let folder = r.folder().join(format!("from-{}", to.name()));
     export(r.first(), WORK, None, &folder).unwrap();
     check(r.first(), &folder);

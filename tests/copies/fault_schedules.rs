@@ -10,7 +10,7 @@ use crate::setup::{held_by, in_sync, in_sync_at, members, noted, other, replicat
 use crate::stage::{DISKS, LONG, WORK, goes_on, holder, newest, number, primaries, quick, replicas, testing};
 
 /// Two nodes that keep replicas, and a witness.
-fn three() -> Cluster {
+fn two_hosts_and_witness() -> Cluster {
     replicas().node("r1").node("r2").witness("rw").start()
 }
 
@@ -21,7 +21,7 @@ fn acknowledged(p: &Cluster) -> u64 {
 
 #[test]
 fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
-    let r = three();
+    let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
     let second = other(&r, held.name());
@@ -51,7 +51,7 @@ fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
 
 #[test]
 fn moves_between_the_two_copies_lose_no_acknowledged_point() {
-    let r = three();
+    let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     for turn in 0..6 {
         let from = holder(r.first(), WORK);
@@ -72,7 +72,7 @@ fn moves_between_the_two_copies_lose_no_acknowledged_point() {
 
 #[test]
 fn returning_replica_host_takes_over_from_a_replacement_that_has_no_points() {
-    let r = three();
+    let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     r.first().cli(["settings", "set", "rehome_without_copy_after=2s"]);
     let held = r.node(&holder(r.first(), WORK));
@@ -99,7 +99,7 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_points() {
 
 #[test]
 fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
-    let r = three();
+    let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
     let second = other(&r, held.name());

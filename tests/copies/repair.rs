@@ -25,7 +25,7 @@ fn events(node: &Node) -> String {
 }
 
 /// Waits until both nodes list the newest point, with nothing taken any more.
-fn settled(node: &Node) -> u64 {
+fn wait_for_points_on_both_copies(node: &Node) -> u64 {
     eventually(LONG, "every point to be on both", || {
         let points = node.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
         let both = points.as_array().unwrap().iter().all(|point| point["copies"] == json!(["r1", "r2"]));
@@ -41,7 +41,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     let second = other(&r, held.name());
     // Pause, so that only verification can find the damage.
     held.pause_replica(WORK, p.first());
-    let head = settled(held);
+    let head = wait_for_points_on_both_copies(held);
 
     flip(held);
     let proof = held.cli(["point", "verify", WORK, "--wait"]);
@@ -75,7 +75,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
 
     // Damage both copies at the same offset.
     held.pause_replica(WORK, p.first());
-    settled(held);
+    wait_for_points_on_both_copies(held);
     flip_at_once(&[second, held]);
     let failure = held.try_cli(["point", "verify", WORK, "--wait"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (1, "damaged"), "{failure}");
@@ -123,7 +123,7 @@ fn failed_repair_is_reported_with_its_cause_until_it_succeeds() {
     let held = r.node(&holder(r.first(), WORK));
     held.pause_replica(WORK, p.first());
     // A directory takes the place in which the repair writes the new file.
-    let obstacle = durable::temporary(&spoil(held, settled(held)));
+    let obstacle = durable::temporary(&corrupt_newest_file(held, wait_for_points_on_both_copies(held)));
     fs::create_dir(&obstacle).unwrap();
     let cause = format!("its repair on {} failed: cannot ", held.name());
     let failure = held.try_cli(["point", "verify", WORK, "--wait"]).unwrap_err();
@@ -137,7 +137,7 @@ fn failed_repair_is_reported_with_its_cause_until_it_succeeds() {
 }
 
 /// Corrupts the header of the newest point's `vda` file in a paused replica, and preserves its modification time.
-fn spoil(node: &Node, head: u64) -> PathBuf {
+fn corrupt_newest_file(node: &Node, head: u64) -> PathBuf {
     let shown = node.cli(["vm", "show", WORK]);
     let folder = node.storage_path().join(shown["uuid"].as_str().unwrap());
     // A point for which the guest wrote nothing has the file of an earlier one.
@@ -163,7 +163,7 @@ fn corrupt_image_file_is_rebuilt_from_the_other_copy_and_replication_continues()
         let before = events(node).matches(told).count();
         // Paused so that the file is the newest one until it is spoilt; the next change set finds it.
         held.pause_replica(WORK, p.first());
-        spoil(node, settled(held));
+        corrupt_newest_file(node, wait_for_points_on_both_copies(held));
         held.cli(["vm", "resume", WORK]);
         goes_on(held, WORK);
         eventually(LONG, &format!("{} to tell what it did", node.name()), || {

@@ -12,7 +12,7 @@ use crate::stage::{LONG, WORK, failover, goes_on, guests, node_of, refused, repl
 const STILL: std::ops::Range<usize> = 5000..5064;
 
 /// Flips a bit of `vda` in the replica on `node` and preserves the modification time, like silent corruption.
-fn spoil(node: &Node, disk: &Path) {
+fn flip_replica_bit(node: &Node, disk: &Path) {
     let content = fs::read(disk.join("vda.raw")).unwrap()[STILL].to_vec();
     let folder = node.storage_path().join(workload("").uuid().to_string());
     eventually(LONG, "the base of the replica", || {
@@ -34,7 +34,7 @@ fn spoil(node: &Node, disk: &Path) {
 }
 
 /// Pauses a replica with two copies. Returns the replica host and the other host.
-fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
+fn pause_with_two_copies<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
     let r1 = r.first();
     twice(r1);
     r1.pause_replica(WORK, p.first());
@@ -48,7 +48,7 @@ fn standing_still<'a>(r: &'a Cluster, p: &Cluster) -> (&'a Node, &'a Node) {
 }
 
 /// Makes the replica host find the damage while no repair is possible. It does not retry for a minute.
-fn known_while_alone(held: &Node, other: &Node) {
+fn detect_damage_without_repair(held: &Node, other: &Node) {
     let tries = || held.log().matches("cannot be asked for the damaged blocks").count();
     let before = tries();
     other.stop_agent();
@@ -68,10 +68,10 @@ fn known_while_alone(held: &Node, other: &Node) {
 #[test]
 fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() {
     let (r, p, disks) = replicated(&["r1", "r2"]);
-    let (held, other) = standing_still(&r, &p);
+    let (held, other) = pause_with_two_copies(&r, &p);
 
     // Unknown damage is found while the disks are copied.
-    spoil(held, &disks);
+    flip_replica_bit(held, &disks);
     let tested = failover(held, &["test", WORK, "--timeout", "55s"]).unwrap();
     assert_eq!((tested["step"].as_str(), node_of(&r, &tested).name()), (Some("running"), held.name()), "{tested}");
     let image = fs::read(run_images(held, "test")[0].join("vda.raw")).unwrap();
@@ -80,14 +80,14 @@ fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() 
     failover(held, &["test", WORK, "--stop", "--wait"]).unwrap();
 
     // The damage is known, and its first repair has failed.
-    spoil(held, &disks);
-    known_while_alone(held, other);
+    flip_replica_bit(held, &disks);
+    detect_damage_without_repair(held, other);
     failover(held, &["test", WORK, "--timeout", "55s"]).unwrap();
     failover(held, &["test", WORK, "--stop", "--wait"]).unwrap();
 
     // With `--skip-verify` the VM starts on the host with the intact copy.
-    spoil(held, &disks);
-    known_while_alone(held, other);
+    flip_replica_bit(held, &disks);
+    detect_damage_without_repair(held, other);
     p.first().lose();
     let begun = failover(held, &["unplanned", WORK, "--yes", "--skip-verify", "--timeout", "55s"]).unwrap();
     assert_eq!((node_of(&r, &begun).name(), guests(other), guests(held)), (other.name(), 1, 0), "{begun}");
@@ -101,7 +101,7 @@ fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_point() {
     let r1 = r.first();
     goes_on(r1);
     r1.pause_replica(WORK, p.first());
-    spoil(r1, &disks);
+    flip_replica_bit(r1, &disks);
     assert_eq!(r1.try_cli(["point", "verify", WORK, "--timeout", "50s"]).unwrap_err().code, "damaged");
     refused(r1, &["test", WORK], "damaged");
     p.first().end_agent();
@@ -120,9 +120,9 @@ fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_point() {
 #[test]
 fn weekly_scrub_finds_and_repairs_silent_corruption() {
     let (r, p, folder) = replicated(&["r1", "r2"]);
-    let (_, other) = standing_still(&r, &p);
+    let (_, other) = pause_with_two_copies(&r, &p);
     other.end_agent();
-    spoil(other, &folder);
+    flip_replica_bit(other, &folder);
     // Silent corruption does not change the file stamps either.
     let files = other.storage_path().join(workload("").uuid().to_string());
     let mut proofs: serde_json::Value = serde_json::from_slice(&fs::read(files.join("proofs")).unwrap()).unwrap();

@@ -19,7 +19,7 @@ fn create(folder: &Path, format: &str, options: &[&str]) -> bool {
 }
 
 /// Waits for a point in which each of `disks` has these bytes in its first blocks, and zeroes after them.
-fn arrives(at: &Cluster, disks: usize, blocks: &[u8]) {
+fn wait_for_blocks(at: &Cluster, disks: usize, blocks: &[u8]) {
     let wanted: Vec<u8> = blocks.iter().flat_map(|byte| [*byte; 4096]).collect();
     eventually(LONG, &format!("blocks {blocks:?}"), || {
         let folder = tempfile::tempdir().unwrap();
@@ -60,13 +60,13 @@ fn every_image_format_replicates_fails_over_and_replicates_back() {
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);
     fs::write(&turn, "write -P 1 0 8k").unwrap();
-    arrives(&r, disks.len(), &[1, 1]);
+    wait_for_blocks(&r, disks.len(), &[1, 1]);
 
     failover(p.first(), &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     p.first().accept_replicas_from(R_CAP);
     failover(r.first(), &["reverse", WORK, "--timeout", "55s"]).unwrap();
     fs::write(&turn, "write -P 2 4k 8k").unwrap();
-    arrives(&p, disks.len(), &[1, 2, 2]);
+    wait_for_blocks(&p, disks.len(), &[1, 2, 2]);
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 /// Runs `command` on a disk that hangs for longer than its wait. Returns what `folder` has once the work has ended.
-fn outwaited(node: &Node, command: &str, disk: &PowerDisk, folder: &str, stops: bool) -> Vec<String> {
+fn run_past_timeout(node: &Node, command: &str, disk: &PowerDisk, folder: &str, stops: bool) -> Vec<String> {
     let folder = disk.path().join(folder);
     let call = || node.try_cli(command.split(' ').chain(["db", folder.to_str().unwrap(), "--timeout", "3s"]));
     disk.hang(true);
@@ -40,18 +40,18 @@ fn seeds_and_exports_continue_after_the_command_times_out_and_can_be_stopped() {
     let home = p.first();
     make(home, "db");
     eventually(LONG, "a replica", || home.try_cli(["vm", "enable", "db", "--to", R_CAP, "--start", "+1h"]));
-    assert_eq!(outwaited(home, "vm seed export", &disk, "seed", true), [""; 0]);
-    assert_eq!(outwaited(home, "vm seed export", &disk, "seed", false), ["seed", "vda.raw", "vdb.raw"]);
+    assert_eq!(run_past_timeout(home, "vm seed export", &disk, "seed", true), [""; 0]);
+    assert_eq!(run_past_timeout(home, "vm seed export", &disk, "seed", false), ["seed", "vda.raw", "vdb.raw"]);
     let imports = || r.nodes().iter().flat_map(Node::events).filter(|event| event["kind"] == "seed_imported").count();
-    outwaited(r.first(), "vm seed import", &disk, "seed", true);
+    run_past_timeout(r.first(), "vm seed import", &disk, "seed", true);
     assert_eq!(imports(), 0);
-    outwaited(r.first(), "vm seed import", &disk, "seed", false);
+    run_past_timeout(r.first(), "vm seed import", &disk, "seed", false);
     assert_eq!(imports(), 1);
     home.cli(["vm", "resume", "db"]);
     for node in r.nodes() {
         until(node, &["point", "list", "db"], "a point", |points| points[0].is_object());
-        assert_eq!(outwaited(node, "point export", &disk, node.name(), true), [""; 0]);
-        assert_eq!(outwaited(node, "point export", &disk, node.name(), false), ["vda.raw", "vdb.raw"]);
+        assert_eq!(run_past_timeout(node, "point export", &disk, node.name(), true), [""; 0]);
+        assert_eq!(run_past_timeout(node, "point export", &disk, node.name(), false), ["vda.raw", "vdb.raw"]);
     }
 }
 

@@ -58,7 +58,7 @@ fn forced_cancel_works_without_the_lost_host_which_cleans_up_when_it_returns() {
 }
 
 /// Retries `command` until the site has a leader and accepts it.
-fn decided(node: &Node, command: &[&str]) {
+fn retry_until_accepted(node: &Node, command: &[&str]) {
     eventually(LONG, &format!("{command:?} to be decided"), || {
         node.try_cli(command.iter().copied()).map(drop).map_err(|failure| failure.to_string())
     });
@@ -89,7 +89,7 @@ fn reverse_replicates_to_another_host_once_the_lost_primary_host_is_removed() {
         .contains(remedy)
     };
     assert!(blocked("primary_unknown", "`landfall node remove p1`"));
-    decided(p2, &["node", "remove", "p1"]);
+    retry_until_accepted(p2, &["node", "remove", "p1"]);
     eventually(LONG, "the reversal", || failover(r1, &["reverse", WORK, "--timeout", "50s"]));
     goes_on(p2);
     is(p2, "replica");

@@ -25,7 +25,7 @@ fn read_by_guest(node: &Node, vm: &str, start: usize) -> String {
     })
 }
 
-fn holds(text: &str, expected: &[&str]) {
+fn assert_contains_all(text: &str, expected: &[&str]) {
     for line in expected {
         assert!(text.contains(line), "{line} in\n{text}");
     }
@@ -91,7 +91,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
         "\"fd00:9::77/64\"",
         "ssh_deletekeys: false",
     ];
-    holds(&test, &told);
+    assert_contains_all(&test, &told);
     failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
     assert!(run_images(r1, "test").is_empty());
     assert!(!r1.vm_path().join(&test_uuid).exists());
@@ -100,7 +100,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     p1.lose();
     failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
     let real = read_by_guest(r1, &uuid, 1);
-    holds(&real, &[&["started as real", "role = \"failed_over\""], &told[2..]].concat());
+    assert_contains_all(&real, &[&["started as real", "role = \"failed_over\""], &told[2..]].concat());
     assert_ne!(instance(&real), instance(&test));
     let file = vm_file(r1, &uuid);
     assert_eq!(texts(&file, 0, "addresses"), ["10.9.7.5/24", "fd00:9::77/64"]);
@@ -129,7 +129,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
     let planned = read_by_guest(r1, &uuid, 2);
-    holds(&planned, &["\"10.7.0.5/24\"", "via: \"10.7.0.1\"", "\"fd00:1::5/64\""]);
+    assert_contains_all(&planned, &["\"10.7.0.5/24\"", "via: \"10.7.0.1\"", "\"fd00:1::5/64\""]);
     assert!(!planned.contains("10.9.7.5"), "{planned}");
     assert!(![instance(&test), instance(&real)].contains(&instance(&planned)));
 }
@@ -156,7 +156,7 @@ fn failback_restores_the_guests_original_addresses() {
     assert_eq!(shown["adapters"][0]["ipv4"]["source"], "home", "{shown}");
     failover(p1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(r1, "running");
-    holds(&read_by_guest(r1, &uuid, 1), &["\"10.9.7.5/24\"", "\"10.9.8.5/24\""]);
+    assert_contains_all(&read_by_guest(r1, &uuid, 1), &["\"10.9.7.5/24\"", "\"10.9.8.5/24\""]);
     replicated_back(p1, r1);
     let shown = eventually(LONG, "the adapters of the other site", || {
         let shown = network(p1, &["show", WORK]);
@@ -168,7 +168,7 @@ fn failback_restores_the_guests_original_addresses() {
     failover(r1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     at_step(p1, "running");
     let home = read_by_guest(p1, &uuid, 1);
-    holds(&home, &["started as real", "\"10.1.7.5/24\"", "dhcp4: true"]);
+    assert_contains_all(&home, &["started as real", "\"10.1.7.5/24\"", "dhcp4: true"]);
     assert!(!home.contains("10.9."), "nothing of the other site: {home}");
     let file = vm_file(p1, &uuid);
     assert_eq!((texts(&file, 0, "addresses"), texts(&file, 1, "addresses")), (vec!["10.1.7.5/24".to_owned()], vec![]));
@@ -194,6 +194,6 @@ fn guest_without_failover_addresses_keeps_its_own_and_gets_no_cloud_init_seed() 
     p1.lose();
     failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
     let read = read_by_guest(r1, &uuid, 1);
-    holds(&read, &["started as real", "addresses = [\"10.1.7.5/24\", \"fd00:1::5/64\"]"]);
+    assert_contains_all(&read, &["started as real", "addresses = [\"10.1.7.5/24\", \"fd00:1::5/64\"]"]);
     assert!(!read.contains("instance-id") && !vm_file(r1, &uuid).contains_key("seed"), "{read}");
 }

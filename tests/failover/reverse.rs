@@ -11,7 +11,7 @@ use crate::stage::{
 };
 
 /// Waits for the resync, and returns the wire bytes since the sender started.
-fn crossed(node: &Node) -> u64 {
+fn wire_bytes_after_resync(node: &Node) -> u64 {
     let shown = eventually(LONG, "the comparison", || {
         let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         if shown["compared"].is_null() || shown["sent_point"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
@@ -51,7 +51,7 @@ fn reverse_and_failback_after_a_planned_failover_send_only_differences() {
     assert_eq!((guests(r1), guests(p1)), (1, 0));
     assert_eq!(r1.family().with_argument("write"), guest, "the same process");
     goes_on(p1);
-    let wire = crossed(r1);
+    let wire = wire_bytes_after_resync(r1);
     println!("the way home: {wire} bytes on the wire for {DISKS_BYTES} bytes of disks");
     assert!(wire < DISKS_BYTES / 5, "{wire}");
     assert!(folder.join("vda.raw").exists() && !folder.join("vm.toml").exists(), "set aside, and nothing removed");
@@ -68,7 +68,7 @@ fn reverse_and_failback_after_a_planned_failover_send_only_differences() {
     failover(p1, &["reverse", WORK, "--timeout", "55s"]).unwrap();
     is(r1, "replica");
     goes_on(r1);
-    let wire = crossed(p1);
+    let wire = wire_bytes_after_resync(p1);
     println!("and back: {wire} bytes on the wire");
     assert!(wire < DISKS_BYTES / 5, "{wire}");
     assert_eq!(run_images(r1, "run").len(), 0, "what the failover made has become a point");
@@ -157,7 +157,7 @@ fn unplanned_failover_is_completed_and_reversed_and_the_losing_branch_stays_read
     eventually(LONG, "the losing branch to be set aside under its name", || named.exists());
     assert_eq!(records(p1, &folder), last);
     goes_on(p1);
-    let wire = crossed(r1);
+    let wire = wire_bytes_after_resync(r1);
     assert!(wire < DISKS_BYTES / 5, "{wire}");
 }
 

@@ -37,7 +37,7 @@ fn has_table(folder: &std::path::Path, version: u64) {
 
 /// Runs a command line that must succeed, and returns its output. `VM` stands for the workload's name.
 #[track_caller]
-fn typed(node: &Node, line: &str) -> String {
+fn run_command(node: &Node, line: &str) -> String {
     let answer = node.call_within(LONG, line.split(' ').map(|word| if word == "VM" { WORK } else { word }));
     println!("{}$ landfall {line}\n{}{}", node.name(), answer.stdout, answer.stderr);
     assert_eq!(answer.code, Some(0));
@@ -49,8 +49,8 @@ impl Story {
         let (r, p) = sites(r_nodes, testing);
         let folder = workload(script).create_in(&p.first().vm_path()).unwrap();
         runs(p.first());
-        typed(r.first(), "settings set rewind=1h");
-        typed(p.first(), &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
+        run_command(r.first(), "settings set rewind=1h");
+        run_command(p.first(), &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
         Self { r, p, folder }
     }
 
@@ -66,7 +66,7 @@ impl Story {
     #[track_caller]
     fn exports(&self, node: &Node, options: &str, version: u64) {
         let to = tempfile::tempdir().unwrap();
-        typed(node, format!("point export VM {} {options}", to.path().display()).trim_end());
+        run_command(node, format!("point export VM {} {options}", to.path().display()).trim_end());
         has_table(to.path(), version);
         records(node, to.path());
     }
@@ -102,23 +102,23 @@ fn rewind_points_work_in_every_command_also_after_replica_move_and_host_loss() {
     let changed: u64 = listed["rows"].as_array().unwrap()[1..].iter().map(|row| row["bytes"].as_u64().unwrap()).sum();
     assert!(changed >= 4 * TABLE.len() as u64 && ticks(p1, &times[3])["rows"] == listed["rows"], "{listed}");
     for line in ["point list VM", "vm show VM", "point list VM --from 1m"] {
-        assert!([r1, p1].iter().all(|node| typed(node, line).contains(" points in ")), "{line}");
+        assert!([r1, p1].iter().all(|node| run_command(node, line).contains(" points in ")), "{line}");
     }
     story.exports(r1, &format!("--before {}", times[0]), 1);
     assert_eq!(r1.try_cli(["failover", "test", WORK, "--before", "2d ago"]).unwrap_err().code, "no_point");
-    typed(r1, &format!("failover test VM --before {} --wait", times[1]));
+    run_command(r1, &format!("failover test VM --before {} --wait", times[1]));
     let holder = story.r.node(listed["node"].as_str().unwrap());
     has_table(&run_images(holder, "test")[0], 2);
-    typed(r1, "failover test VM --stop --wait");
+    run_command(r1, "failover test VM --stop --wait");
     assert!(run_images(holder, "test").is_empty());
-    typed(r1, &format!("site drill --before {} --keep --no-wait", times[3]));
+    run_command(r1, &format!("site drill --before {} --keep --no-wait", times[3]));
     let drills = |node: &&Node| guests(node) == 1;
     has_table(&run_images(eventually(LONG, "the drill", || story.r.nodes().iter().find(drills)), "test")[0], 4);
-    typed(r1, "site cancel --yes --wait");
+    run_command(r1, "site cancel --yes --wait");
 
     let in_sync = r1.cli(["vm", "show", WORK])["in_sync"].to_string();
     let third = story.r.nodes().iter().find(|node| !in_sync.contains(node.name())).unwrap();
-    typed(r1, &format!("vm move VM --to {} --wait", third.name()));
+    run_command(r1, &format!("vm move VM --to {} --wait", third.name()));
     let moved = ticks(r1, &times[3]);
     assert_eq!((&moved["node"], &moved["rows"]), (&json!(third.name()), &listed["rows"]));
     story.exports(r1, &format!("--point {}", listed["rows"].as_array().unwrap().last().unwrap()["point"]), 4);
@@ -132,9 +132,9 @@ fn rewind_points_work_in_every_command_also_after_replica_move_and_host_loss() {
     p1.lose();
     eventually(LONG, "the failover", || holder.try_cli(["site", "failover", P_CAP, "--before", &times[2], "--yes"]));
     has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 3);
-    typed(holder, "failover complete VM");
+    run_command(holder, "failover complete VM");
     story.exports(holder, &format!("--before {}", times[4]), 5);
-    typed(holder, &format!("failover unplanned VM --before {} --force --yes --wait", times[0]));
+    run_command(holder, &format!("failover unplanned VM --before {} --force --yes --wait", times[0]));
     has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 1);
 }
 
@@ -149,32 +149,34 @@ fn in_place_restore_overwrites_the_vms_images_and_can_be_undone() {
     let refused = r1.try_cli([&restore[..], &["--yes"]].concat()).unwrap_err();
     assert!(refused.code == "vm_is_replica" && refused.remedy.unwrap().contains(P_CAP));
     assert_eq!(p1.try_cli(restore).unwrap_err().code, "not_confirmed");
-    assert!(typed(p1, &format!("vm restore VM --before {good} --dry-run")).contains("vda.raw will be overwritten"));
+    assert!(
+        run_command(p1, &format!("vm restore VM --before {good} --dry-run")).contains("vda.raw will be overwritten")
+    );
     story.runs_with(3);
 
-    let said = typed(p1, &format!("vm restore VM --before {good} --yes"));
+    let said = run_command(p1, &format!("vm restore VM --before {good} --yes"));
     story.runs_with(2);
     let undo = said.split('`').find_map(|command| command.strip_prefix("landfall ")).unwrap();
-    typed(p1, &format!("{undo} --yes"));
+    run_command(p1, &format!("{undo} --yes"));
     story.runs_with(3);
 
     // Labelled points need no trail. A VM that is off stays so.
-    typed(r1, "settings set rewind=");
+    run_command(r1, "settings set rewind=");
     until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"] == 0);
     r1.restart_agent();
     goes_on(r1);
-    assert!(typed(p1, "point list VM").contains("before the <update>"));
-    typed(p1, "vm stop VM");
-    typed(p1, &format!("vm restore VM --point {labelled} --name VM"));
+    assert!(run_command(p1, "point list VM").contains("before the <update>"));
+    run_command(p1, "vm stop VM");
+    run_command(p1, &format!("vm restore VM --point {labelled} --name VM"));
     assert!(guests(p1) == 0 && records(p1, &story.folder) > 0);
-    typed(p1, "vm start VM");
+    run_command(p1, "vm start VM");
     story.runs_with(1);
 
-    (0..4).for_each(|_| drop(typed(p1, "point create VM --keep 2h")));
+    (0..4).for_each(|_| drop(run_command(p1, "point create VM --keep 2h")));
     assert_eq!(p1.try_cli(["vm", "restore", WORK, "--point", &labelled, "--yes"]).unwrap_err().code, "too_many_labels");
-    typed(r1, &format!("point remove VM --point {labelled} --yes"));
-    typed(p1, "point create VM");
-    typed(p1, "vm pause VM");
+    run_command(r1, &format!("point remove VM --point {labelled} --yes"));
+    run_command(p1, "point create VM");
+    run_command(p1, "vm pause VM");
     assert!(
         p1.try_cli(["vm", "restore", WORK, "--before", "1s", "--yes"]).unwrap_err().remedy.unwrap().contains("resume")
     );
@@ -188,13 +190,13 @@ fn restore_that_is_cancelled_or_loses_the_link_leaves_the_vm_running_unchanged()
     let (r1, p1, asked) = (story.r.first(), story.p.first(), story.folder.join("asked"));
     let [good, _] = [1, 2].map(|version| story.write(version));
     for end in ["cancelled", "failed"] {
-        typed(p1, &format!("vm restore VM --before {good} --yes --no-wait"));
+        run_command(p1, &format!("vm restore VM --before {good} --yes --no-wait"));
         eventually(LONG, "the guest to be asked", || asked.exists());
         r1.kill_agent();
         fs::remove_file(&asked).unwrap();
         assert_eq!(p1.try_cli(["vm", "restore", WORK, "--point", "1", "--yes"]).unwrap_err().code, "other_options");
         if end == "cancelled" {
-            typed(p1, "site cancel");
+            run_command(p1, "site cancel");
         }
         let run = story.last_run(|run| run["state"] == end);
         assert!(run["summary"].as_str().unwrap().contains("its images are unchanged"), "{run}");
@@ -215,7 +217,7 @@ fn restore_succeeds_when_any_process_is_killed_at_any_step() {
         (0..rounds(0, 100)).map(|_| random.bytes::<2>().map(usize::from)).map(|[step, who]| (step % 5, who % 4));
     for (round, (step, victim)) in [(1, 1), (2, 2), (2, 0), (3, 3)].into_iter().chain(drawn).enumerate() {
         println!("seed {}, round {round}: {victim} at {}", seed(), steps[step]);
-        typed(p1, &format!("vm restore VM --before {} --yes --no-wait", times[round % 3]));
+        run_command(p1, &format!("vm restore VM --before {} --yes --no-wait", times[round % 3]));
         as_soon_as(LONG, steps[step], || {
             let run = p1.try_cli(["site", "status", "last"]);
             run.is_ok_and(|run| !steps[..step].contains(&run["vms"][0]["step"].as_str().unwrap()))
@@ -252,22 +254,22 @@ fn rewind_journal_is_pruned_for_quota_and_reserve_and_doctor_reports_it() {
     let first = story.write(0);
     let labelled = p1.cli(["point", "create", WORK])["point"].clone();
     // The primary cannot delete the rewind journal by disabling replication.
-    typed(p1, "vm disable VM");
+    run_command(p1, "vm disable VM");
     story.exports(r1, &format!("--before {first}"), 0);
-    typed(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
+    run_command(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
     assert!(!findings(r1).contains("trail_short"));
 
-    typed(r1, &format!("authorization add {P_CAP} --quota 40M"));
+    run_command(r1, &format!("authorization add {P_CAP} --quota 40M"));
     // Their logs alone are over the quota, however many cycles they take.
     (1..=20).for_each(|version| drop(story.write(version)));
     eventually(LONG, "the finding", || findings(r1).contains("trail_short"));
-    assert!(typed(r1, "vm show VM").contains("removed early") && ticks(r1, &first)["rows"] == json!([]));
+    assert!(run_command(r1, "vm show VM").contains("removed early") && ticks(r1, &first)["rows"] == json!([]));
     assert!(r1.events().iter().all(|event| event["kind"] != "replica_waits"));
 
     // The last write may have cost the whole trail, and the reserve needs one to remove.
-    typed(r1, &format!("authorization add {P_CAP} --quota unlimited"));
+    run_command(r1, &format!("authorization add {P_CAP} --quota unlimited"));
     (21..=22).for_each(|version| drop(story.write(version)));
-    typed(r1, "settings set failover_reserve=100000");
+    run_command(r1, "settings set failover_reserve=100000");
     until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"].as_u64() < Some(2));
     story.exports(r1, &format!("--point {labelled}"), 0);
 }
@@ -277,26 +279,26 @@ fn rewind_journal_is_not_pruned_if_that_frees_too_little_for_waiting_changes() {
     let story = Story::new(&["r1"], "minute_ms = 3000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     let count = |kind: &str| r1.events().iter().filter(|event| event["kind"] == kind).count();
-    typed(r1, &format!("authorization add {P_CAP} --quota 30M"));
-    typed(p1, "vm pause VM --wait");
+    run_command(r1, &format!("authorization add {P_CAP} --quota 30M"));
+    run_command(p1, "vm pause VM --wait");
     let disk = fs::File::options().write(true).open(story.folder.join("vda.raw")).unwrap();
     disk.write_all_at(&random_bytes(12 << 20, 1), 4 << 20).unwrap();
     drop(disk);
-    typed(p1, "vm resume VM");
+    run_command(p1, "vm resume VM");
     eventually(LONG, "the changes to wait", || count("replica_waits") > 0);
-    typed(p1, "vm pause VM --wait");
+    run_command(p1, "vm pause VM --wait");
 
     make(p1, ("small", "20006"), &[]);
     eventually(LONG, "its replication", || p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--wait"]));
     let list = ["point", "list", "small", "--from", "1h"];
     let has_logs = |trail: &Value| trail["rows"].as_array().unwrap().iter().skip(1).any(|row| row["bytes"] != 0);
     let oldest = until(r1, &list, "its trail", has_logs)["rows"][0].clone();
-    typed(p1, "vm pause small --wait");
+    run_command(p1, "vm pause small --wait");
 
     let cuts = count("trail_short");
     // The next refusal names this size.
-    typed(r1, &format!("authorization add {P_CAP} --quota 29M"));
-    typed(p1, "vm resume VM");
+    run_command(r1, &format!("authorization add {P_CAP} --quota 29M"));
+    run_command(p1, "vm resume VM");
     until(p1, &["vm", "show", WORK], "the next refusal", |vm| vm.to_string().contains("quota of 29.0 MiB"));
     assert_eq!(r1.cli(list)["rows"][0], oldest);
     assert_eq!(count("trail_short"), cuts);
@@ -317,16 +319,16 @@ fn a_flood_of_writes_spares_the_history_of_other_vms_if_a_merge_frees_enough() {
     };
     flood(0);
     runs(p1);
-    typed(r1, "settings set rewind=1h");
-    typed(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
+    run_command(r1, "settings set rewind=1h");
+    run_command(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
     flood(1);
     goes_on(r1);
-    typed(p1, "vm pause VM --wait");
+    run_command(p1, "vm pause VM --wait");
     make(p1, ("small", "20006"), &[]);
     eventually(LONG, "its replication", || p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--wait"]));
     let list = ["point", "list", "small", "--from", "1h"];
     let oldest = until(r1, &list, "its trail", |trail| trail["ticks"].as_u64() > Some(3))["rows"][0].clone();
-    typed(p1, "vm pause small --wait");
+    run_command(p1, "vm pause small --wait");
 
     // The flood's log frees 12 MiB, and the merge of its overlay another 12.
     let used = || -> u64 {
@@ -334,7 +336,7 @@ fn a_flood_of_writes_spares_the_history_of_other_vms_if_a_merge_frees_enough() {
         String::from_utf8(listed.stdout).unwrap().split('\t').next().unwrap().parse().unwrap()
     };
     let quota = used() - (16 << 20);
-    typed(r1, &format!("authorization add {P_CAP} --quota {quota}"));
+    run_command(r1, &format!("authorization add {P_CAP} --quota {quota}"));
     eventually(LONG, "the merge", || used() < quota);
     assert_eq!(r1.cli(list)["rows"][0], oldest);
 }

@@ -11,7 +11,7 @@ use crate::stage::{
 };
 
 /// Asserts that the dry run has no blockers and changes nothing.
-fn unchanged(node: &Node, verb: &[&str]) {
+fn assert_dry_run_changes_nothing(node: &Node, verb: &[&str]) {
     let before = status(node);
     let plan = failover(node, verb).unwrap();
     assert_eq!(plan["blockers"].as_array().map(Vec::len), Some(0), "{plan}");
@@ -81,7 +81,7 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     at_step(r1, "stopped");
     assert!(records(r1, &images[0]) >= before);
 
-    unchanged(r1, &["cancel", WORK, "--dry-run"]);
+    assert_dry_run_changes_nothing(r1, &["cancel", WORK, "--dry-run"]);
     failover(r1, &["cancel", WORK, "--yes", "--timeout", "50s"]).unwrap();
     assert_eq!((guests(holder), run_images(holder, "run")), (0, Vec::new()));
     goes_on(r1);
@@ -96,7 +96,7 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     let (point, last_of_primary) = (older.to_string(), *points(r1).unwrap().last().unwrap());
     let begun = failover(r1, &["unplanned", WORK, "--yes", "--force", "--point", &point, "--timeout", "50s"]).unwrap();
     assert_eq!(begun["point"], older);
-    unchanged(r1, &["complete", WORK, "--dry-run"]);
+    assert_dry_run_changes_nothing(r1, &["complete", WORK, "--dry-run"]);
     failover(r1, &["complete", WORK]).unwrap();
     at_step(r1, "completed");
     only_one_is_left(&r, older, after_cancel..=last_of_primary);

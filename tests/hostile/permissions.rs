@@ -41,7 +41,7 @@ fn requests() -> Vec<ControlRequest> {
     requests
 }
 
-fn asks(double: &Double, node: &Node, request: &ControlRequest) -> Result<ControlAnswer, String> {
+fn send_request(double: &Double, node: &Node, request: &ControlRequest) -> Result<ControlAnswer, String> {
     let target = target(double, node.address().parse().unwrap());
     double.runtime.block_on(double.calls.call(&target, Alpn::Control, request, DEADLINE)).map_err(|e| e.to_string())
 }
@@ -51,17 +51,18 @@ fn target(double: &Double, address: std::net::SocketAddr) -> Target {
 }
 
 /// Sends every request, and asserts that exactly those forbidden to `party` are refused.
-fn tries(double: &Double, node: &Node, party: Party) {
+fn check_all_requests(double: &Double, node: &Node, party: Party) {
     for request in requests() {
         let verb = Verb::of_control(&request);
-        let answer = asks(double, node, &request).unwrap_or_else(|error| panic!("{verb:?} by {party:?}: {error}"));
+        let answer =
+            send_request(double, node, &request).unwrap_or_else(|error| panic!("{verb:?} by {party:?}: {error}"));
         let not_allowed = matches!(&answer, ControlAnswer::Refused(refusal) if refusal.code == "not_allowed");
         assert_eq!(not_allowed, !verb.is_allowed(&[party]), "{verb:?} by {party:?}: {answer:?}");
     }
 }
 
 /// Opens a data session to `node`, and returns its answer to `hello`.
-fn opens(double: &Double, node: &Node, hello: &Hello) -> Result<Welcome, String> {
+fn open_data_session(double: &Double, node: &Node, hello: &Hello) -> Result<Welcome, String> {
     let mut address: std::net::SocketAddr = node.address().parse().unwrap();
     // The kit's nodes listen for data on the next port.
     address.set_port(address.port() + 1);
@@ -74,7 +75,7 @@ fn opens(double: &Double, node: &Node, hello: &Hello) -> Result<Welcome, String>
     })
 }
 
-fn told(node: &Node, kind: &str, peer: &str) -> usize {
+fn count_events(node: &Node, kind: &str, peer: &str) -> usize {
     node.events().iter().filter(|event| event["kind"] == kind && event["fields"]["peer"] == peer).count()
 }
 
@@ -98,9 +99,9 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     let member = r.nodes().iter().find(|n| !n.is_witness() && n.name() != holder && n.name() != owner.name()).unwrap();
     let (bad, witness, peer) =
         (Double::of(member, r1, any()), Double::of(r.node("rw"), r1, any()), Double::of(p1, r1, any()));
-    tries(&bad, owner, Party::Member);
-    tries(&witness, owner, Party::Witness);
-    tries(&peer, owner, Party::Paired);
+    check_all_requests(&bad, owner, Party::Member);
+    check_all_requests(&witness, owner, Party::Witness);
+    check_all_requests(&peer, owner, Party::Paired);
     assert_eq!(standing(r1), before, "nothing of all this moved anything");
 
     // The leader refuses commands that only another host may propose.
@@ -117,7 +118,7 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     ];
     for command in others {
         let propose = ControlRequest::Propose { request: None, command: Box::new(command.clone()) };
-        let answer = asks(&bad, owner, &propose).unwrap();
+        let answer = send_request(&bad, owner, &propose).unwrap();
         let refused =
             matches!(&answer, ControlAnswer::Applied { answer: Err(refusal), .. } if refusal.code == "not_allowed");
         assert!(refused, "{command:?}: {answer:?}");
@@ -129,28 +130,31 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
         Hello::Send { vm, epoch, sender_epoch: SenderEpoch::from_number(u64::MAX >> 1), disks: vec![], known: vec![] };
     let copy = Hello::Copy { vm, epoch };
     for (double, hello) in [(&bad, &send), (&witness, &copy), (&witness, &send), (&peer, &copy)] {
-        let welcome = opens(double, r.node(&holder), hello);
+        let welcome = open_data_session(double, r.node(&holder), hello);
         assert!(matches!(&welcome, Ok(Welcome::Refused(refusal)) if refusal.code == "not_allowed"), "{welcome:?}");
     }
-    assert!(opens(&bad, r.node(&holder), &copy).is_err(), "a copy for a host that was not told to have one");
+    assert!(
+        open_data_session(&bad, r.node(&holder), &copy).is_err(),
+        "a copy for a host that was not told to have one"
+    );
 
     for double_name in [member.name(), "rw"] {
-        assert!(told(owner, "request_refused", double_name) > 0, "{double_name}: {:?}", owner.events());
+        assert!(count_events(owner, "request_refused", double_name) > 0, "{double_name}: {:?}", owner.events());
     }
-    assert!(told(r.node(&holder), "session_refused", "rw") > 0);
-    flooded(&peer, owner);
+    assert!(count_events(r.node(&holder), "session_refused", "rw") > 0);
+    check_refusals_are_rate_limited(&peer, owner);
     strangers(&r, owner, member, &bad);
 }
 
 /// Asserts that a thousand refusals produce only a few events.
-fn flooded(peer: &Double, node: &Node) {
+fn check_refusals_are_rate_limited(peer: &Double, node: &Node) {
     let name = peer.own_name.clone();
     let others = || node.events().iter().filter(|event| event["kind"] != "request_refused").count();
-    let (before, kept) = (told(node, "request_refused", &name), others());
+    let (before, kept) = (count_events(node, "request_refused", &name), others());
     for _ in 0..FLOOD {
-        asks(peer, node, &ControlRequest::ProbeFor(MemberId::from_number(1))).unwrap();
+        send_request(peer, node, &ControlRequest::ProbeFor(MemberId::from_number(1))).unwrap();
     }
-    let after = told(node, "request_refused", &name);
+    let after = count_events(node, "request_refused", &name);
     assert!(before >= 3 && after <= before + 3, "{before} events before, {after} after {FLOOD} refusals");
     assert!(others() >= kept, "what else happened is still told");
 }
@@ -159,17 +163,18 @@ fn flooded(peer: &Double, node: &Node) {
 fn strangers(r: &landfall_kit::process::Cluster, node: &Node, removed: &Node, double: &Double) {
     removed.kill_agent();
     eventually(LONG, "the removal", || node.try_cli(["node", "remove", removed.name()]).map_err(|f| f.to_string()));
-    let error = eventually(SOON, "the removed host to be out", || match asks(double, node, &ControlRequest::Probe) {
-        Err(error) => Ok(error),
-        Ok(answer) => Err(format!("{answer:?}")),
-    });
+    let error =
+        eventually(SOON, "the removed host to be out", || match send_request(double, node, &ControlRequest::Probe) {
+            Err(error) => Ok(error),
+            Ok(answer) => Err(format!("{answer:?}")),
+        });
     assert!(error.contains("removed") || error.contains("refuse"), "{error}");
     eventually(SOON, "the removed host to be told of", || {
         let name = format!("{}.contoso.test", removed.name());
-        if told(node, "connection_refused", &name) > 0 { Ok(()) } else { Err(format!("{:?}", node.events())) }
+        if count_events(node, "connection_refused", &name) > 0 { Ok(()) } else { Err(format!("{:?}", node.events())) }
     });
     let stranger = Double::stranger(r.first());
-    assert!(asks(&stranger, node, &ControlRequest::Probe).is_err());
+    assert!(send_request(&stranger, node, &ControlRequest::Probe).is_err());
 }
 
 /// Encodes an empty append request from `speaker` in term 90.
@@ -195,7 +200,7 @@ fn member_cannot_send_raft_messages_as_another_member() {
     // If this were accepted, r1 would follow r3, which never claimed to be leader.
     says(heartbeat(third)).unwrap_err();
     says(RaftFrame { rpc: Rpc::Vote, payload: vec![1, 2, 3] }).unwrap_err();
-    assert!(told(r1, "request_refused", "r2") > 0, "{:?}", r1.events());
+    assert!(count_events(r1, "request_refused", "r2") > 0, "{:?}", r1.events());
     assert_eq!(r1.cli(["broker", "status"])["term"], term, "the owner goes on");
 }
 
@@ -222,7 +227,7 @@ fn other_local_user_is_refused_at_the_socket_and_logged() {
     command.arg("--socket").arg(node.socket()).args(["settings", "set", "copies=1"]).uid(NOBODY).gid(NOBODY);
     let output = command.current_dir(folder.path()).output().unwrap();
     assert!(!output.status.success(), "{output:?}");
-    assert!(told(node, "local_refused", "uid 65534") > 0, "{:?}", node.events());
+    assert!(count_events(node, "local_refused", "uid 65534") > 0, "{:?}", node.events());
     let revision = node.cli(["settings", "show"])["revision"].clone();
     assert_eq!(revision, serde_json::json!(0), "nothing was set");
 }

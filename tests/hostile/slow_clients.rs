@@ -46,7 +46,7 @@ fn first_flights(runtime: &tokio::runtime::Runtime, count: usize) -> Vec<Vec<u8>
 }
 
 /// Places and removes replicas, and returns the sorted placement times.
-fn placings(peer: &Double, node: &Node) -> Vec<Duration> {
+fn placement_times(peer: &Double, node: &Node) -> Vec<Duration> {
     let broker = BrokerClient::new(peer.calls.clone(), peer.other.clone(), vec![node.address().parse().unwrap()]);
     let mut took: Vec<Duration> = (0..PLACINGS)
         .map(|_| {
@@ -82,7 +82,7 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
     let owner = r1.cli(["broker", "status"])["owner"].clone();
     let owner = r.node(owner.as_str().unwrap());
     let peer = Double::of(p1, r1, "127.0.0.1:0".parse().unwrap());
-    let idle = placings(&peer, owner);
+    let idle = placement_times(&peer, owner);
     let before = resource_usage::costs(owner);
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -104,8 +104,8 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
                 }
             }
         });
-        let dripping = drips(&peer, owner);
-        let busy = placings(&peer, owner);
+        let dripping = start_slow_requests(&peer, owner);
+        let busy = placement_times(&peer, owner);
         // A new replica finds its place all the same.
         placed(p1, &r, "second");
         let after = resource_usage::costs(owner);
@@ -123,7 +123,7 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
 }
 
 /// Starts tasks whose requests send one byte every half second and never complete.
-fn drips(peer: &Double, node: &Node) -> Vec<tokio::task::JoinHandle<()>> {
+fn start_slow_requests(peer: &Double, node: &Node) -> Vec<tokio::task::JoinHandle<()>> {
     let target = Target { cap: peer.other.clone(), address: node.address().parse().unwrap(), key: None };
     let calls = peer.calls.clone();
     let drip = move |_| {

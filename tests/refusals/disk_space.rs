@@ -42,7 +42,7 @@ fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf
         File::options().write(true).open(&disk).unwrap().set_len(16 * MIB).unwrap();
         let enable = ["vm", "enable", vm, "--to", r.cap(), "--frequency", "30", "--timeout", "120s"];
         eventually(SOON, "the VM to be found and enabled", || p.first().try_cli(enable));
-        arrives(r.first(), vm, &fs::read(&disk).unwrap());
+        wait_for_content(r.first(), vm, &fs::read(&disk).unwrap());
         disk
     })
 }
@@ -54,7 +54,7 @@ fn write(disk: &Path, seed: u64) -> Vec<u8> {
 }
 
 #[track_caller]
-fn arrives(node: &Node, vm: &str, content: &[u8]) {
+fn wait_for_content(node: &Node, vm: &str, content: &[u8]) {
     eventually(LONG, "the content to be the newest point", || {
         let folder = tempfile::tempdir().unwrap();
         node.try_cli(["point", "export", vm, &folder.path().to_string_lossy()]).is_ok()
@@ -130,7 +130,7 @@ fn work_dir_lets_replication_and_restore_run_with_a_nearly_full_data_dir() {
     fs::create_dir(&work_dir).unwrap();
     root.leave(100 * MIB);
     restart_with(format!("work_dir = {work_dir:?}"));
-    arrives(r.first(), "work", &write(&disk, 2));
+    wait_for_content(r.first(), "work", &write(&disk, 2));
     p1.cli(["vm", "restore", "work", "--point", &point, "--yes"]);
     assert!(fs::read(&disk).unwrap() == first);
     eventually(LONG, "the log to go", || fs::read_dir(work_dir.join("restores-of-p1")).unwrap().count() == 0);
@@ -138,7 +138,7 @@ fn work_dir_lets_replication_and_restore_run_with_a_nearly_full_data_dir() {
     root.enlarge();
     restart_with(String::new());
     assert_eq!(fs::read_dir(&work_dir).unwrap().count(), 0);
-    arrives(r.first(), "work", &write(&disk, 3));
+    wait_for_content(r.first(), "work", &write(&disk, 3));
 }
 
 #[test]
@@ -155,21 +155,21 @@ fn points_made_after_failover_are_pruned_on_low_space_and_resume_when_it_is_free
     let storage = if host.name() == "r1" { &one } else { &two };
     let disk = fail_over(host, "work");
     let labelled = write(&disk, 2);
-    arrives(host, "work", &labelled);
+    wait_for_content(host, "work", &labelled);
     host.cli(["point", "create", "work", "--label", "monday"]);
     let content = write(&disk, 3);
-    arrives(host, "work", &content);
+    wait_for_content(host, "work", &content);
     let last = newest(host);
 
     storage.leave(0);
     eventually(LONG, "the alert", || host.call(["doctor"]).stdout.contains("of recovery points created since"));
     assert!(room::available(&host.storage_path()).unwrap() > 12 * MIB);
     assert!(format!("{:?}", host.events()).contains("points_gave_way"));
-    arrives(host, "work", &labelled);
+    wait_for_content(host, "work", &labelled);
     assert!(newest(host) > last && has_copies() && fs::read(&disk).unwrap() == content);
 
     storage.enlarge();
-    arrives(host, "work", &content);
+    wait_for_content(host, "work", &content);
     eventually(LONG, "the second copy again", has_copies);
 }
 
@@ -196,12 +196,12 @@ fn low_disk_space_does_not_prune_a_point_that_is_held_after_an_unusual_change() 
     eventually(4 * LONG, "the end of the first week", || {
         writes += 1;
         File::options().write(true).open(&disk).unwrap().write_all_at(&writes.to_le_bytes(), 0).unwrap();
-        arrives(r1, "work", &fs::read(&disk).unwrap());
+        wait_for_content(r1, "work", &fs::read(&disk).unwrap());
         writes > 8 && !notes().contains("is learning")
     });
     assert!(!notes().contains("is held"), "{}", notes());
     let original = fs::read(&disk).unwrap();
-    arrives(r1, "work", &write(&disk, 2));
+    wait_for_content(r1, "work", &write(&disk, 2));
     let held = eventually(LONG, "the warning", || r1.try_cli(["vm", "acknowledge", "work"]))["held_points"][0].clone();
     assert!(held.as_u64().unwrap() >= first_own, "point {held} precedes the failover, so it is spared anyway");
 

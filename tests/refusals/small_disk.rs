@@ -57,7 +57,7 @@ fn change(disk: &Path, seed: u8) {
     file.write_all(&bytes).unwrap();
 }
 
-fn lack(node: &Node) {
+fn wait_for_disk_full(node: &Node) {
     let shown = node.wait_for(LONG, "the lack of room to be told", ["vm", "show", "work"], |shown| {
         shown["fault"]["code"] == "disk_full"
     });
@@ -89,12 +89,12 @@ fn changes_too_large_for_the_data_dir_harm_neither_the_agent_nor_its_state() {
     });
     node.cli(["vm", "enable", "work", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"]);
     change(&disk, 1);
-    arrives(r.first(), &disk);
+    wait_for_content(r.first(), &disk);
 
     // Not even one batch fits beside the space reserved for the state.
     mount_remount(&data_dir, MountFlags::empty(), c"size=100m").unwrap();
     change(&disk, 2);
-    lack(node);
+    wait_for_disk_full(node);
     node.cli(["settings", "set", "apply_vm_limit=7"]);
     assert_eq!(node.exit_status(), None);
     // An agent that is killed while it writes leaves a part of a change set.
@@ -107,14 +107,14 @@ fn changes_too_large_for_the_data_dir_harm_neither_the_agent_nor_its_state() {
     node.start();
     node.wait_ready();
     assert_eq!(node.cli(["settings", "show"])["settings"]["apply_vm_limit"], 7);
-    lack(node);
+    wait_for_disk_full(node);
 
     small.enlarge();
-    arrives(r.first(), &disk);
+    wait_for_content(r.first(), &disk);
 }
 
 /// Waits until the newest point at `holder` has the content of `disk`.
-fn arrives(holder: &Node, disk: &Path) {
+fn wait_for_content(holder: &Node, disk: &Path) {
     let wanted = blake3::hash(&fs::read(disk).unwrap());
     let manifest =
         holder.storage_path().join(holder.cli(["vm", "show", "work"])["uuid"].as_str().unwrap()).join("manifest");

@@ -22,13 +22,13 @@ fn add(vm: &VmFolder, node: &Node) -> std::path::PathBuf {
 }
 
 #[track_caller]
-fn faulty(node: &Node, vm: &str) {
+fn wait_for_fault(node: &Node, vm: &str) {
     node.wait_for(SOON, "the VM service to see the fault", ["vm", "show", vm], |shown| {
         shown["fault"]["code"].as_str().is_some_and(|code| code != "not_measured")
     });
 }
 
-fn up(r: &Cluster, p: &Cluster, group: &str) {
+fn pair_in_trust_group(r: &Cluster, p: &Cluster, group: &str) {
     pair(p, r);
     r.first().cli(["authorization", "add", p.cap(), "--trust-group", group]);
 }
@@ -40,7 +40,7 @@ fn enable_rejects_bad_options_images_and_names_and_a_shrunk_disk_is_reported() {
     let node = p.first();
     add(&vm("good"), node);
     refused(node, ["vm", "enable", "good", "--to", "r.contoso.test"], (4, "unknown_peer", "to"));
-    up(&r, &p, "T1");
+    pair_in_trust_group(&r, &p, "T1");
     refused(
         node,
         ["vm", "enable", "good", "--to", "r.contoso.test"],
@@ -94,7 +94,7 @@ fn images(node: &Node) {
     for (name, why) in
         [("missing", "No such file"), ("truncated", "not a multiple of the sector size"), ("overlay", "truncated")]
     {
-        faulty(node, name);
+        wait_for_fault(node, name);
         let failure =
             refused(node, ["vm", "enable", name, "--to", "r.contoso.test"], (1, "image_unusable", "disk.path"));
         assert!(failure.message.contains(why) && failure.message.contains(&format!("{name}/vda.raw")), "{failure}");
@@ -128,7 +128,7 @@ fn names(node: &Node) {
 
     let first = add(&vm("twin"), node);
     copy(&first, &path.join("twin-too"));
-    faulty(node, &vm("twin").uuid().to_string());
+    wait_for_fault(node, &vm("twin").uuid().to_string());
     let uuid = vm("twin").uuid().to_string();
     let failure = refused(node, ["vm", "enable", &uuid, "--to", "r.contoso.test"], (3, "duplicate_vm", "uuid"));
     assert!(failure.message.contains("/twin") && failure.message.contains("/twin-too"), "both are named: {failure}");
@@ -147,7 +147,7 @@ fn copy(from: &Path, to: &Path) {
 /// Another cluster has a VM with the UUID of one that is replicated here, and is authorized under another group.
 fn wrong_trust_group(r: &Cluster) {
     let q = cluster("Q", &["q1"]).start();
-    up(r, &q, "T2");
+    pair_in_trust_group(r, &q, "T2");
     add(&vm("good"), q.first());
     let before = r.first().cli(["vm", "show", "good"]);
     let failure =
@@ -183,7 +183,7 @@ fn shrunk(r: &Cluster, node: &Node) {
 fn disk_grown_while_disabled_is_replicated_at_its_new_size_after_enable() {
     let (r, p) = (cluster("R", &["r1"]).start(), cluster("P", &["p1"]).start());
     let node = p.first();
-    up(&r, &p, "T1");
+    pair_in_trust_group(&r, &p, "T1");
     r.first().cli(["settings", "set", "replication_enabled=true"]);
     let image = add(&vm("good"), node).join("vda.raw");
     node.cli(["vm", "enable", "good", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"]);
@@ -203,7 +203,7 @@ fn enable_stops_waiting_if_the_disk_has_shrunk_and_both_sites_report_it() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let node = p.first();
-    up(&r, &p, "T1");
+    pair_in_trust_group(&r, &p, "T1");
     r.first().cli(["settings", "set", "replication_enabled=true"]);
     let image = add(&vm("good"), node).join("vda.raw");
     let enable = ["vm", "enable", "good", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"];
@@ -252,7 +252,7 @@ fn full_replica_storage_keeps_points_restorable_and_replication_resumes_with_spa
     spec.config.insert("storage".to_owned(), vec![toml::Value::from(storage)].into());
     let r = Cluster::of(LANDFALL, "R", "r.contoso.test").spec(spec).start();
     let p = cluster("P", &["p1"]).start();
-    up(&r, &p, "T1");
+    pair_in_trust_group(&r, &p, "T1");
     r.first().cli(["settings", "set", "replication_enabled=true"]);
     let vm = VmFolder::new("work").disk("vda", 32 << 20, 1).writing(20);
     add(&vm, p.first());
