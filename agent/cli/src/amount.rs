@@ -25,29 +25,41 @@ pub(super) fn parse_timeout(text: &str) -> Result<WaitSeconds, Refusal> {
 pub(super) const MINUTE: u64 = 60;
 pub(super) const HOUR: u64 = 3600;
 
-/// `--wait` and `--timeout`, with the default timeout in seconds.
+/// `--wait` and `--timeout`, with the default timeout in seconds. `IS_TRANSFER` selects the longer default on a terminal.
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct WaitArgs<const DEFAULT: u64> {
+pub(super) struct WaitArgs<const DEFAULT: u64, const IS_TRANSFER: bool = false> {
     /// Wait for the operation to finish. Default: return as soon as it starts.
     #[arg(long)]
     wait: bool,
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    #[arg(help = format!("Like --wait, with this time limit (s, m, h, d). Default: {}", format_whole_units(DEFAULT)))]
+    #[arg(help = timeout_help(DEFAULT, IS_TRANSFER))]
     timeout: Option<WaitSeconds>,
 }
 
-impl<const DEFAULT: u64> WaitArgs<DEFAULT> {
+fn timeout_help(default_seconds: u64, is_transfer: bool) -> String {
+    let on_terminal = if is_transfer { "7d on a terminal, otherwise " } else { "" };
+    format!(
+        "Like --wait, with this time limit (s, m, h, d). Default: {on_terminal}{}",
+        format_whole_units(default_seconds)
+    )
+}
+
+impl<const DEFAULT: u64> WaitArgs<DEFAULT, false> {
     /// Returns how long to wait, or `None` if neither option was given.
     pub(super) fn limit(self) -> Option<WaitSeconds> {
         self.limit_or(DEFAULT)
     }
+}
 
+impl<const DEFAULT: u64> WaitArgs<DEFAULT, true> {
     /// Returns how long to wait for a transfer, which can take days. On a terminal, the default is the maximum, because
     /// the user sees the progress and can press Ctrl-C.
     pub(super) fn transfer_limit(self, is_terminal: bool) -> Option<WaitSeconds> {
         self.limit_or(if is_terminal { WaitSeconds::MAX } else { DEFAULT })
     }
+}
 
+impl<const DEFAULT: u64, const IS_TRANSFER: bool> WaitArgs<DEFAULT, IS_TRANSFER> {
     /// Returns how long to wait, with `default_seconds` as the timeout of a plain `--wait`.
     pub(super) fn limit_or(self, default_seconds: u64) -> Option<WaitSeconds> {
         self.timeout.or_else(|| WaitSeconds::try_from(default_seconds).ok().filter(|_| self.wait))

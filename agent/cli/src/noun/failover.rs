@@ -61,7 +61,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: WaitArgs<HOUR>,
+        waiting: WaitArgs<HOUR, true>,
     },
     /// Start a VM's replica from a recovery point after the primary has failed. Run at the replica site.
     Unplanned {
@@ -134,7 +134,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        waiting: WaitArgs<START_TIMEOUT_SECS>,
+        waiting: WaitArgs<START_TIMEOUT_SECS, true>,
     },
     /// Resolve a split brain, in which both sites have their own version (branch) of a VM after an unplanned failover.
     /// You choose one version, and the changes in the other are set aside. After `cluster recover`, this also decides

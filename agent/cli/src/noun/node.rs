@@ -54,7 +54,7 @@ pub(crate) enum Verb {
         #[arg(value_name = "HOST")]
         node: NodeName,
         #[command(flatten)]
-        waiting: WaitArgs<MINUTE>,
+        waiting: WaitArgs<MINUTE, true>,
     },
 }
 

@@ -55,7 +55,7 @@ pub(crate) enum Verb {
         point: Option<u64>,
         // Enough for a terabyte at 100 MB/s.
         #[command(flatten)]
-        waiting: WaitArgs<{ 3 * HOUR }>,
+        waiting: WaitArgs<{ 3 * HOUR }, true>,
     },
     /// List or extract guest files from a recovery point. Requires `guestfish` on the replica host. The host's kernel
     /// never mounts the guest's file system.

@@ -162,7 +162,7 @@ pub(crate) struct Protect {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    waiting: WaitArgs<{ 24 * HOUR }>,
+    waiting: WaitArgs<{ 24 * HOUR }, true>,
 }
 
 #[derive(Debug, Default, Args)]

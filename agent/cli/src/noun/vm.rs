@@ -113,7 +113,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         decrypted: bool,
         #[command(flatten)]
-        waiting: WaitArgs<HOUR>,
+        waiting: WaitArgs<HOUR, true>,
     },
     /// Change a VM's replication options without interrupting replication. Options that you omit are unchanged. Run at
     /// the primary site.

@@ -33,7 +33,7 @@ pub(crate) struct MoveArgs {
     #[arg(long, requires = "restart")]
     overcommit: bool,
     #[command(flatten)]
-    waiting: WaitArgs<{ 15 * MINUTE }>,
+    waiting: WaitArgs<{ 15 * MINUTE }, true>,
 }
 
 pub(super) async fn run(args: MoveArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
