@@ -40,8 +40,8 @@ impl Class {
     }
 }
 
-/// An error: a request was rejected or failed, and nothing was changed. If the outcome is unknown because the leader
-/// was lost meanwhile, the message says so.
+/// An error: a request was rejected, or an operation failed. A failed operation may have done part of its work. If the
+/// outcome is unknown because the leader was lost meanwhile, the message says so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Refusal {

@@ -154,9 +154,9 @@ declare_settings! {
         kind: Kind::Zone,
         default: Some("UTC"),
         hyper_v: "the host's",
-        prose: "The IANA time zone for the times in auto_resync and bandwidth_limit, including daylight saving \
-             time. `landfall cluster init` sets it to the time zone of the first host. It requires level 2 or \
-             higher, as shown by `landfall cluster status`.",
+        prose: "The IANA time zone for the times in auto_resync, bandwidth_limit and drill, and in a VM's bandwidth \
+             schedule, including daylight saving time. `landfall cluster init` sets it to the time zone of the \
+             first host.",
     },
     level 1: Declaration {
         key: "auto_resync",
@@ -249,7 +249,7 @@ declare_settings! {
         prose: "The hours between application-consistent recovery points of a libvirt VM; 0 turns them off. To \
              create one, the QEMU guest agent flushes and briefly freezes the guest's file systems. They are \
              retained as older recovery points, so the VM needs `--recovery-points` above 0. Set it at the \
-             primary site. Both sites need level 3.",
+             primary site. Both sites need a version newer than the first build of 0.1.0.",
     },
     level 4: Declaration {
         key: "keep_days",

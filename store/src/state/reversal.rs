@@ -295,7 +295,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Ends a split brain at the primary site after the other site has dropped its branch, and requests a resync.
+    /// Ends a split brain at the primary site after the other site has dropped its branch. Requests a resync unless
+    /// the site has received a failback round.
     pub(super) fn drop_rival(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
             self.rivals.take(&vm);
