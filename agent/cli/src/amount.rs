@@ -25,7 +25,7 @@ pub(super) fn parse_timeout(text: &str) -> Result<WaitSeconds, Refusal> {
 pub(super) const MINUTE: u64 = 60;
 pub(super) const HOUR: u64 = 3600;
 
-/// `--wait` and `--timeout`, with the default timeout in seconds. `IS_TRANSFER` selects the longer default on a terminal.
+/// `--wait` and `--timeout`, with the default timeout in seconds. `IS_TRANSFER` makes it longer on a terminal.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct WaitArgs<const DEFAULT: u64, const IS_TRANSFER: bool = false> {
     /// Wait for the operation to finish. Default: return as soon as it starts.
