@@ -34,8 +34,8 @@ use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
 use crate::latest::{Latest, LatestAndUpdate};
 use crate::member::{MemberSetup, Membership};
-use crate::node::answers::unexpected_response_error;
-use crate::node::vm_service_handle::VmSide;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::vm_service::vm_service_handle::VmSide;
 use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use crate::{cap_address, codes};
@@ -332,7 +332,7 @@ impl Agent {
         if !is_new && inner.identity_files.members()?.is_some() && enrolment::is_store_empty(&*kv)? {
             return Err(enrolment::store_empty_error(&folder, &enrolment));
         }
-        crate::node::work_dir::relocate_dirs(&inner.config, inner.work_dir.as_deref(), &inner.events).await;
+        crate::node::files::work_dir::relocate_dirs(&inner.config, inner.work_dir.as_deref(), &inner.events).await;
         self.start_membership_with_store(kv, enrolment, is_new).await
     }
 

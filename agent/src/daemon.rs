@@ -19,7 +19,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cluster::membership::enrolment::{IdentityFiles, STORE_FOLDER};
 use crate::codes;
-use crate::node::work_dir;
+use crate::node::files::work_dir;
 use crate::operations;
 use crate::systemd::{self, JournalFormat};
 use crate::{Agent, Seams};

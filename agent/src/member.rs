@@ -41,16 +41,15 @@ use crate::failover::Failover;
 use crate::failover::split_brain::rights;
 use crate::gossip::GossipInbox;
 use crate::latest::LatestAndUpdate;
-use crate::node::confirm::StateFreshness;
-use crate::node::exclusion::Exclusion;
 use crate::node::lease::Owner;
-use crate::node::placements::Placements;
-use crate::node::propose::Proposer;
-use crate::node::rollback_gate::ConsensusGate;
-use crate::node::tasks::TaskSet;
-use crate::node::vm_service_handle::VmSide;
+use crate::node::members::exclusion::Exclusion;
+use crate::node::quorum::confirm::StateFreshness;
+use crate::node::quorum::propose::Proposer;
+use crate::node::quorum::rollback_gate::ConsensusGate;
+use crate::node::vm_service::vm_service_handle::VmSide;
 use crate::node::workers::Supervisor;
-use crate::node::{Handles, Node, peers};
+use crate::node::workers::tasks::TaskSet;
+use crate::node::{Handles, Node, network::peers};
 use crate::replica_host::receive::Receiver;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::leftovers;
@@ -58,6 +57,7 @@ use crate::replica_host::{copies, transfer};
 use crate::send::senders::Senders;
 use crate::serve::{self, Services};
 use crate::vms::context::AgentContext;
+use crate::vms::placements::Placements;
 
 /// The dependencies of a `Membership`.
 pub struct MemberSetup {
@@ -127,7 +127,7 @@ fn build_context(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
         placements,
         identity_files: identity_files.clone(),
         monitor: Default::default(),
-        run_log: crate::node::run_log::StoredRunLog::new(&node.config.data_dir),
+        run_log: crate::vms::run_log::StoredRunLog::new(&node.config.data_dir),
     }
 }
 
@@ -263,8 +263,8 @@ impl Membership {
     fn start_replication_workers(&self, freshness: StateFreshness, receiver: Receiver) {
         let node = &self.control.node;
         freshness.start(node);
-        node.start_loop("zeroes", node, crate::node::zeroes::keep);
-        crate::node::largest_files::start_worker(node);
+        node.start_loop("zeroes", node, crate::node::replication::zeroes::keep);
+        crate::node::files::largest_files::start_worker(node);
         crate::vms::versions::recording::start(&self.control);
         node.tasks.spawn(start_workers_when_caught_up(self.control.clone(), receiver));
     }

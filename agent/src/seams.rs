@@ -17,7 +17,7 @@ use crate::cap_address::host::{Hosts, MachineHosts};
 use crate::cluster::membership::enrolment;
 use crate::codes;
 #[doc(inline)]
-pub use crate::node::storage::Storage;
+pub use crate::node::files::storage::Storage;
 use crate::send::spool::disk_space::clear_spools;
 
 /// The replaceable environment of one agent: clock, network, storage and network interfaces.

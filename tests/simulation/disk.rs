@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_agent::node::storage::Storage;
+use landfall_agent::node::files::storage::Storage;
 use landfall_proto::Refusal;
 use landfall_proto::id::NodeName;
 use landfall_store::files::{Files, MemoryFiles};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_agent::decide::replica_host::placement::NodeState;
-use landfall_agent::node::member_view;
+use landfall_agent::node::members::member_view;
 use landfall_kit::sim::Weather;
 use landfall_proto::id::VmId;
 

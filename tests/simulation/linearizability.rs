@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use landfall_agent::node::confirm;
+use landfall_agent::node::quorum::confirm;
 use landfall_agent::serve::broker;
 use landfall_api::shapes::operations::{Caller, Operations};
 use landfall_api::shapes::settings::SettingsSet;

@@ -15,8 +15,8 @@ use landfall_replica::internal::VmFolder;
 use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
 use crate::failover::context::{file_uses, host_facts};
 use crate::node::Node;
-use crate::node::blocking::blocking;
-use crate::node::exports::{self, Export};
+use crate::node::replication::exports::{self, Export};
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
 /// Returns the expiry time for a temporary branch that is created now.

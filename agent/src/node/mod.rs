@@ -1,43 +1,26 @@
-//! `Node`, the handles that all of a member's tasks share, and basic services such as the lease, commits and RPC.
+//! `Node`, the handles that all of a member's tasks share, and the services that several modules need.
+//!
+//! Code that only one module uses belongs in that module.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `quorum` | commits and confirmed reads, which need a quorum of this site's hosts |
+//! | `lease` | the leader lease and its handover |
+//! | `members` | what this host knows about its site's members: liveness, levels, quarantine and removal |
+//! | `network` | requests to and from other hosts and paired sites |
+//! | `vm_service` | this host's VM service, and what the other hosts report about their VMs |
+//! | `replication` | what the sending end, the receiving end and failovers share about a VM's data |
+//! | `files` | this host's own folders and the limits of its storage |
+//! | `workers` | background workers and tasks, what wakes them, and blocking I/O |
 
-pub mod admission;
-pub mod answers;
-pub mod assignment;
-pub mod blocking;
-pub mod changes;
-pub mod confirm;
-pub mod connectivity;
-pub mod disk_formats;
-pub mod exclusion;
-pub mod exports;
-pub(crate) mod half_written;
-pub mod largest_files;
+pub mod files;
 pub mod lease;
-pub mod levels;
-pub mod member_view;
-pub mod monitoring;
-pub mod no_quorum;
-pub mod notes;
-pub mod peer_contact;
-pub mod peers;
-pub mod placements;
-pub mod propose;
-pub mod quarantines;
-pub(crate) mod replaced_images;
-pub(crate) mod rewind;
-pub mod rollback_gate;
-pub mod rpc;
-pub mod run_log;
-pub mod storage;
-pub mod targets;
-pub mod tasks;
-pub mod vm_list;
-pub mod vm_locations;
-pub mod vm_service_handle;
-pub mod vm_service_wait;
-pub(crate) mod work_dir;
+pub mod members;
+pub mod network;
+pub mod quorum;
+pub mod replication;
+pub mod vm_service;
 pub mod workers;
-pub mod zeroes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,15 +48,15 @@ use crate::decide::cluster::duplicate_keys::DuplicateKey;
 use crate::decide::cluster::node_loss::DownSince;
 use crate::decide::cluster::proposal_rights;
 use crate::gossip::view::View;
-use crate::node::exclusion::Exclusion;
 use crate::node::lease::Owner;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::propose::Proposer;
-use crate::node::quarantines::Quarantines;
-use crate::node::rollback_gate::ConsensusGate;
-use crate::node::targets::control_target;
-use crate::node::tasks::TaskSpawner;
-use crate::node::vm_service_handle::VmSide;
+use crate::node::members::exclusion::Exclusion;
+use crate::node::members::quarantines::Quarantines;
+use crate::node::network::targets::control_target;
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::quorum::propose::Proposer;
+use crate::node::quorum::rollback_gate::ConsensusGate;
+use crate::node::vm_service::vm_service_handle::VmSide;
+use crate::node::workers::tasks::TaskSpawner;
 
 /// A cheaply cloneable handle to this node as a cluster member.
 #[derive(Clone)]
@@ -138,17 +121,17 @@ pub struct Handles {
     /// The members that are quarantined for repeatedly going down and up.
     pub quarantines: Quarantines,
     /// The VM list that each host last reported.
-    pub vm_lists: vm_locations::VmObservations,
+    pub vm_lists: vm_service::vm_locations::VmObservations,
     /// When each paired site last sent a message to this node.
-    pub last_contacts: peer_contact::LastContacts,
+    pub last_contacts: network::peer_contact::LastContacts,
     /// The current step and error of each failover that this node is involved in.
     pub failover_progress: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     /// The progress of precomputing the hashes of all-zero disk regions.
-    pub zeroes: zeroes::Coverage,
+    pub zeroes: replication::zeroes::Coverage,
     /// The maximum file size at each storage location.
     pub file_size_limits: Arc<Mutex<BTreeMap<landfall_proto::id::StorageName, u64>>>,
     /// The exports and seeds that are running on this node.
-    pub exports: exports::Exports,
+    pub exports: replication::exports::Exports,
     /// Spawns background tasks, which are aborted when this node leaves or recovers its cluster.
     pub tasks: TaskSpawner,
     /// Restarts this node's workers and tracks their health.

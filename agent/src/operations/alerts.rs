@@ -23,8 +23,8 @@ use crate::agent::Agent;
 use crate::codes;
 use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, UnresponsivePeer};
 use crate::decide::operations::{causes, notice_text};
-use crate::node::peer_contact;
-use crate::node::peers::{self, NoAnswer};
+use crate::node::network::peer_contact;
+use crate::node::network::peers::{self, NoAnswer};
 use crate::site::report::overview;
 use crate::vms::context::AgentContext;
 

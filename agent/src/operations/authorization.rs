@@ -17,7 +17,7 @@ use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage}
 use crate::decide::replica_host::quota::format_size;
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::no_quorum::no_quorum_error;
+use crate::node::quorum::no_quorum::no_quorum_error;
 
 /// Returns the authorization entries, ordered by primary site.
 pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
@@ -63,7 +63,7 @@ pub async fn change(
         (None, Some(_)) => "a list of networks",
         (None, None) => "trusting a primary site",
     };
-    crate::node::levels::require_level(node, what, feature::ALLOWANCES)?;
+    crate::node::members::levels::require_level(node, what, feature::ALLOWANCES)?;
     let state = node.state();
     // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
     if update.storage.is_some() || !state.authorization.contains(&primary) {

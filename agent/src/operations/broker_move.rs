@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout};
 use super::clusters::find_member;
 use crate::cluster::owner;
 use crate::codes;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::{Node, confirm, rpc};
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::{Node, network::rpc, quorum::confirm};
 
 /// Timeout for a leadership transfer. Covers the leader's first lease, starting the transfer, another election if the
 /// target fails, and the final query.

@@ -11,10 +11,10 @@ use landfall_store::state::ROTATION_MOST;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::membership::rotation;
-use crate::node::confirm;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::propose::COMMIT_DEADLINE;
-use crate::node::rpc;
+use crate::node::network::rpc;
+use crate::node::quorum::confirm;
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::quorum::propose::COMMIT_DEADLINE;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::ca::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};

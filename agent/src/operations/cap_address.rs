@@ -12,7 +12,7 @@ use crate::decide::operations::cap_address_findings::CapAddressFact;
 use crate::gossip::CapAddressFacts;
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::connectivity::{self, AgentPort};
+use crate::node::network::connectivity::{self, AgentPort};
 use landfall_api::shapes::cap_address::CapAddressStatus;
 
 /// Returns the address's state on `member`: read directly for this host, or from gossip for another live host.

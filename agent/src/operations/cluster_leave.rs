@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{broker_move, clusters, drain};
 use crate::decide::cluster::drain::DrainAction;
-use crate::node::{Node, rpc};
+use crate::node::{Node, network::rpc};
 use crate::{Agent, codes};
 
 /// Timeout for committing the removal, long enough for an election.

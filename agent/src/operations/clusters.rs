@@ -25,8 +25,8 @@ use crate::decide::cluster::rollback as decided;
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::gossip::{Facts, member_versions};
 use crate::latest::Latest;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::{Node, member_view};
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::{Node, members::member_view};
 use crate::vms::context::AgentContext;
 
 /// Returns the site's status as this agent sees it.

@@ -15,8 +15,8 @@ use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 
 use crate::decide::operations::doctor::LinkFact;
-use crate::node::connectivity::{self, AgentPort, LinkInfo};
-use crate::node::{Node, rpc};
+use crate::node::network::connectivity::{self, AgentPort, LinkInfo};
+use crate::node::{Node, network::rpc};
 
 /// Maximum number of hosts probed concurrently. Each probe uses three connections.
 const CONCURRENT_PROBES_MAX: usize = 16;

@@ -32,7 +32,7 @@ use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::member_versions;
 use crate::latest::Latest;
-use crate::node::{Node, member_view};
+use crate::node::{Node, members::member_view};
 use crate::site::plan::space_check;
 use crate::site::protection::estimate;
 use crate::site::report::{free_space, overview};

@@ -16,7 +16,7 @@ use crate::cluster::owner::drain_worker;
 use crate::codes;
 use crate::decide::cluster::drain::{self, DrainAction};
 use crate::latest::Latest;
-use crate::node::{Node, member_view};
+use crate::node::{Node, members::member_view};
 use crate::vms::status::census;
 
 /// Polling interval while waiting for a drain.

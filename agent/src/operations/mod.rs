@@ -64,7 +64,7 @@ use site::record_findings;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::Agent;
-use crate::node::disk_formats;
+use crate::node::vm_service::disk_formats;
 use crate::replica_host::replicas::inventory::{files, records};
 use crate::vms::actions::{
     failover, network, options, points, port_check, power, relationships, replication_control, seeds, verification,

@@ -22,11 +22,11 @@ use super::policy::peer_status;
 use crate::cluster::membership::address_change::wait_until_announced;
 use crate::cluster::membership::join;
 use crate::codes;
-use crate::node::answers::unexpected_response_error;
-use crate::node::connectivity::{self, AgentPort};
-use crate::node::levels::require_level;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::{Node, peers};
+use crate::node::members::levels::require_level;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::connectivity::{self, AgentPort};
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::{Node, network::peers};
 
 /// How long to wait for a new site to raise its format level, or for this host to apply a commit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);

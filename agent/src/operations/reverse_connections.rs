@@ -17,8 +17,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use crate::agent::Agent;
-use crate::node::connectivity::{self, AgentPort};
-use crate::node::{Node, peers};
+use crate::node::network::connectivity::{self, AgentPort};
+use crate::node::{Node, network::peers};
 
 /// How often to check for new peers, new members and lost connections.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -54,7 +54,7 @@ use crate::decide::site::run::repeated_commands::can_cancel;
 use crate::decide::site::run_view::{self, run_state};
 use crate::decide::vms::verb::no_failover_error;
 use crate::failover::test_vm_id;
-use crate::node::answers::unexpected_response_error;
+use crate::node::network::answers::unexpected_response_error;
 use crate::site::protection::{rule, vm_profiles};
 use crate::site::report::{free_space, overview, runs};
 use crate::site::run::screenshots;

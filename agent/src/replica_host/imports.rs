@@ -20,8 +20,8 @@ use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
 
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{has_trace, newest_copy};
-use crate::node::answers::unexpected_response_error;
-use crate::node::{Node, member_view, rpc};
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::{Node, members::member_view, network::rpc};
 
 /// How long a host may take to look for one VM's folders. A placement must be answered within a few seconds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -165,6 +165,6 @@ async fn import_unknown(
         Err(why) if why.class == Class::Unreachable => Err(why),
         // Another request may have imported the folder first. The error itself could reveal this site's paths.
         Err(_) if !is_live(&node.state(), vm) => Err(refuse("they cannot be imported automatically")),
-        _ => crate::node::confirm::catch_up(node).await,
+        _ => crate::node::quorum::confirm::catch_up(node).await,
     }
 }

@@ -23,15 +23,18 @@ use crate::decide::replica_host::placement::{Candidate, PlacementRequest};
 use crate::decide::replica_host::{placement, take_over};
 use crate::decide::site::capacity;
 use crate::latest::LatestAndUpdate;
-use crate::node::answers::unexpected_response_error;
-use crate::node::assignment::{receiver_location, replica_visible_to};
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::targets::control_target;
-use crate::node::vm_service_wait::await_registered;
-use crate::node::{Node, member_view, peer_contact, peers, rpc, vm_locations};
+use crate::node::Node;
+use crate::node::members::member_view;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::targets::control_target;
+use crate::node::network::{peer_contact, peers, rpc};
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::replication::assignment::{receiver_location, replica_visible_to};
+use crate::node::vm_service::vm_locations;
 use crate::replica_host::imports;
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::transfer::relocation;
+use crate::serve::vm_service_wait::await_registered;
 
 /// The maximum age of the hosts' VM reports when placing a replica. All VMs of a site are placed within seconds.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(2);

@@ -2,6 +2,7 @@
 
 pub mod broker;
 pub mod control;
+pub mod vm_service_wait;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,7 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::join;
 use crate::cluster::membership::raft_wire::{self, RaftFrame};
 use crate::gossip::{GossipInbox, RejectReason};
-use crate::node::{admission, peer_contact, peers};
+use crate::node::network::{admission, peer_contact, peers};
 use crate::replica_host::receive::Receiver;
 use crate::vms::context::AgentContext;
 

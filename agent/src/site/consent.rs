@@ -10,7 +10,7 @@ use landfall_proto::{Refusal, feature};
 
 use super::commit;
 use crate::node::Node;
-use crate::node::levels::require_level;
+use crate::node::members::levels::require_level;
 use crate::vms::actions::failover::confirm_name;
 use crate::vms::status::census::resolve;
 

@@ -35,8 +35,8 @@ use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Refusal, feature};
 
 use crate::codes;
-use crate::node::rpc::{self, Question};
-use crate::node::{Node, peers};
+use crate::node::network::rpc::{self, Question};
+use crate::node::{Node, network::peers};
 use crate::vms::context::AgentContext;
 
 /// Starts this host's site-wide workers, once the site's compatibility level supports runs.
@@ -98,7 +98,7 @@ pub(crate) async fn ask_node(
     if member == context.node.me {
         return Box::pin(requests::handle_member(context, request))
             .await?
-            .ok_or_else(|| crate::node::answers::unexpected_response_error("this host"));
+            .ok_or_else(|| crate::node::network::answers::unexpected_response_error("this host"));
     }
     rpc::member(request).ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await
 }

@@ -8,9 +8,9 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::vms::health::reversal_error;
 use crate::failover::Failover;
 use crate::node::Node;
-use crate::node::placements::Placements;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
+use crate::vms::placements::Placements;
 
 /// A node and the handles to its components.
 #[derive(Clone)]
@@ -28,9 +28,9 @@ pub struct AgentContext {
     /// The files that store this node's key and enrolment.
     pub identity_files: IdentityFiles,
     /// The monitoring state behind alerts and status output.
-    pub monitor: crate::node::monitoring::Monitor,
+    pub monitor: crate::vms::monitoring::Monitor,
     /// When this node's VMs have run.
-    pub run_log: crate::node::run_log::StoredRunLog,
+    pub run_log: crate::vms::run_log::StoredRunLog,
 }
 
 impl AgentContext {

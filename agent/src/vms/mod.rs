@@ -2,6 +2,9 @@
 
 pub mod actions;
 pub mod context;
+pub mod monitoring;
 pub mod peer;
+pub mod placements;
+pub mod run_log;
 pub mod status;
 pub mod versions;

@@ -21,9 +21,9 @@ use landfall_store::State;
 use tokio::time::timeout;
 
 use crate::node::Node;
-use crate::node::levels::require_level;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::rpc;
+use crate::node::members::levels::require_level;
+use crate::node::network::rpc;
+use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::codes;
 use crate::decide::cluster::duplicate_keys::{ActiveLink, DuplicateKey, DuplicateKeyDetector, remedy};
 use crate::node::Node;
-use crate::node::admission::caller_name;
+use crate::node::network::admission::caller_name;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use crate::codes;
-use crate::node::storage::Storage;
+use crate::node::files::storage::Storage;
 
 /// The node's private key, PKCS #8.
 const KEY_FILE: &str = "node.key";
@@ -43,7 +43,7 @@ const MEMBERSHIP_FILES: [&str; 7] =
 pub const STORE_FOLDER: &str = "store";
 
 /// The subdirectory of the data directory that contains the replication senders' state.
-pub const SENDERS_FOLDER: &str = crate::node::work_dir::SENDERS_DIR;
+pub const SENDERS_FOLDER: &str = crate::node::files::work_dir::SENDERS_DIR;
 
 /// The persistent record of this node's membership in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::decide::cluster::voters::{self, Change, ConsensusGroup};
 use crate::latest::Latest;
 use crate::node::workers::Wake;
-use crate::node::{Node, member_view};
+use crate::node::{Node, members::member_view};
 
 /// How often the leader compares the consensus group with the member list.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -26,10 +26,10 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::{rejoin, renewal};
 use crate::codes;
 use crate::node::Node;
-use crate::node::answers::unexpected_response_error;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::propose::COMMIT_DEADLINE;
-use crate::node::targets::issuers;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::targets::issuers;
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::quorum::propose::COMMIT_DEADLINE;
 use landfall_api::events::Happening;
 
 /// The timeout for one agent's answer to a join request. Allows for a commit and a leader election.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::membership::rollback;
 use crate::node::Node;
-use crate::node::admission;
+use crate::node::network::admission;
 
 /// One consensus message: openraft's own encoding inside this project's frame.
 #[derive(Clone, Debug, Serialize, Deserialize)]

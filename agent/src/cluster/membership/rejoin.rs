@@ -22,9 +22,9 @@ use crate::cluster::membership::trust_view::own_trust;
 use crate::cluster::membership::{address_change, join, renewal};
 use crate::codes;
 use crate::node::Node;
-use crate::node::answers::unexpected_response_error;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::peers;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::peers;
+use crate::node::quorum::no_quorum::no_quorum_error;
 
 /// Handles a join request from a node that has authenticated with `key`.
 pub async fn handle_request(

@@ -26,9 +26,9 @@ use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::renewal;
 use crate::node::Node;
-use crate::node::answers::unexpected_response_error;
-use crate::node::rpc;
-use crate::node::targets::{control_target, issuers};
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::rpc;
+use crate::node::network::targets::{control_target, issuers};
 use landfall_api::events::Happening;
 
 /// How often a node checks its certificate and retries a failed renewal.

@@ -19,8 +19,8 @@ use crate::codes;
 use crate::decide::cluster::rollback::{self, LogLoss, RecordedPosition, RollbackCheck, Verdict};
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
 use landfall_api::events::Happening;
 
 /// How many times per leader lease period the members that have not answered are asked again.

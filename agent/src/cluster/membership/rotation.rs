@@ -6,7 +6,7 @@
 //! An interrupted start is harmless: a distributed key is ignored unless its CA was committed.
 //!
 //! [`renewal`]: crate::cluster::membership::renewal
-//! [`peers`]: crate::node::peers
+//! [`peers`]: crate::node::network::peers
 
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::codes;
 use crate::decide::cluster::rotation::{self as decided, Step};
 use crate::node::Node;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::rpc;
-use crate::node::rpc::Question;
-use crate::node::targets::{control_target, issuers};
+use crate::node::network::rpc;
+use crate::node::network::rpc::Question;
+use crate::node::network::targets::{control_target, issuers};
+use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 

@@ -13,7 +13,7 @@ use crate::cluster::owner;
 use crate::decide::cluster::drain::{self, DrainAction, ReplicaUsage};
 use crate::latest::Latest;
 use crate::node::workers::Wake;
-use crate::node::{Node, member_view, peers};
+use crate::node::{Node, members::member_view, network::peers};
 
 /// How often the leader checks the drained nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -16,8 +16,8 @@ use tokio::time::sleep;
 
 use crate::decide::cluster::election::{self, Ballot, ElectionTimer, PreVote};
 use crate::node::Node;
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
 
 /// The number of pre-vote rounds per lease period. An election starts a quarter period after the lease expires, which
 /// leaves time for two rounds.

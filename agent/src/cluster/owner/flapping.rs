@@ -12,7 +12,7 @@ use crate::codes;
 use crate::decide::cluster::flapping::{FlapDetector, Quarantine, QuarantineEvent, QuarantineReport};
 use crate::latest::Latest;
 use crate::node::workers::Wake;
-use crate::node::{Node, member_view};
+use crate::node::{Node, members::member_view};
 
 /// How often member liveness is sampled. Gossip does not update faster than this.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

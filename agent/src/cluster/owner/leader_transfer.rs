@@ -23,9 +23,9 @@ use crate::decide::cluster::leader_transfer::{self, LeaderCandidate};
 use crate::decide::cluster::voters;
 use crate::latest::Latest;
 use crate::node::lease::handover::HandoverRequest;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::targets::control_target;
-use crate::node::{Node, member_view, rpc};
+use crate::node::network::targets::control_target;
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::{Node, members::member_view, network::rpc};
 
 /// How long to wait for the new leader to confirm that it is active, once it has committed its leadership claim.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(2);

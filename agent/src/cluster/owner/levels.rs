@@ -9,7 +9,7 @@ use landfall_proto::model::Command;
 
 use crate::decide::cluster::levels;
 use crate::node::Node;
-use crate::node::targets::control_target;
+use crate::node::network::targets::control_target;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 

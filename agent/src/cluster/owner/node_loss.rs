@@ -30,7 +30,10 @@ use crate::decide::cluster::replica_reassignment::{
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::{NodeState, PlacementRequest};
 use crate::latest::Latest;
-use crate::node::{Node, assignment, connectivity, member_view, peers, rpc};
+use crate::node::Node;
+use crate::node::members::member_view;
+use crate::node::network::{connectivity, peers, rpc};
+use crate::node::replication::assignment;
 
 /// How often the leader checks member liveness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

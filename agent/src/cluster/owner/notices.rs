@@ -5,7 +5,7 @@ use std::sync::Arc;
 use landfall_proto::planted::{self, Bug};
 use tokio::sync::Semaphore;
 
-use crate::node::tasks::TaskSpawner;
+use crate::node::workers::tasks::TaskSpawner;
 
 /// The maximum number of notices in flight. Each may wait several seconds per unreachable node of a peer. Excess
 /// notices are dropped, which is harmless: the primary site then asks this site for the replica's location.
@@ -46,7 +46,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::node::tasks::TaskSet;
+    use crate::node::workers::tasks::TaskSet;
 
     #[tokio::test]
     async fn whoever_gives_a_notice_out_waits_for_no_peer_and_no_more_than_the_bound_are_under_way() {

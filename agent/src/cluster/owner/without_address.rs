@@ -16,7 +16,7 @@ use crate::codes;
 use crate::decide::cluster::leader_transfer::{self, LeaderCandidate};
 use crate::latest::LatestAndUpdate;
 use crate::node::Node;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use landfall_api::events::Happening;
 
 /// The timeout for asking another node whether it can hold the CAP address.

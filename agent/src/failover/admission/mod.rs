@@ -28,7 +28,7 @@ use crate::decide::site::capacity;
 use crate::failover::admission::host::{Arrivals, VerdictCache};
 use crate::failover::context::FailoverContext;
 use crate::failover::hosts::LocalVms;
-use crate::node::{Node, member_view, notes, rpc};
+use crate::node::{Node, members::member_view, network::rpc, vm_service::notes};
 use crate::replica_host::receive::rejections;
 use crate::replica_host::replicas::Replicas;
 

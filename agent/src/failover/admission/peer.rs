@@ -11,8 +11,8 @@ use landfall_store::State;
 use super::compat::cached_checks::request_legacy_check;
 use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT};
 use crate::decide::failover::admission::{earlier_departures, preflight_pending_error};
-use crate::node::answers::count_fitting;
-use crate::node::{Node, peers, rpc};
+use crate::node::network::answers::count_fitting;
+use crate::node::{Node, network::peers, network::rpc};
 
 /// Returns a warning if the site `peer` is too old to run preflight checks on request.
 pub fn old_version_warning(state: &State, peer: &Fqdn) -> Option<String> {

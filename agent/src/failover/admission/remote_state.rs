@@ -4,7 +4,7 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use crate::node::{Node, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc};
 
 /// The state of a VM at its replica site.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -20,11 +20,11 @@ use tokio::time::{Instant, timeout};
 
 use crate::failover::cleanup::Cleanup;
 use crate::failover::context::SERVICE_DEADLINE;
-use crate::node::blocking::blocking;
-use crate::node::confirm;
-use crate::node::half_written::{WRITING_MARKER, restore_dir};
-use crate::node::work_dir::SENDERS_DIR;
+use crate::node::files::work_dir::SENDERS_DIR;
+use crate::node::quorum::confirm;
+use crate::node::replication::half_written::{WRITING_MARKER, restore_dir};
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// How often the worker looks at the committed state and the VM service's list.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

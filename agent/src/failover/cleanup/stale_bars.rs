@@ -27,9 +27,9 @@ use landfall_vm::site::{HALF_WRITTEN_CODE, Reservation, STRAY_LOCK_CODE};
 use crate::failover::cleanup::Cleanup;
 use crate::failover::context::file_uses;
 use crate::failover::own_disks::volumes::{active_volume_bar, can_still_fail_back};
-use crate::node::blocking::blocking;
-use crate::node::half_written::is_half_written;
+use crate::node::replication::half_written::is_half_written;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// How often the VM service's start blocks are polled.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

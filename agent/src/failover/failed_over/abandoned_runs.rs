@@ -25,8 +25,8 @@ use crate::decide::vms::verb::stay_command;
 use crate::failover::branches::branch_expiry;
 use crate::failover::context::{SERVICE_DEADLINE, call_within, file_uses, file_uses_by_others};
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::blocking::blocking;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
+use crate::node::workers::blocking::blocking;
 
 /// Subdirectory of `data_dir` that records, per VM, the cluster incarnation in which a failover last started it here.
 const INCARNATIONS_DIR: &str = "failovers";

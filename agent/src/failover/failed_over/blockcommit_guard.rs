@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use crate::codes;
 use crate::failover::context::file_uses;
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// How often the images of this host's VMs are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

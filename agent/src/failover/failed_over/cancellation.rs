@@ -15,7 +15,7 @@ use crate::decide::failover::last_images::resumed_images;
 use crate::failover::branches::branch_expiry;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
 
 impl FailedOverVms {
     /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits its end.

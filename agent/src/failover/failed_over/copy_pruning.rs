@@ -12,7 +12,7 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 impl FailedOverVms {
     /// Returns true if this host has already pruned its copy of the replica for the current failover of `vm`.

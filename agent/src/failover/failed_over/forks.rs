@@ -20,8 +20,8 @@ use crate::decide::replica_host::holds::fork_back_point;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::context::{CHECK_INTERVAL, RETRY_PAUSE};
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::send::source::marks;
 
 /// The recovery points that every copy of a replica must have.

@@ -22,7 +22,7 @@ use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::pending_starts;
 use crate::failover::hosts::runs::DesiredRun;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
 use crate::replica_host::receive::live::LiveRounds;
 use crate::send::schedule::demand::RequestedPoint;
 

@@ -19,8 +19,8 @@ use landfall_vm::service::VmRole;
 
 use crate::failover::context::{file_uses, host_facts};
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stored::is_foreign_folder;
 
 impl FailedOverVms {

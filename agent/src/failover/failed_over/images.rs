@@ -18,7 +18,7 @@ use crate::codes;
 use crate::failover::context::host_facts;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
 /// How often the progress of a verification is polled.

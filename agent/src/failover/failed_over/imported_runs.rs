@@ -14,7 +14,7 @@ use landfall_vm::service::StartupImage;
 
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The file among a run's images into which the VM's newest definition and TPM state are extracted.
 const NEWEST_MACHINE_FILE: &str = "machine.newest.raw";

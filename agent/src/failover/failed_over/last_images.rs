@@ -17,7 +17,7 @@ use crate::failover::context::file_uses;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// Forgets the last images of `vm` if the failover `id` has taken them over, and will not return them to their branch.
 pub(in crate::failover) async fn forget_resumed_images(node: &Node, vm: VmId, id: PromotionId) -> Result<(), Refusal> {

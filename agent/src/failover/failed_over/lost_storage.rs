@@ -18,7 +18,7 @@ use crate::decide::vms::next_step::lost_images_remedy;
 use crate::decide::vms::verb::{no_failover_error, stay_command};
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// How long to wait for the VM's current task to finish.
 const TASK_WAIT_TIMEOUT: Duration = Duration::from_secs(10);

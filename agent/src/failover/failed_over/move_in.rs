@@ -18,8 +18,8 @@ use crate::decide::vms::verb::history_command;
 use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
-use crate::node::assignment;
-use crate::node::blocking::blocking;
+use crate::node::replication::assignment;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
 impl FailedOverVms {

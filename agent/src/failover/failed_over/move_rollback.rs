@@ -12,7 +12,7 @@ use crate::codes;
 use crate::decide::vms::verb::change_command;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::{DesiredRun, MIN_START_ATTEMPTS, rollback_error};
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// Error codes of temporary conditions, which do not count as failed starts.
 const TRANSIENT_CODES: [&str; 4] = [codes::STILL_RUNNING, codes::VM_BUSY, codes::VM_FROZEN, codes::ENDED];

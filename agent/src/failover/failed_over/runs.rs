@@ -29,8 +29,8 @@ use crate::failover::context::{SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::{FailedOverVms, takeover};
 use crate::failover::hosts::network;
 use crate::failover::hosts::runs::{DesiredRun, test_vm_id};
-use crate::node::blocking::blocking;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
 /// Suffix for the name of a test VM, as in Hyper-V.

@@ -9,7 +9,7 @@ use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_here};
 
-use crate::node::{Node, confirm, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc, quorum::confirm};
 
 /// Asks the home site whether it took `vm` over, and commits any change. Does nothing if that site is unreachable.
 pub(in crate::failover) async fn query_home_site(node: &Node, vm: VmId) -> Result<(), Refusal> {

@@ -21,8 +21,8 @@ use landfall_vm::service::VmRole;
 use crate::failover::context::{CHECK_INTERVAL, SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::test_vm_id;
-use crate::node::blocking::blocking;
-use crate::node::changes::{Changed, Changes};
+use crate::node::workers::blocking::blocking;
+use crate::node::workers::changes::{Changed, Changes};
 
 /// How long a folder is assumed to have no tests. Also delays finding a test on storage that was unavailable.
 const CLEAN_CACHE_TTL: Duration = Duration::from_secs(60);

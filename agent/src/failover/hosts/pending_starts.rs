@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::codes;
 use crate::decide::failover::pending_start::{self, DeadlineClock, ObservedPower, StartAction};
 use crate::failover::hosts::LocalVms;
-use crate::node::{Node, vm_locations};
+use crate::node::{Node, vm_service::vm_locations};
 
 /// Delay before a failed start is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);

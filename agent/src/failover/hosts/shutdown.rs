@@ -12,7 +12,7 @@ use crate::codes;
 use crate::decide::failover::shutdown_blockers;
 use crate::failover::context::{CHECK_INTERVAL, SERVICE_DEADLINE, call_within};
 use crate::failover::hosts::LocalVms;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
 
 impl LocalVms {
     /// Returns a reason not to stop `vm`: state that it would lose in a shutdown, or by starting from its disks alone.

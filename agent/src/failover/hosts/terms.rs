@@ -10,7 +10,7 @@ use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;
 
 use crate::failover::hosts::LocalVms;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 impl LocalVms {
     pub(in crate::failover) async fn start_terms(&self, replica: &Replica) -> Result<Terms, Refusal> {

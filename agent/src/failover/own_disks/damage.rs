@@ -16,7 +16,7 @@ use super::disk_plan::Objections;
 use super::image_selection::excluded_disks;
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 pub(super) fn disk_damaged_error(why: &Refusal) -> Refusal {
     Refusal::new(Class::Refused, codes::DISK_DAMAGED, why.message.clone())

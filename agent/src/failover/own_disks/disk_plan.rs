@@ -26,7 +26,7 @@ use crate::decide::failover::own_disks::{
 };
 use crate::failover::context::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// Maximum number of characters of a VM's name that are used in a file name.
 const NAME_MAX: usize = 60;

@@ -39,8 +39,8 @@ use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
-use crate::node::{Node, vm_locations};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, vm_service::vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 

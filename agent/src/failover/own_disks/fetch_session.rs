@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::replica_writer::run_ended_error;
 use crate::codes;
 use crate::failover::own_disks::OwnImages;
-use crate::node::rewind::REQUEST_TIMEOUT;
+use crate::node::replication::rewind::REQUEST_TIMEOUT;
 use crate::send::transport::bandwidth::Throttle;
 
 /// Timeout for one response from the replica host.

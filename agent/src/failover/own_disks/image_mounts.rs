@@ -17,8 +17,8 @@ use landfall_replica::internal::check_responds;
 use landfall_vm::service::{VmRole, VmState};
 
 use crate::node::Node;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// How often the VMs are checked when no change has been reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -16,7 +16,7 @@ use landfall_vm::retired::has_disk;
 use super::disk_plan::{Objections, PlanRequest};
 use crate::decide::failover::own_disks::{Change, Disk, Purpose, TargetContent};
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::unreplicated_images;
 
 /// Returns the note that the excluded `disks` use their original images again, and that `branch` keeps their temporary

@@ -18,8 +18,8 @@ use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use crate::decide::failover::own_disks::{DiskAction, Plan};
 use crate::failover::own_disks::OwnImages;
-use crate::node::replaced_images::{are_disks_chosen, image_in_use, missed_image};
-use crate::node::vm_locations;
+use crate::node::replication::replaced_images::{are_disks_chosen, image_in_use, missed_image};
+use crate::node::vm_service::vm_locations;
 use crate::node::workers::Wake;
 
 /// How often this host looks for definitions to update.

@@ -25,9 +25,9 @@ use landfall_vm::service::Image;
 use crate::codes;
 use crate::failover::context::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
-use crate::node::targets::control_target;
-use crate::node::{member_view, rpc};
+use crate::node::network::targets::control_target;
+use crate::node::workers::blocking::blocking;
+use crate::node::{members::member_view, network::rpc};
 
 /// How long a host may take to read the definitions of its VMs.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);

@@ -29,7 +29,7 @@ use crate::failover::branches::branch_expiry;
 use crate::failover::context::{RETRY_PAUSE, file_uses};
 use crate::failover::hosts::runs::DesiredRun;
 use crate::failover::own_disks::failback::Failbacks;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// Maximum number of write attempts for retryable errors.
 const MAX_WRITE_ATTEMPTS: u32 = 3;

@@ -22,7 +22,7 @@ use crate::decide::failover::own_disks::{check_measured, required_headroom};
 use crate::decide::replica_host::reserve;
 use crate::decide::site::space_check;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::replica_host::replicas::stored::size_of;
 use crate::send::spool::disk_space::index_form;

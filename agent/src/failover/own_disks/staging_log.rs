@@ -18,9 +18,9 @@ use super::fetch_session::ReplicaHostSession;
 use crate::codes;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
-use crate::node::half_written::restore_dir;
-use crate::node::work_dir::RESTORES_DIR;
+use crate::node::files::work_dir::RESTORES_DIR;
+use crate::node::replication::half_written::restore_dir;
+use crate::node::workers::blocking::blocking;
 
 /// Name of the file that holds the log's path, if the log is not in its default location.
 const LOG_PATH_FILE: &str = "log-path";

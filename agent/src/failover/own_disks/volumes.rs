@@ -28,7 +28,7 @@ use crate::codes;
 use crate::failover::context::file_uses_by_others;
 use crate::failover::own_disks::OwnImages;
 use crate::latest::Latest;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// Timeout for the other hosts to confirm that they have blocked a volume.
 const BAR_DEADLINE: Duration = Duration::from_secs(30);

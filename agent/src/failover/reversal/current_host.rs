@@ -13,7 +13,7 @@ use crate::decide::failover::own_points::next_destination;
 use crate::failover::context::{SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::last_images::forget_resumed_images;
 use crate::failover::reversal::former_host::Reversals;
-use crate::node::{Node, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc};
 
 /// Asks the other site to store a replica of `vm` or, with `check_only`, whether it could. Returns any obstacles.
 pub(crate) async fn request_reverse_replica(

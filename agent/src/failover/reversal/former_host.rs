@@ -34,8 +34,8 @@ use crate::failover::context::{FailoverContext, SERVICE_DEADLINE, VmTasks, call_
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
-use crate::node::blocking::blocking;
-use crate::node::{Node, assignment, peers, vm_locations};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, network::peers, replication::assignment, vm_service::vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::replica_host::replicas::points::disk_identity::newest_disks;

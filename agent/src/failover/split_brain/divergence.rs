@@ -27,7 +27,7 @@ use crate::decide::vms::verb::history_command;
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::failed_over::{FailedOverVms, takeover};
 use crate::failover::hosts::LocalVms;
-use crate::node::{Node, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc};
 use crate::send::senders::Senders;
 
 /// How often the other site is notified of a branch, or asked about one.

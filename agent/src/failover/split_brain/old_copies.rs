@@ -12,7 +12,7 @@ use landfall_store::State;
 use tokio::time::Instant;
 
 use crate::node::workers::Wake;
-use crate::node::{Node, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc};
 
 /// How often an unreachable site is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);

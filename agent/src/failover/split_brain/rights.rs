@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::divergence::commit_peer_step;
 use crate::codes;
 use crate::node::workers::Wake;
-use crate::node::{Node, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc};
 
 /// How often the other site is queried. Each query costs that site a commit.
 const QUERY_INTERVAL: Duration = Duration::from_secs(3);

@@ -16,7 +16,7 @@ use super::Owner;
 use super::candidacy::ElectionGuard;
 use crate::codes;
 use crate::decide::cluster::lease;
-use crate::node::no_quorum::no_quorum_error;
+use crate::node::quorum::no_quorum::no_quorum_error;
 
 /// How long the leader tries to start a handover. Allows for its first lease period to end, and for a lagging node to
 /// catch up or a voter change to finish.

@@ -3,7 +3,10 @@
 //! Most workers consist of a [`Wake`] schedule and a step function. Workers that react to several kinds of event, such
 //! as elections, run their own loop.
 
+pub mod blocking;
+pub mod changes;
 mod supervisor;
+pub mod tasks;
 mod wake;
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use landfall_store::State;
 use tokio::time::{Instant, Interval, sleep};
 
 use crate::node::Node;
-use crate::node::changes::Changes;
+use crate::node::workers::changes::Changes;
 
 /// After a step, a worker that is woken by changes rests for this many times as long as the step has computed.
 ///

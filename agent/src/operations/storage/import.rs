@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
-use crate::node::levels::require_level;
-use crate::node::{Node, confirm};
+use crate::node::members::levels::require_level;
+use crate::node::{Node, quorum::confirm};
 use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
 use crate::vms::status::census::member_name;
 

@@ -20,9 +20,9 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::replica_host::leftover::FileStatus;
-use crate::node::blocking::blocking;
-use crate::node::confirm;
-use crate::node::no_quorum::no_quorum_error;
+use crate::node::quorum::confirm;
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stored::{self, ReplicaFolder};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::collect_inventory;

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 use super::COPY_TIMEOUT;
 use super::forwarding::{Forwarder, StagingOutcome};
 use crate::codes;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::receive::Receiver;
 use crate::replica_host::replicas::SharedStore;
 

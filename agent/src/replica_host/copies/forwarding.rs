@@ -25,8 +25,8 @@ use super::{COPY_TIMEOUT, PendingCopies};
 use crate::codes;
 use crate::latest::LatestAndUpdate;
 use crate::node::Node;
-use crate::node::answers::unexpected_response_error;
-use crate::node::targets::data_target;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::targets::data_target;
 
 /// The pause before a copy that failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

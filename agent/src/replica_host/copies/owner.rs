@@ -14,7 +14,7 @@ use crate::decide::replica_host::placement::{Candidate, NodeState};
 use crate::decide::replica_host::{copies, placement};
 use crate::latest::Latest;
 use crate::node::workers::Wake;
-use crate::node::{Node, member_view};
+use crate::node::{Node, members::member_view};
 
 /// How often the leader checks the copies of each replica.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::codes;
 use crate::latest::LatestAndUpdate;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
 use crate::replica_host::replicas::{Replicas, SharedStore};
 

@@ -9,8 +9,8 @@ use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
 use super::{AdmittedSession, Receiver};
-use crate::node::assignment;
-use crate::node::blocking::blocking;
+use crate::node::replication::assignment;
+use crate::node::workers::blocking::blocking;
 
 impl Receiver {
     /// Returns the replica of `vm`. Fails unless the VM is failed over to this host at the assignment `epoch`.

@@ -42,8 +42,8 @@ use self::compat::restore_fetch::FetchRequest;
 use self::keepalive::Keepalive;
 use self::rejections::{failed_over_error, stopped_error};
 use crate::codes;
-use crate::node::blocking::blocking;
-use crate::node::{Node, admission, assignment, confirm, peers};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, network::admission, network::peers, quorum::confirm, replication::assignment};
 use crate::replica_host::copies::forwarding::Forwarder;
 use crate::replica_host::copies::{PendingCopies, second_copy};
 use crate::replica_host::replicas::apply_limit::ApplyLimiter;
@@ -352,7 +352,7 @@ impl Receiver {
                     Some((request, wire_bytes)) => {
                         // Only `Begin` counts as contact with the primary. Extents may have been buffered for a while.
                         if matches!(request, DataRequest::Begin(_)) {
-                            crate::node::peer_contact::record(&self.node, &primary);
+                            crate::node::network::peer_contact::record(&self.node, &primary);
                         } else if matches!(request, DataRequest::End { .. }) {
                             buffer = Vec::new(); // An idle session needs no memory.
                         }

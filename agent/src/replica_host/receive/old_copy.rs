@@ -32,8 +32,8 @@ use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
 use crate::decide::vms::verb::failback_command;
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::blocking::blocking;
-use crate::node::targets::data_target;
+use crate::node::network::targets::data_target;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stored::size_of;
 
 /// The timeout for each request forwarded to the second copy.

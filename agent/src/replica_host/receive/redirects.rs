@@ -12,7 +12,7 @@ use landfall_store::state::State;
 use super::{AdmittedSession, Receiver};
 use crate::codes;
 use crate::decide::send::disk_size::check_limits;
-use crate::node::{assignment, zeroes};
+use crate::node::replication::{assignment, zeroes};
 
 /// Returns the epoch under which a sender of `primary` is admitted, given the `highest` so far.
 ///

@@ -32,8 +32,8 @@ use crate::codes;
 use crate::decide::replica_host::copies::has_all_copies;
 use crate::decide::send::pacing::{self, TokenBucket};
 use crate::decide::vms::verb::failback_command;
-use crate::node::blocking::blocking;
-use crate::node::{assignment, peers};
+use crate::node::workers::blocking::blocking;
+use crate::node::{network::peers, replication::assignment};
 
 /// The timeout for sending one answer to the home site.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::codes;
 use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// Where this node has the files of each current or former replica.
 pub struct Locations {

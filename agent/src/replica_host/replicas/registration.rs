@@ -18,8 +18,8 @@ use super::space::Space;
 use super::stores::{REGISTER_DEADLINE, SharedStore, Stores};
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::blocking::blocking;
-use crate::node::changes::{Changed, Changes};
+use crate::node::workers::blocking::blocking;
+use crate::node::workers::changes::{Changed, Changes};
 
 /// How often all registrations are checked, even if the committed state has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -30,8 +30,8 @@ use super::statistics::Statistics;
 use super::stored::claim;
 use crate::codes;
 use crate::decide::vms::next_step::lost_images_remedy;
-use crate::node::blocking::blocking;
-use crate::node::{Node, member_view, rpc};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, members::member_view, network::rpc};
 
 /// How long the VM service may take to register a replica.
 pub(super) const REGISTER_DEADLINE: Duration = Duration::from_secs(10);

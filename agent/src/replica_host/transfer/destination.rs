@@ -28,10 +28,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{IO_TIMEOUT, Purpose};
 use crate::codes;
-use crate::node::answers::unexpected_response_error;
-use crate::node::blocking::blocking;
-use crate::node::targets::data_target;
-use crate::node::{Node, rpc};
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::targets::data_target;
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, network::rpc};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
 use crate::replica_host::replicas::stored::refuse_foreign;

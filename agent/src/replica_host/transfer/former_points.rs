@@ -13,7 +13,7 @@ use landfall_replica::folder::{Import, Manifest};
 use super::destination::CopyClient;
 use crate::codes;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
 /// How many minutes to retry before giving up on the old points. The VM is unprotected meanwhile, which matters more.

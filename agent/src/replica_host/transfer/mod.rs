@@ -25,8 +25,8 @@ use tokio::time::sleep;
 
 pub use self::source::{CopyParams, serve_copy};
 use crate::node::Node;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
 
 /// How often the workers look for pending transfers when the committed state has not changed.

@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep};
 use super::IO_TIMEOUT;
 use crate::codes;
 use crate::decide::replica_host::reserve::reserve_bytes;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::node::{Node, member_view};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, members::member_view};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::stored::size_of;
 

@@ -15,9 +15,9 @@ use tokio::time::{sleep, timeout};
 
 use super::{IO_TIMEOUT, RETRY_PAUSE};
 use crate::codes;
-use crate::node::answers::unexpected_response_error;
-use crate::node::blocking::blocking;
-use crate::node::{Node, peers};
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, network::peers};
 use crate::replica_host::copies::PendingCopies;
 use crate::replica_host::replicas::Replicas;
 

@@ -29,8 +29,8 @@ use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
 use crate::decide::send::rounds::is_converging;
 use crate::node::Node;
-use crate::node::blocking::blocking;
-use crate::node::exports::Export;
+use crate::node::replication::exports::Export;
+use crate::node::workers::blocking::blocking;
 use crate::send::source::disk::busy_wait::BusyWait;
 use crate::send::source::disk::slices::{ReadMethod, open_disk_view};
 use crate::send::source::instant::changes::ensure_not_running_elsewhere;
@@ -321,7 +321,7 @@ mod tests {
     use landfall_vm::service::{Image, ImageFormat};
 
     use super::*;
-    use crate::node::exports::Exports;
+    use crate::node::replication::exports::Exports;
 
     #[test]
     fn each_round_brings_the_image_and_its_hashes_up_to_date() {

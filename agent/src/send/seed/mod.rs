@@ -27,9 +27,9 @@ use landfall_vm::service::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
-use crate::node::blocking::blocking;
-use crate::node::exports::Export;
-use crate::node::{Node, exports};
+use crate::node::replication::exports::Export;
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, replication::exports};
 use crate::replica_host::replicas::Replicas;
 
 /// The file name of a seed's manifest.

@@ -17,7 +17,7 @@ use crate::codes;
 use crate::decide::send::disk_size::{ORDINARY_DISK_BYTES_MAX, check_limits};
 use crate::decide::vms::verb::change_command;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::send::destination::Destination;
 use crate::send::source::{live_disks, unsupported_disks};
 use crate::send::spool::backlog::Backlog;

@@ -7,7 +7,7 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 
 use super::Senders;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::send::spool::record::SenderRecord;
 
 impl Senders {

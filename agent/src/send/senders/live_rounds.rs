@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::Senders;
 use crate::codes;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::receive::live::{LiveRounds, LockedSource};
 use crate::send::source::live_disks::{LIVE_FOLDER, LiveDisks, SharedDisks};
 

@@ -38,7 +38,7 @@ use crate::cluster::membership::enrolment::SENDERS_FOLDER;
 use crate::codes;
 use crate::latest::Latest;
 use crate::node::workers::Wake;
-use crate::node::{Node, vm_locations};
+use crate::node::{Node, vm_service::vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::send::destination::Destination;
 use crate::send::schedule::demand::PointRequest;

@@ -13,7 +13,7 @@ use super::Senders;
 use crate::codes;
 use crate::decide::failover::paused_error;
 use crate::decide::replica_host::arrival_times::point_name;
-use crate::node::rewind;
+use crate::node::replication::rewind;
 use crate::send::schedule::demand::{PointRequest, RequestedPoint};
 
 /// A request for a recovery point fails if the sender reports errors for this long.

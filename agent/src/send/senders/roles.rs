@@ -9,7 +9,7 @@ use super::{CHECK_INTERVAL, Senders};
 use crate::decide::send::sender;
 use crate::decide::send::sender::Step;
 use crate::latest::Latest;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
 
 impl Senders {
     /// Commits changes to this node's sender roles. Each VM gets its own task, as a commit may take as long as a

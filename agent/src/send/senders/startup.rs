@@ -14,8 +14,8 @@ use landfall_store::State;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::{SenderHandle, Senders};
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
 use crate::send::context::SenderContext;
 use crate::send::destination::Destination;
 use crate::send::schedule::demand::REQUEST_QUEUE_CAPACITY;

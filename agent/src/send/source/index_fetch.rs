@@ -16,9 +16,9 @@ use landfall_proto::model::DiskSpec;
 use landfall_replica::image::tree::content_root_of;
 
 use super::SourceReader;
-use crate::node::blocking::blocking;
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
+use crate::node::workers::blocking::blocking;
 use crate::send::destination::Destination;
 use crate::send::spool::folder::lost_index_error;
 use crate::send::spool::record::PointContent;

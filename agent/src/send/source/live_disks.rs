@@ -32,7 +32,7 @@ use super::disk::busy_wait::BusyWait;
 use super::disk::slices::{DiskReader, ReadMethod, SliceReader, dirty_blocks, open_disk_view};
 use super::marks::release_with_new_mark;
 use crate::codes;
-use crate::node::{Node, zeroes};
+use crate::node::{Node, replication::zeroes};
 use crate::send::spool::folder::lost_index_error;
 
 /// The subfolder of the VM's sender folder that holds these indexes and the spool.

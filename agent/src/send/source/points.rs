@@ -13,7 +13,7 @@ use landfall_vm::launching::is_disk_of_guest;
 use super::instant::disk_identity;
 use super::{SourceReader, baseline};
 use crate::codes;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::send::spool::Spool;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::transport::session::{Session, SessionError};

@@ -25,7 +25,7 @@ use super::disk::direct_reads::DirectReadPass;
 use super::disk::selection::DiskSource;
 use super::{SourceKind, SourceReader};
 use crate::decide::send::rounds::{CYCLE_BYTES_MAX, SpoolLimit, can_read_ahead};
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog, PartCoverage};
 use crate::send::spool::folder::{SenderFolder, remove_spool};

@@ -20,7 +20,7 @@ use super::backlog::{Backlog, DiskBacklog};
 use super::disk_space::{DATA_PER_INDEX_BYTE, NEXT_SPOOL_FILE, SPOOL_FILE, ShortageCache};
 use super::record::{PointContent, SenderRecord};
 use crate::codes;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// A handle to the folder with a VM's indexes and spool, shared by the VM's successive senders.
 #[derive(Clone, Debug)]

@@ -24,7 +24,7 @@ use self::backlog::{Backlog, PartCoverage};
 use self::folder::{SenderFolder, remove_spool};
 use self::record::{PointContent, SenderRecord};
 use crate::decide::send::behind::Continuity;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::send::context::SenderContext;
 use crate::send::statistics::Reporter;
 use crate::send::statistics::progress::Progress;

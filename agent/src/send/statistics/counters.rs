@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::decide::send::monitoring_window;
 use crate::decide::send::monitoring_window::{CompletedCycle, Window};
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The persistent counters of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

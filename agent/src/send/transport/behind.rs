@@ -16,7 +16,7 @@ use landfall_store::internal::{choices_of, ordered_resync};
 use super::Transport;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::send::behind::{self, Continuity, SenderTerm};
-use crate::node::rewind;
+use crate::node::replication::rewind;
 use crate::send::spool::Spool;
 
 const REPLACED_LABEL: &str = "the last point before the VM's host went back in time";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_proto::endpoint::Target;
 
 use super::Transport;
-use crate::node::rpc;
+use crate::node::network::rpc;
 
 /// How often the remote clock is polled. Clocks drift slowly, but can be set wrong at any time.
 const POLL_INTERVAL: Duration = Duration::from_secs(600);

@@ -15,7 +15,7 @@ use super::Transport;
 use super::session::SessionError;
 use crate::decide::send::cycle::Failure;
 use crate::latest::Latest;
-use crate::node::assignment;
+use crate::node::replication::assignment;
 use crate::send::destination::Destination;
 use crate::send::spool::Spool;
 

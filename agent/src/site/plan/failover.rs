@@ -27,7 +27,7 @@ use crate::decide::site::run::repeated_commands::{EXCEPTED, may_rewind};
 use crate::decide::vms::namesake;
 use crate::decide::vms::verb::newer_data_error;
 use crate::failover::admission::Start;
-use crate::node::member_view;
+use crate::node::members::member_view;
 use crate::site::ask_node;
 use crate::site::report::free_space;
 use crate::site::run::batching::join_bounded;

@@ -13,7 +13,7 @@ use landfall_vm::service::VmState;
 use crate::codes;
 use crate::failover::last_written;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 

@@ -10,7 +10,7 @@ use landfall_store::internal::imported_until;
 
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::kept_points::RetentionPolicy;
-use crate::node::answers::count_fitting;
+use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::site::commit;
 use crate::vms::context::AgentContext;

@@ -11,8 +11,8 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::vms::verb::history_command;
-use crate::node::levels::require_level;
-use crate::node::rpc;
+use crate::node::members::levels::require_level;
+use crate::node::network::rpc;
 use crate::site::ask_peer;
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};

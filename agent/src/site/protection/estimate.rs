@@ -19,7 +19,7 @@ use super::rule;
 use crate::codes;
 use crate::decide::replica_host::placement::NodeState;
 use crate::decide::site::estimate::{self, CountedVm, OBSERVATION_SECONDS_MIN};
-use crate::node::{Node, member_view, rpc};
+use crate::node::{Node, members::member_view, network::rpc};
 use crate::site::commands::resolve_all;
 use crate::site::run::batching::join_bounded;
 use crate::site::{ask_node, ask_peer};

@@ -16,8 +16,8 @@ use landfall_vm::standstill::Standstill;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::node::levels::require_level;
-use crate::node::member_view;
+use crate::node::members::levels::require_level;
+use crate::node::members::member_view;
 use crate::node::workers::Wake;
 use crate::site::{ask_node, commit};
 use crate::vms::actions::relationships;

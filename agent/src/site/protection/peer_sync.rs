@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::rule;
-use crate::node::answers::count_fitting;
+use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
-use crate::node::{Node, rpc};
+use crate::node::{Node, network::rpc};
 use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;

@@ -24,7 +24,7 @@ use crate::codes;
 use crate::decide::site;
 use crate::decide::site::replacement::{self, StayingVm};
 use crate::node::Node;
-use crate::node::levels::{check_frequency, require_level};
+use crate::node::members::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
 use crate::site::commands::resolve_all;
 use crate::site::names::pick_peer;

@@ -12,7 +12,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest, StorageRoom};
 use tokio::time::timeout;
 
 use crate::decide::replica_host::reserve;
-use crate::node::member_view;
+use crate::node::members::member_view;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;

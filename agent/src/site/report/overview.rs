@@ -20,7 +20,7 @@ use super::free_space;
 use crate::decide::site;
 use crate::decide::site::readiness::PeerObstacles;
 use crate::decide::site::{capacity, readiness, run_view};
-use crate::node::{member_view, rpc};
+use crate::node::{members::member_view, network::rpc};
 use crate::site::protection::rule;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;

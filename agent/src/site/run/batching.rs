@@ -11,7 +11,7 @@ use landfall_proto::{Refusal, feature};
 use landfall_store::internal::with_force;
 
 use crate::node::Node;
-use crate::node::answers::count_fitting;
+use crate::node::network::answers::count_fitting;
 use crate::site::commit;
 
 /// Maximum number of VMs processed concurrently. With more, requests would time out while queued.

@@ -13,8 +13,8 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
 use crate::codes;
-use crate::node::answers::unexpected_response_error;
-use crate::node::levels::require_level;
+use crate::node::members::levels::require_level;
+use crate::node::network::answers::unexpected_response_error;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;

@@ -33,7 +33,7 @@ use crate::decide::site::hook_scripts::schedule_hooks;
 use crate::decide::site::run::repeated_commands::may_rewind;
 use crate::decide::site::run::{PeerRun, RunAction, RunContext, node_to_query, terminal_step};
 use crate::decide::site::run_view;
-use crate::node::{member_view, rpc};
+use crate::node::{members::member_view, network::rpc};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer, commit};

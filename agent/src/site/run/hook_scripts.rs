@@ -15,8 +15,8 @@ use landfall_vm::steps::StepCall;
 use tokio::time::{Instant, sleep};
 
 use crate::decide::site::{hook_scripts, run_view};
-use crate::node::blocking::blocking;
-use crate::node::{Node, member_view};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, members::member_view};
 use crate::site::{ask_node, commit, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;

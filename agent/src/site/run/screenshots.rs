@@ -11,7 +11,7 @@ use landfall_proto::model::{PromotionId, RunVm, SiteRun};
 use landfall_vm::site::GuestQuestion;
 
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
 

@@ -22,11 +22,11 @@ use crate::decide::failover::paused_error;
 use crate::decide::site::run::{cpu_proof, node_to_query};
 use crate::failover::test_vm_id;
 use crate::latest::LatestAndUpdate;
-use crate::node::monitoring::BootingGuest;
-use crate::node::{Node, vm_locations};
+use crate::node::{Node, vm_service::vm_locations};
 use crate::send::source::unsupported_disks;
 use crate::site::minutes;
 use crate::vms::context::AgentContext;
+use crate::vms::monitoring::BootingGuest;
 
 /// How long the VM service may take to list its findings.
 const NOTES_DEADLINE: Duration = Duration::from_secs(5);

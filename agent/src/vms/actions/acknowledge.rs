@@ -10,7 +10,7 @@ use landfall_proto::{Refusal, feature};
 use landfall_store::internal::change_holds;
 
 use crate::decide::replica_host::unusual_change::finding;
-use crate::node::levels::require_level;
+use crate::node::members::levels::require_level;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 

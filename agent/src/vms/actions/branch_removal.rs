@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::internal::last_images;
 
 use crate::codes;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 use crate::vms::status::history::stored_name;

@@ -17,8 +17,8 @@ use super::branch_removal::{branch_not_found_error, parse_branch_id};
 use super::exports::{self, NO_DEADLINE};
 use super::points::{self, resolve_including_former};
 use crate::codes;
-use crate::node::answers::unexpected_response_error;
-use crate::node::rpc;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::history;
 

@@ -7,7 +7,7 @@ use landfall_store::State;
 use crate::codes;
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::no_failover_error;
-use crate::node::{connectivity, member_view};
+use crate::node::{members::member_view, network::connectivity};
 use crate::vms::actions::lost_runs::is_lost_and_off;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{fetch_vm_stats, member_name};

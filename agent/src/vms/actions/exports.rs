@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::points::resolve_including_former;
 use crate::codes;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 
 /// An effectively infinite RPC deadline. The remote host aborts stalled work, and a dead host drops the connection.

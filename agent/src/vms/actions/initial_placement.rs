@@ -18,7 +18,7 @@ use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::node::{peers, rpc};
+use crate::node::network::{peers, rpc};
 use crate::send::senders::disk_layout::check_limits;
 use crate::vms::context::AgentContext;
 

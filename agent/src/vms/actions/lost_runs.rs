@@ -11,7 +11,7 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::vms::next_step::lost_host_remedy;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::failover_progress;
 use crate::vms::status::reports::remedy_if_down;

@@ -13,7 +13,7 @@ use crate::decide::failover::network::{
     FamilyPlan, Origin, emulated_adapter_warnings, plan_adapters, plan_for_replica, readdress_problem,
 };
 use crate::node::Node;
-use crate::node::levels::require_level;
+use crate::node::members::levels::require_level;
 use crate::vms::status::census::resolve;
 use landfall_api::events::Happening;
 use landfall_api::shapes::network::{

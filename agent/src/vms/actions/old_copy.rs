@@ -11,7 +11,7 @@ use landfall_store::state::NO_PRIMARY;
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
-use crate::node::{Node, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc};
 use crate::vms::context::AgentContext;
 
 /// How long the other site may take to block its stopped old copy from starting and to give up the right to run it.

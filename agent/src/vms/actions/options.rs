@@ -13,7 +13,7 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use super::replication_control::{record_event, sending_record};
 use crate::codes;
-use crate::node::levels::{check_frequency, require_level};
+use crate::node::members::levels::{check_frequency, require_level};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::collect_inventory;
 use crate::vms::status::show;

@@ -16,7 +16,7 @@ use landfall_vm::service::PACEMAKER_GROUP;
 use crate::codes;
 use crate::decide::failover::{admission, paused_error, shutdown_blockers};
 use crate::failover::admission::{Start, peer};
-use crate::node::{Node, notes, rpc, vm_locations};
+use crate::node::{Node, network::rpc, vm_service::notes, vm_service::vm_locations};
 use crate::send::source::unsupported_disks;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
@@ -76,7 +76,7 @@ pub(crate) async fn check_source_host(
     let node = &context.node;
     let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
     if let Some(sender) =
-        primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) != Some(&true))
+        primary.sender.filter(|sender| crate::node::members::member_view::liveness(node).get(sender) != Some(&true))
     {
         let remedy = remedy_if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
@@ -137,7 +137,10 @@ pub(super) async fn check_target_host(
 /// Returns the sender's statistics from the VM's host, or `None` if that host does not respond.
 async fn sender_stats(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
     let (node, vm) = (&context.node, primary.vm.id);
-    match primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) == Some(&true))? {
+    match primary
+        .sender
+        .filter(|sender| crate::node::members::member_view::liveness(node).get(sender) == Some(&true))?
+    {
         sender if sender == node.me => context.senders.peer_sender_status(vm),
         sender => rpc::figures(vm).try_ask_member(node, sender, NOTES_DEADLINE).await?.sender,
     }
@@ -146,7 +149,7 @@ async fn sender_stats(context: &AgentContext, primary: &Primary) -> Option<Sende
 /// Returns the VM service's notes about the VM. A timeout is safe: the host checks again before it stops the VM.
 pub(crate) async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
     let vm = primary.vm.id;
-    match primary.sender.filter(|sender| crate::node::member_view::liveness(node).get(sender) == Some(&true)) {
+    match primary.sender.filter(|sender| crate::node::members::member_view::liveness(node).get(sender) == Some(&true)) {
         // The local service can be queried for the VM's current state.
         Some(sender) if sender == node.me => {
             let query = async { node.vms.service()?.obstacles(vm).await };

@@ -16,7 +16,7 @@ use super::failover::point_not_found_error;
 use crate::codes;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 use crate::vms::status::census::{copy_reports, member_name, newest_reachable, resolve};

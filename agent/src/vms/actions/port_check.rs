@@ -14,7 +14,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::node::Node;
-use crate::node::connectivity::AgentPort;
+use crate::node::network::connectivity::AgentPort;
 use crate::vms::context::AgentContext;
 use crate::vms::status::show;
 use landfall_api::shapes::vm::VmSelector;

@@ -9,10 +9,10 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::node::levels::require_level;
-use crate::node::peers;
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::members::levels::require_level;
+use crate::node::network::peers;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{committed_names, member_name, resolve};
 use crate::vms::status::show;

@@ -5,7 +5,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, NO_DEADLINE};
 use crate::codes;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::send::seed;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{collect_inventory, member_name, resolve};

@@ -14,7 +14,7 @@ use crate::codes;
 use crate::decide::vms::verb::missing_keep_error;
 use crate::failover::failed_over::takeover;
 use crate::failover::request_reverse_replica;
-use crate::node::{peers, rpc};
+use crate::node::network::{peers, rpc};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;

@@ -12,7 +12,7 @@ use landfall_store::internal::LastImages;
 
 use crate::codes;
 use crate::decide::failover::last_images::unused_images;
-use crate::node::{Node, member_view, peers, rpc};
+use crate::node::{Node, members::member_view, network::peers, network::rpc};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 

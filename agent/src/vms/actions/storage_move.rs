@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 
 use super::relationships::replica_to_move;
 use crate::codes;
-use crate::node::levels::require_level;
-use crate::node::{Node, member_view};
+use crate::node::members::levels::require_level;
+use crate::node::{Node, members::member_view};
 use crate::vms::status::census::{member_name, resolve};
 
 /// How long to wait until this node has applied the request.

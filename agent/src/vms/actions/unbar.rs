@@ -8,8 +8,8 @@ use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 
 use crate::codes;
-use crate::node::half_written::is_half_written;
-use crate::node::levels::require_level;
+use crate::node::members::levels::require_level;
+use crate::node::replication::half_written::is_half_written;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 

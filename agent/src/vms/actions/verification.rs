@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::points::with_point;
 use crate::codes;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};

@@ -15,7 +15,7 @@ use landfall_vm::service::MISSING_AT_REPLICA;
 
 use crate::codes;
 use crate::decide::failover::not_running_error;
-use crate::node::{rpc, vm_locations};
+use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::replica_host::receive::rejections;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{fetch_replica_report, member_name};

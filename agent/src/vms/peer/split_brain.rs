@@ -21,7 +21,7 @@ use crate::decide::replica_host::placement::PlacementRequest;
 use crate::decide::vms::verb::history_command;
 use crate::decide::vms::versions::second_version_error;
 use crate::failover::split_brain::divergence::{commit_peer_step, is_active_branch};
-use crate::node::member_view;
+use crate::node::members::member_view;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;
 use crate::vms::versions;

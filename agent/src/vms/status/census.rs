@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::gossip::member_versions;
 use crate::latest::Latest;
-use crate::node::rpc::Question;
-use crate::node::targets::control_target;
-use crate::node::{Node, member_view, rpc, vm_list};
+use crate::node::network::rpc::Question;
+use crate::node::network::targets::control_target;
+use crate::node::{Node, members::member_view, network::rpc, vm_service::vm_list};
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to report its VM list or a VM's statistics.

@@ -10,7 +10,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 
 use super::census::query_live_member;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::places::{NodePath, SilentNode};
 use landfall_api::shapes::vm::VmDetail;

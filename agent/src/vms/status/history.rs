@@ -16,7 +16,7 @@ use landfall_proto::{Class, Refusal};
 use super::census::{query_live_member, resolve};
 use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to list its points, including the time to open their directory.

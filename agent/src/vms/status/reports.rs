@@ -19,7 +19,7 @@ use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
 use crate::failover::split_brain::divergence::is_active_branch;
-use crate::node::{Node, member_view, peers, vm_locations};
+use crate::node::{Node, members::member_view, network::peers, vm_service::vm_locations};
 use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};

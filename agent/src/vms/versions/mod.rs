@@ -25,9 +25,9 @@ use crate::codes;
 use crate::decide::failover::peer_vm::excerpt;
 use crate::decide::vms::versions::{describe_activity, failover_time, judge, second_version_error, sum_activities};
 use crate::failover::split_brain::divergence::is_active_branch;
-use crate::node::answers::unexpected_response_error;
+use crate::node::network::answers::unexpected_response_error;
 use crate::node::workers::Wake;
-use crate::node::{Node, member_view, peers, rpc};
+use crate::node::{Node, members::member_view, network::peers, network::rpc};
 use crate::vms::context::AgentContext;
 
 /// How long a host may take to report its run log, for which it queries its VM service.

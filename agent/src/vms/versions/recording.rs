@@ -11,8 +11,8 @@ use landfall_vm::service::{VmReport, VmRole, VmState};
 use tokio::time::{Instant, timeout};
 
 use crate::decide::vms::run_log::{ObservedVm, Sample};
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::vms::context::AgentContext;
 
 /// How often the VM service's last report is recorded in memory.

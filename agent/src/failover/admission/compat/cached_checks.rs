@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::failover::admission::CACHED_RESULT_TIMEOUT;
 use crate::failover::admission::peer::{NO_RESPONSE_REASON, authorized_replica};
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
-use crate::node::{Node, notes, peers, rpc};
+use crate::node::{Node, network::peers, network::rpc, vm_service::notes};
 
 /// Queries an older site, which can only report the results of its periodic background checks.
 pub(in crate::failover::admission) async fn request_legacy_check(

@@ -31,7 +31,7 @@ use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::switch::{Adapter, Switch, SwitchOutput};
 use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::failover::hosts::runs::test_vm_id;
-use crate::node::{Node, member_view, rpc};
+use crate::node::{Node, members::member_view, network::rpc};
 
 /// Maximum size of a frame forwarded to another host: a jumbo frame with its header.
 const FRAME_MAX: usize = 9_216;

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::Restore;
 use super::record::{PEER_DEADLINE, RestoreJob};
 use crate::failover::own_disks::restore::Restores;
-use crate::node::rewind;
+use crate::node::replication::rewind;
 use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 

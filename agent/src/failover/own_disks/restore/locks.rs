@@ -7,7 +7,7 @@ use landfall_proto::model::Command;
 
 use crate::decide::failover::hosts::is_barred;
 use crate::failover::own_disks::restore::Restores;
-use crate::node::half_written::is_half_written;
+use crate::node::replication::half_written::is_half_written;
 
 impl Restores {
     pub(in crate::failover) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {

@@ -43,7 +43,7 @@ use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
 use crate::failover::own_disks::OwnImages;
 use crate::node::Node;
-use crate::node::rewind::{self, BuiltPoint};
+use crate::node::replication::rewind::{self, BuiltPoint};
 use crate::send::schedule::demand::RequestedPoint;
 use crate::send::senders::Senders;
 

@@ -23,9 +23,9 @@ use crate::decide::failover::log_space;
 use crate::decide::failover::own_disks::{Change, Disk, DiskAction, Plan, Purpose, TargetContent, check_measured};
 use crate::failover::own_disks::disk_plan::{Objections, PlanRequest, file_usage};
 use crate::failover::own_disks::restore::Restores;
-use crate::node::answers::unexpected_response_error;
-use crate::node::blocking::blocking;
-use crate::node::rewind;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::replication::rewind;
+use crate::node::workers::blocking::blocking;
 use crate::send::spool::record::PointContent;
 
 /// How long planning waits for a recovery point that includes the VM's current disks.

@@ -26,8 +26,8 @@ use crate::decide::site::run_view::format_duration;
 use crate::failover::own_disks::damage::ensure_discardable;
 use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
-use crate::node::blocking::blocking;
-use crate::node::rewind::BuiltPoint;
+use crate::node::replication::rewind::BuiltPoint;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::schedule::demand::RequestedPoint;
 

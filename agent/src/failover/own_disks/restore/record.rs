@@ -24,10 +24,10 @@ use crate::decide::replica_host::arrival_times::point_name;
 use crate::failover::context::file_uses;
 use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
-use crate::node::blocking::blocking;
-use crate::node::half_written::restore_dir;
-use crate::node::rewind;
-use crate::node::rewind::BuiltPoint;
+use crate::node::replication::half_written::restore_dir;
+use crate::node::replication::rewind;
+use crate::node::replication::rewind::BuiltPoint;
+use crate::node::workers::blocking::blocking;
 
 pub(super) const PLAN_FILE: &str = "plan.json";
 /// The file in which `HomeDisks` records the write progress.

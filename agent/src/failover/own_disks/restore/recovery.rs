@@ -15,8 +15,8 @@ use super::compat::LEGACY_RECORD_FILE;
 use super::record::{DISKS_FILE, PLAN_FILE};
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::record_name;
-use crate::node::blocking::blocking;
-use crate::node::half_written::{WRITING_MARKER, half_written_error, is_half_written, restore_dir};
+use crate::node::replication::half_written::{WRITING_MARKER, half_written_error, is_half_written, restore_dir};
+use crate::node::workers::blocking::blocking;
 
 /// Deletes a restore's files. The log is deleted first and durably, so that the next restore cannot mistake it for its
 /// own. Performs blocking I/O.

@@ -34,9 +34,9 @@ use crate::failover::own_disks::fetch_session::ReplicaHostSession;
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::definition::is_in_definition;
-use crate::node::answers::unexpected_response_error;
-use crate::node::half_written::{WRITING_MARKER, restore_dir};
-use crate::node::rewind;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::replication::half_written::{WRITING_MARKER, restore_dir};
+use crate::node::replication::rewind;
 
 /// A session in which the replica host has opened the restore's target point.
 struct OpenTarget {

@@ -27,9 +27,9 @@ use crate::failover::context::file_uses;
 use crate::failover::hosts::network;
 use crate::failover::hosts::runs::{MIN_START_ATTEMPTS, rollback_error};
 use crate::failover::own_disks::failback::Failbacks;
-use crate::node::blocking::blocking;
-use crate::node::half_written::{is_half_written, restore_dir};
-use crate::node::vm_locations;
+use crate::node::replication::half_written::{is_half_written, restore_dir};
+use crate::node::vm_service::vm_locations;
+use crate::node::workers::blocking::blocking;
 use crate::send::source::marks;
 use crate::send::spool::record::PointContent;
 

@@ -27,7 +27,7 @@ use crate::decide::failover::own_disks::{
 use crate::failover::own_disks::disk_plan::PlannedWrite;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::failover::own_disks::image_selection::excluded_disks;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 pub(super) fn disk_specs(point: &OfferedPoint) -> Vec<DiskSpec> {
     point.disks.iter().map(|(disk, _)| disk.clone()).collect()
@@ -145,7 +145,7 @@ impl Failbacks {
     pub(super) async fn prepare_round(&self, round: &ActiveRound) -> Result<(), Refusal> {
         let ActiveRound { rounds: failback, point, .. } = round;
         let wanted = disk_specs(point);
-        wanted.iter().try_for_each(|disk| crate::node::zeroes::check_local(&self.node, disk))?;
+        wanted.iter().try_for_each(|disk| crate::node::replication::zeroes::check_local(&self.node, disk))?;
         self.add_metadata_images(round).await?;
         let has_begun = failback.with_disks(|disks| Ok(disks.branch().is_some() || disks.has_log_of_guest())).await?;
         if !has_begun && self.inbound(failback.vm)?.content == HomeContent::Old {

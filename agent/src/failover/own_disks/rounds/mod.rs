@@ -42,9 +42,9 @@ use crate::decide::replica_host::copies::single_copy_error;
 use crate::decide::replica_host::quota::format_size;
 use crate::decide::vms::verb::failback_command;
 use crate::failover::own_disks::failback::Failbacks;
-use crate::node::answers::unexpected_response_error;
-use crate::node::blocking::blocking;
-use crate::node::half_written::{WRITING_MARKER, is_half_written, restore_dir};
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::replication::half_written::{WRITING_MARKER, is_half_written, restore_dir};
+use crate::node::workers::blocking::blocking;
 
 /// The VM is ready to shut down once a round takes less than this.
 const SHORT_ROUND_LIMIT: Duration = Duration::from_secs(60);

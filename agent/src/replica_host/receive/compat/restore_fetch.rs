@@ -22,8 +22,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::codes;
 use crate::decide::replica_host::copies::{has_all_copies, single_copy_error};
-use crate::node::blocking::blocking;
-use crate::node::{assignment, peers};
+use crate::node::workers::blocking::blocking;
+use crate::node::{network::peers, replication::assignment};
 use crate::replica_host::receive::{FRAME_QUEUE_LEN, Receiver};
 use crate::replica_host::replicas::points::disk_identity::PointPair;
 

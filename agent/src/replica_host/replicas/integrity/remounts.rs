@@ -12,8 +12,8 @@ use landfall_replica::internal::folder_identity;
 use landfall_store::internal::{is_rebuilding, lost_points};
 
 use super::Integrity;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// How often the directories of open replicas are checked. Until then, a store refuses to write to another directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

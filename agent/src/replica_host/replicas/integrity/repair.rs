@@ -25,9 +25,9 @@ use tokio::time::{Instant, timeout};
 use super::Integrity;
 use crate::codes;
 use crate::node::Node;
-use crate::node::blocking::blocking;
-use crate::node::targets::data_target;
+use crate::node::network::targets::data_target;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stores::Stores;
 
 /// The number of leaves buffered in memory before they are written (64 MiB).

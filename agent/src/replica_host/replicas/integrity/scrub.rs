@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::Integrity;
 use super::verify::{CHECK_INTERVAL, Pace, is_busy};
 use crate::decide::replica_host::points::due_for_verification;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// The most bytes read from one recovery point per slice (one step of a scrub). A slice locks the store, which delays
 /// replication. Pinning the point instead would last for days, and keep old points from being pruned.

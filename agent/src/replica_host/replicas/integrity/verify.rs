@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::Integrity;
 use super::verifications::{Verification, VerifyOutcome};
 use crate::codes;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// How often this node checks whether a verification is due, has finished or may resume.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -22,9 +22,9 @@ use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::{FileStatus, FileUses, ReplicaFiles};
 use crate::decide::replica_host::placement::is_size_outdated;
 use crate::latest::Latest;
-use crate::node::answers::count_fitting;
-use crate::node::blocking::blocking;
+use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stored::{ReplicaFolder, scan_locations, size_of};
 use crate::replica_host::replicas::stores::Stores;
 
@@ -236,7 +236,7 @@ mod tests {
     use landfall_proto::codec;
 
     use super::*;
-    use crate::node::answers::LIST_BYTES_MAX;
+    use crate::node::network::answers::LIST_BYTES_MAX;
 
     fn id(number: u128) -> VmId {
         VmId(uuid::Uuid::from_u128(number))

@@ -23,9 +23,9 @@ use super::Inventory;
 use crate::codes;
 use crate::decide::replica_host::folder_import::{FolderFacts, Surroundings, plan_import};
 use crate::decide::replica_host::folder_origin::standing;
-use crate::node::answers::count_fitting;
-use crate::node::blocking::blocking;
-use crate::node::{confirm, vm_locations};
+use crate::node::network::answers::count_fitting;
+use crate::node::workers::blocking::blocking;
+use crate::node::{quorum::confirm, vm_service::vm_locations};
 use crate::replica_host::replicas::stored::list_folders;
 
 /// The maximum age of the other hosts' VM lists. The VMs of a site are imported within seconds.

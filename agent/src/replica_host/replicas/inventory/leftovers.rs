@@ -22,9 +22,9 @@ use landfall_vm::service::VmRole;
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::ReplicaFiles;
 use crate::latest::Latest;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
-use crate::node::{Node, confirm};
+use crate::node::workers::blocking::blocking;
+use crate::node::{Node, quorum::confirm};
 use crate::replica_host::replicas::stored::is_foreign_folder;
 use crate::replica_host::replicas::stores::Stores;
 

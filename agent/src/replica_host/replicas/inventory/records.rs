@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::Inventory;
 use crate::decide::replica_host::folder_origin::standing;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stored::{current_record, list_folders, needs_claim, refuse_foreign};
 
 /// How often a failed write is retried, if no commit comes first.

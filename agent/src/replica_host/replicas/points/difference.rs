@@ -6,7 +6,7 @@ use landfall_proto::message::control::{DIFFERENCE_RANGES_MAX, DiskDifference};
 use landfall_replica::folder::diff;
 
 use super::Points;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 impl Points {
     /// Returns the differences between the recovery points `from` and `to` by disk, listing at most `limit` ranges.

@@ -11,7 +11,7 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use super::Points;
 use crate::decide::replica_host::disk_identity::{DiskHistory, PointDisks};
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The largest recovery point whose disks are compared by content. Beyond this size, the hashes exceed 128 MiB.
 const COMPARE_BYTES_MAX: u64 = 256 << 30;

@@ -22,8 +22,8 @@ use super::Points;
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::latest::Latest;
-use crate::node::blocking::blocking;
-use crate::node::rewind;
+use crate::node::replication::rewind;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stores::SharedStore;
 
 /// How long a request waits for a replay or the store's lock before it tells the client to poll again.

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::Points;
 use crate::codes;
 use crate::decide::replica_host::arrival_times::point_name;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The timeout for locking the store to relist a point. Without an answer the primary starts its VM, and the point must
 /// not be relisted after that.

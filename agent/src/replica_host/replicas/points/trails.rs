@@ -24,7 +24,7 @@ use crate::codes;
 use crate::decide::operations::causes::format_seconds;
 use crate::decide::replica_host::holds;
 use crate::decide::replica_host::quota::Limit;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::space::journals::IfTooSmall;
 
 /// The number of replication intervals without a rewind point that counts as a gap.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Space;
 use crate::decide::replica_host::holds;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::retention::merge_queue::MergeQueue;
 
 /// How long a merge keeps starting new slices before it unlocks the store.

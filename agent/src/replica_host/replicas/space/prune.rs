@@ -18,7 +18,7 @@ use super::Space;
 use super::journals::IfTooSmall;
 use crate::decide::replica_host::quota::format_size;
 use crate::decide::replica_host::reserve;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// How often free space is measured, and how long to wait for a locked store.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

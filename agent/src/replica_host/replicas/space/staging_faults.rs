@@ -14,7 +14,7 @@ use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::room;
 
 use super::Space;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The size of the probe file: about one change set of an idle VM.
 const PROBE_BYTES: usize = 1 << 20;

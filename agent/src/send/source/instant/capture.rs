@@ -20,7 +20,7 @@ use super::changes::ensure_not_running_elsewhere;
 use super::scan::{ScanJob, ScanOutcome, ScanResults, SpooledScan};
 use crate::codes;
 use crate::decide::send::disk_size;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::send::source::SourceReader;
 use crate::send::source::marks::release_with_new_mark;
 

@@ -11,7 +11,7 @@ use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
 use crate::decide::vms::verb::stay_command;
-use crate::node::{Node, rewind};
+use crate::node::{Node, replication::rewind};
 use crate::send::destination::Destination;
 use crate::send::source::SourceReader;
 

@@ -14,8 +14,8 @@ use landfall_vm::standstill::Standstill;
 
 use super::changes::MAX_REPORT_AGE;
 use crate::decide::send::other_hosts::{Observation, OtherHosts};
-use crate::node::blocking::blocking;
-use crate::node::vm_locations;
+use crate::node::vm_service::vm_locations;
+use crate::node::workers::blocking::blocking;
 use crate::send::source::SourceReader;
 use crate::send::spool::Spool;
 

@@ -12,8 +12,8 @@ use landfall_vm::launching::is_disk_of_guest;
 
 use crate::codes;
 use crate::decide::send::disk_choice::is_resync_ordered;
-use crate::node::blocking::blocking;
-use crate::node::replaced_images::missed_image;
+use crate::node::replication::replaced_images::missed_image;
+use crate::node::workers::blocking::blocking;
 use crate::send::source::SourceReader;
 use crate::send::spool::Spool;
 use crate::send::spool::backlog::Backlog;

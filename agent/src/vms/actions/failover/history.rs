@@ -13,7 +13,7 @@ use landfall_store::state::VmRecord;
 use super::{PreparedAction, empty_plan, intact_point, plan_verification, point_not_found_error, select_point};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams};
-use crate::node::levels::require_level;
+use crate::node::members::levels::require_level;
 use crate::vms::actions::readable_points::readable_report;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;

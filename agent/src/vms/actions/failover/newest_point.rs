@@ -10,7 +10,7 @@ use landfall_store::internal::{behind_report, reported_restore};
 use tokio::time::timeout;
 
 use crate::decide::replica_host::reported_restores::preferred_point;
-use crate::node::rpc;
+use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 

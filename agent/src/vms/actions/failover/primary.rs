@@ -11,8 +11,8 @@ use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::decide::operations::unreachable_peer;
 use crate::decide::vms::namesake;
-use crate::node::peer_contact::is_peer_alive;
-use crate::node::peers;
+use crate::node::network::peer_contact::is_peer_alive;
+use crate::node::network::peers;
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
 

@@ -29,8 +29,8 @@ use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::fetch_session;
 use crate::failover::own_disks::restore::{Restores, restore_ended_error};
-use crate::node::answers::unexpected_response_error;
-use crate::node::blocking::blocking;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::workers::blocking::blocking;
 
 /// Timeout for one frame from the replica host, which first has to read the hashes of both recovery points.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(300);

@@ -15,8 +15,8 @@ use crate::decide::failover::own_disks::{Change, Disk, TargetContent, check_meas
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::planning::restore_request;
 use crate::failover::own_disks::restore::{Restore, Restores};
-use crate::node::blocking::blocking;
-use crate::node::half_written::{WRITING_MARKER, restore_dir};
+use crate::node::replication::half_written::{WRITING_MARKER, restore_dir};
+use crate::node::workers::blocking::blocking;
 
 impl Restores {
     /// Blocks all VMs of the site from starting with the images, and opens them. Fails if anything but `vm` uses one.

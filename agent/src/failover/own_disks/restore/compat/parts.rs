@@ -19,7 +19,7 @@ use crate::decide::failover::own_disks::Plan;
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::writing::ensure_aligned;
 use crate::failover::own_disks::restore::{Restore, Restores};
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The progress of an in-place restore.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

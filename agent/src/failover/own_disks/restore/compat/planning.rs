@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::decide::failover::own_disks::Plan;
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::restore::planning::{DiskMapping, POINT_DEADLINE, not_replicated_error};
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 use crate::send::spool::record::{PointContent, SenderRecord};
 
 impl DiskMapping<'_> {

@@ -14,8 +14,8 @@ use super::LEGACY_RECORD_FILE;
 use super::parts::PartProgress;
 use crate::failover::own_disks::restore::recovery::remove_restore_files;
 use crate::failover::own_disks::restore::{Restore, Restores};
-use crate::node::blocking::blocking;
-use crate::node::half_written::restore_dir;
+use crate::node::replication::half_written::restore_dir;
+use crate::node::workers::blocking::blocking;
 
 /// The persistent plan of a legacy restore: what to write once the VM is off.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -6,9 +6,9 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_vm::instant::Note;
 use tokio::time::timeout;
 
-use super::{Node, rpc};
 use crate::codes;
 use crate::latest::Latest;
+use crate::node::{Node, network::rpc};
 
 /// Returns the notes of `member` about `vm`, or its host-wide findings if `vm` is `None`. The list is empty if the
 /// member is down or does not respond in time.

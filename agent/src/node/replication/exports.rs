@@ -17,8 +17,8 @@ use landfall_replica::image::room::{self, Reservation};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::Node;
 use crate::codes;
+use crate::node::Node;
 
 /// How long an export may make no progress. A seed waits up to an hour for a VM that is busy with a backup.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90 * 60);

@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use crate::codes;
 use crate::decide::cluster::node_loss::choose_proxies;
 use crate::node::Node;
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
 
 /// How long to wait for path MTU discovery, which takes about ten probes of one round trip each.
 const MTU_DEADLINE: Duration = Duration::from_millis(800);

@@ -6,7 +6,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::site::HALF_WRITTEN_CODE;
 
-use super::Node;
+use crate::node::Node;
 
 /// The marker's file name. It exists in the restore directory from before the first write until after the last.
 pub(crate) const WRITING_MARKER: &str = "writing";

@@ -8,8 +8,8 @@ use landfall_store::State;
 use landfall_store::internal::images_to_follow;
 use landfall_vm::service::VmReport;
 
-use super::Node;
 use crate::decide::send::disk_choice::is_resync_ordered;
+use crate::node::Node;
 
 /// Returns true if a person has chosen this host's disks of `vm`, with a resync since the host became its sender.
 pub fn are_disks_chosen(node: &Node, state: &State, vm: VmId) -> bool {

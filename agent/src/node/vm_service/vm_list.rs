@@ -6,10 +6,10 @@ use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::LocalVm;
 
-use super::Node;
-use super::answers::count_fitting;
-use super::targets::control_target;
-use crate::node::rpc;
+use crate::node::Node;
+use crate::node::network::answers::count_fitting;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
 
 /// Returns the page of `vms` that follows `after` in UUID order, and whether more pages follow.
 pub fn page_after(mut vms: Vec<LocalVm>, after: Option<VmId>) -> (Vec<LocalVm>, bool) {
@@ -50,7 +50,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::node::answers::LIST_BYTES_MAX;
+    use crate::node::network::answers::LIST_BYTES_MAX;
 
     #[test]
     fn a_list_of_any_length_goes_in_parts_that_fit() {

@@ -5,11 +5,11 @@ use landfall_proto::level::Level;
 use landfall_proto::model::Frequency;
 use landfall_proto::{Class, Refusal};
 
-use super::Node;
 use crate::codes;
 use crate::decide::cluster::levels::describe_outdated;
 use crate::gossip::member_versions;
 use crate::latest::Latest;
+use crate::node::Node;
 
 /// Fails if the cluster's compatibility level is below `needed`. `what` names the feature in the error.
 pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {

@@ -12,9 +12,9 @@ use landfall_proto::model::{DiskSpec, Primary};
 use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
-use super::answers::unexpected_response_error;
-use super::{Node, peers, rpc};
 use crate::codes;
+use crate::node::network::answers::unexpected_response_error;
+use crate::node::{Node, network::peers, network::rpc};
 
 /// The timeout for one request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

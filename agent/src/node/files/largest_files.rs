@@ -9,13 +9,13 @@ use landfall_proto::Refusal;
 use landfall_replica::image::room::largest_file;
 
 use crate::node::Node;
-use crate::node::blocking::blocking;
 use crate::node::workers::Wake;
+use crate::node::workers::blocking::blocking;
 
 /// The probe is repeated because a storage location may be created or mounted later.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps [`super::Handles::file_size_limits`] current.
+/// Keeps [`crate::node::Handles::file_size_limits`] current.
 pub fn start_worker(node: &Node) {
     node.start_worker("largest-files", Wake::every(PROBE_INTERVAL), node, |node, by_device| {
         Box::pin(probe_limits(node, by_device))

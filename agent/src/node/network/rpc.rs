@@ -20,8 +20,8 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, Sit
 use landfall_proto::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
 use landfall_proto::{Class, Refusal};
 
-use super::Node;
 use super::targets::control_target;
+use crate::node::Node;
 
 /// The remote node's response: a value or an error.
 pub type Reply<A> = Result<A, Refusal>;

@@ -10,7 +10,7 @@ use tokio::time::Interval;
 
 use crate::latest::LatestAndUpdate;
 use crate::node::Node;
-use crate::node::vm_service_handle::ServiceReport;
+use crate::node::vm_service::vm_service_handle::ServiceReport;
 
 /// The reason for a wake-up.
 #[derive(Clone, Debug)]

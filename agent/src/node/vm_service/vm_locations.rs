@@ -15,11 +15,13 @@ use landfall_vm::service::VmState;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Node, member_view, vm_list};
+use super::vm_list;
 use crate::codes;
 use crate::decide::failover::hosts::ObservedHosts;
 use crate::gossip::view::MemberStatus;
 use crate::latest::Latest;
+use crate::node::Node;
+use crate::node::members::member_view;
 
 /// How long a host may take to list its VMs before it counts as unreachable.
 const LIST_TIMEOUT: Duration = Duration::from_millis(1_500);

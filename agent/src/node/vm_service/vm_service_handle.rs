@@ -20,7 +20,7 @@ use crate::codes;
 use crate::decide::send::sender::VmPresence;
 use crate::decide::site::capacity::NodeCapacity;
 use crate::latest::Latest;
-use crate::node::disk_formats::RetainedFormats;
+use crate::node::vm_service::disk_formats::RetainedFormats;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
 use landfall_vm::instant::{Abilities, Note};
 use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
@@ -40,7 +40,7 @@ const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct ServiceReport {
     received_at: Option<Time>,
     degraded: Option<String>,
-    pub(super) vms: Arc<[VmReport]>,
+    pub(in crate::node) vms: Arc<[VmReport]>,
     /// The indexes in `vms` by ID. Several entries can have one ID, such as a VM and its replica.
     indexes: BTreeMap<VmId, Vec<usize>>,
     storage: Vec<StorageReport>,

@@ -21,7 +21,7 @@ use crate::decide::send::disk_size::ORDINARY_DISK_BYTES_MAX;
 use crate::decide::site::estimate::preparation_minutes;
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The table's file name in the data directory.
 const FILE: &str = "zeroes";

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use crate::decide::operations::unreachable_peer;
-use crate::node::{Node, member_view, rpc};
+use crate::node::{Node, members::member_view, network::rpc};
 
 /// How long another member may take to report its last contact with a site.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

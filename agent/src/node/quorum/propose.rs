@@ -25,9 +25,9 @@ use crate::decide::cluster::node_loss::DownSince;
 use crate::gossip::view::{View, member_versions};
 use crate::latest::{Latest, LatestAndUpdate};
 use crate::node::lease::Owner;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::rpc;
-use crate::node::targets::control_target;
+use crate::node::network::rpc;
+use crate::node::network::targets::control_target;
+use crate::node::quorum::no_quorum::no_quorum_error;
 
 /// The total timeout for a command. Allows for a leader failure (about 4 s) and a retry.
 pub const COMMIT_DEADLINE: Duration = Duration::from_secs(12);

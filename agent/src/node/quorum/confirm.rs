@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::node::Node;
-use crate::node::no_quorum::no_quorum_error;
-use crate::node::propose::COMMIT_DEADLINE;
-use crate::node::rpc;
+use crate::node::network::rpc;
+use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::node::quorum::propose::COMMIT_DEADLINE;
 use crate::node::workers::Wake;
 
 /// How long the leader may take to respond.

@@ -10,7 +10,7 @@ use landfall_proto::Refusal;
 use landfall_replica::image::relocation::Relocation;
 use landfall_vm::config::NodeConfig;
 
-use super::blocking::blocking;
+use crate::node::workers::blocking::blocking;
 
 /// The directory for the senders' indexes and spools.
 pub(crate) const SENDERS_DIR: &str = "senders";
