@@ -46,7 +46,7 @@ fn generated_client(test: &str) -> Option<tempfile::TempDir> {
 }
 
 #[test]
-fn a_generated_client_lists_vms_and_the_page_fits_its_types() {
+fn generated_api_client_lists_vms_and_the_web_ui_type_checks_against_it() {
     let Some(client) = generated_client("a generated client") else { return };
     let strictly = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--target", "es2022", "agent/api/page/page.js"];
     let mut tsc = Command::new(format!("{FETCHED}/operations/node_modules/.bin/tsc"));
@@ -60,7 +60,7 @@ fn a_generated_client_lists_vms_and_the_page_fits_its_types() {
 }
 
 #[test]
-fn the_page_leads_through_a_lost_site_and_home_again() {
+fn web_ui_guides_through_site_failover_and_failback() {
     let modules = format!("{FETCHED}/operations/node_modules");
     let found =
         program("the page", &format!("{modules}/playwright-core")).and_then(|_| program("the page", "chromium"));
@@ -71,7 +71,7 @@ fn the_page_leads_through_a_lost_site_and_home_again() {
 }
 
 #[test]
-fn a_guest_outlives_all_that_happens_to_the_packages() {
+fn guest_keeps_running_through_all_operations_on_the_packages() {
     let (system, guest) = (format!("{FETCHED}/operations/system"), format!("{FETCHED}/libvirt/packages"));
     if !can_boot_boxes() || !Path::new(&system).exists() || !Path::new(&guest).exists() {
         return say_skipped(
@@ -86,7 +86,7 @@ fn a_guest_outlives_all_that_happens_to_the_packages() {
 }
 
 #[test]
-fn the_commands_of_the_tutorial_print_what_it_shows() {
+fn commands_of_the_tutorial_print_the_documented_output() {
     let (image, guest) = (format!("{FETCHED}/operations/hosts/root.raw"), format!("{FETCHED}/libvirt/packages"));
     if !can_boot_boxes() || !Path::new(&image).exists() || !Path::new(&guest).exists() {
         return say_skipped("the tutorial", "it needs root, control groups, and the image that ./test --slow makes");
@@ -102,17 +102,17 @@ fn can_boot_boxes() -> bool {
 }
 
 #[test]
-fn hosts_with_their_own_kernels_live_through_a_disaster_under_apparmor() {
+fn hosts_with_own_kernels_recover_from_site_loss_under_apparmor() {
     run_on_emulated_hosts("story", "apparmor");
 }
 
 #[test]
-fn hosts_with_their_own_kernels_live_through_a_disaster_under_selinux() {
+fn hosts_with_own_kernels_recover_from_site_loss_under_selinux() {
     run_on_emulated_hosts("story", "selinux");
 }
 
 #[test]
-fn hosts_with_different_processors_keep_the_writes_of_a_guest_under_kvm() {
+fn hosts_with_different_cpus_keep_guest_writes_under_kvm() {
     let guest = format!("{FETCHED}/libvirt/packages");
     if !Path::new(&guest).exists() {
         return say_skipped("a guest under KVM", "it needs a kernel, which ./test --all fetches");
@@ -136,7 +136,7 @@ fn run_on_emulated_hosts(script: &str, argument: &str) {
 }
 
 #[test]
-fn the_sample_file_is_valid_with_all_its_keys_and_the_manual_has_each() {
+fn sample_config_is_valid_with_all_keys_enabled_and_each_key_is_documented() {
     let file = Path::new("packaging/files/usr/share/doc/landfall/examples/landfall.toml");
     let (sample, manual) =
         (std::fs::read_to_string(file).unwrap(), include_str!("../../docs/reference/configuration.md"));

@@ -28,7 +28,7 @@ fn planted(path: &str, text: &str) -> Tree {
 }
 
 #[test]
-fn imports_only_go_down() {
+fn crates_import_only_lower_layers() {
     hold(&rules::imports(&Tree::here()));
     assert_eq!(rules::imports(&planted("proto/src/a.rs", "use landfall_store::kv;")).len(), 1);
     assert_eq!(rules::imports(&planted("store/src/a.rs", "fn f() { landfall_agent::run() }")).len(), 1);
@@ -41,7 +41,7 @@ fn imports_only_go_down() {
 }
 
 #[test]
-fn the_folders_of_the_agent_import_only_those_below_them() {
+fn agent_modules_import_only_lower_modules() {
     hold(&rules::agent_order(&Tree::here()));
     let breaches = |path, text| rules::agent_order(&planted(path, text)).len();
     for text in [
@@ -60,7 +60,7 @@ fn the_folders_of_the_agent_import_only_those_below_them() {
 }
 
 #[test]
-fn the_stages_of_the_sender_import_only_those_below_them() {
+fn sender_stages_import_only_lower_stages() {
     hold(&rules::send_order(&Tree::here()));
     let breaches = |path, text| rules::send_order(&planted(path, text)).len();
     assert_eq!(breaches("agent/src/send/spool/a.rs", "use crate::send::transport::Transport;"), 1);
@@ -92,7 +92,7 @@ fn failover_part_adds_no_methods_to_a_type_of_another_part() {
 }
 
 #[test]
-fn only_the_programs_that_start_a_vm_service_name_it() {
+fn only_programs_that_start_a_vm_service_refer_to_its_implementation() {
     hold(&rules::vm_services(&Tree::here()));
     let breaches = |path, text| rules::vm_services(&planted(path, text)).len();
     assert_eq!(breaches("agent/src/replica_host/a.rs", "use landfall_vm::libvirt::has_disk;"), 1);
@@ -102,7 +102,7 @@ fn only_the_programs_that_start_a_vm_service_name_it() {
 }
 
 #[test]
-fn the_files_of_the_command_line_form_no_circle_of_imports() {
+fn cli_modules_have_no_import_cycles() {
     hold(&rules::cli_circles(&Tree::here()));
     let with = |vm| {
         let command = ("agent/cli/src/command.rs", "use crate::noun::Noun;");
@@ -125,7 +125,7 @@ fn no_source_file_is_longer_than_450_lines_without_its_tests() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn sources_contain_no_markers_of_unfinished_work() {
     hold(&rules::unfinished(&Tree::here()));
     for mark in ["TO\u{44}O", "FIX\u{4d}E", "unimple\u{6d}ented!()", "to\u{64}o!()"] {
         assert_eq!(rules::unfinished(&planted("agent/src/a.rs", mark)).len(), 1, "{mark}");
@@ -133,7 +133,7 @@ fn nothing_is_left_for_later() {
 }
 
 #[test]
-fn decisions_take_everything_as_arguments() {
+fn decide_crate_uses_no_clock_io_tasks_or_hash_maps() {
     hold(&rules::decisions(&Tree::here()));
     for word in
         ["tokio::spawn(f)", "use std::time::Instant;", "HashMap::new()", "std::fs::read(p)", "SystemTime::now()"]
@@ -145,7 +145,7 @@ fn decisions_take_everything_as_arguments() {
 }
 
 #[test]
-fn each_unusual_dependency_is_named_in_one_place() {
+fn wrapped_dependencies_are_used_only_in_their_wrapper_modules() {
     hold(&rules::single_places(&Tree::here()));
     assert_eq!(rules::single_places(&planted("store/src/state/a.rs", "use openraft::Raft;")).len(), 1);
     assert_eq!(rules::single_places(&planted("agent/src/a.rs", "bincode::serde::encode()")).len(), 1);
@@ -154,7 +154,7 @@ fn each_unusual_dependency_is_named_in_one_place() {
 }
 
 #[test]
-fn the_agent_keeps_no_watch_channel_locked() {
+fn agent_holds_no_watch_channel_guard() {
     hold(&rules::watch_guards(&Tree::here()));
     let breaches = |text| rules::watch_guards(&planted("agent/src/a.rs", text)).len();
     assert_eq!(breaches("let both = (states.borrow_and_update().clone(), node.state());"), 1);
@@ -163,7 +163,7 @@ fn the_agent_keeps_no_watch_channel_locked() {
 }
 
 #[test]
-fn one_file_writes_qcow2() {
+fn only_one_source_file_writes_qcow2() {
     hold(&rules::qcow2_writers(&Tree::here()));
     let writer = "use imago::FormatCreateBuilder;";
     let two =
@@ -173,7 +173,7 @@ fn one_file_writes_qcow2() {
 }
 
 #[test]
-fn no_file_names_a_place_on_somebodys_machine() {
+fn no_file_contains_a_path_on_a_developers_machine() {
     hold(&rules::machine_paths(&Tree::here()));
     assert_eq!(rules::machine_paths(&planted("README.md", concat!("see /wo", "rk/notes"))).len(), 1);
     assert_eq!(rules::machine_paths(&planted("a.rs", concat!("\"/ho", "me/me\""))).len(), 1);
@@ -181,7 +181,7 @@ fn no_file_names_a_place_on_somebodys_machine() {
 }
 
 #[test]
-fn the_readme_names_the_rust_version_of_the_workspace() {
+fn readme_states_the_rust_version_of_the_workspace() {
     hold(&rules::rust_version(&Tree::here()));
     let manifest = ("Cargo.toml", "rust-version = \"1.89\"");
     assert_eq!(rules::rust_version(&Tree::of([manifest, ("README.md", "Needs Rust 1.88.")])).len(), 1);
@@ -192,7 +192,7 @@ fn the_readme_names_the_rust_version_of_the_workspace() {
 }
 
 #[test]
-fn every_package_takes_the_workspaces_lints_and_every_exception_has_a_reason() {
+fn every_package_inherits_workspace_lints_and_every_allow_has_a_reason() {
     hold(&rules::lints(&Tree::here()));
     assert_eq!(rules::lints(&planted("store/Cargo.toml", "[package]\nname = \"x\"")).len(), 1);
     assert_eq!(rules::lints(&planted("store/src/a.rs", "#[allow(clippy::panic)]\nfn f() {}")).len(), 1);
@@ -201,7 +201,7 @@ fn every_package_takes_the_workspaces_lints_and_every_exception_has_a_reason() {
 }
 
 #[test]
-fn modules_say_what_they_are_and_bear_the_name_of_a_thing() {
+fn every_module_has_a_doc_comment_and_a_specific_name() {
     hold(&rules::modules(&Tree::here()));
     assert_eq!(rules::modules(&planted("agent/src/ut\u{69}l.rs", "//! Things.")).len(), 1);
     assert_eq!(rules::modules(&planted("agent/src/a.rs", "fn f() {}")).len(), 1);
@@ -210,21 +210,21 @@ fn modules_say_what_they_are_and_bear_the_name_of_a_thing() {
 }
 
 #[test]
-fn only_the_store_reads_the_tables_of_a_failover() {
+fn only_the_store_reads_the_failover_tables() {
     hold(&rules::failover_tables(&Tree::here()));
     assert_eq!(rules::failover_tables(&planted("agent/src/a.rs", "state.promotions.get(&vm)")).len(), 1);
     assert!(rules::failover_tables(&planted("agent/src/a.rs", "primary.rivals.is_empty()")).is_empty());
 }
 
 #[test]
-fn no_code_decides_by_the_text_of_a_message() {
+fn no_code_branches_on_the_text_of_a_message() {
     hold(&rules::decisions_by_text(&Tree::here()));
     assert_eq!(rules::decisions_by_text(&planted("agent/src/a.rs", "note.message.starts_with(DISK)")).len(), 1);
     assert_eq!(rules::decisions_by_text(&planted("agent/api/page/a.js", "one.remedy?.includes('x')")).len(), 1);
 }
 
 #[test]
-fn every_code_is_on_its_page_with_a_meaning() {
+fn error_code_reference_page_is_up_to_date() {
     let tree = Tree::here();
     let page = codes::page(&tree);
     if std::env::var_os("LANDFALL_WRITE_DOCS").is_some() {
@@ -238,7 +238,7 @@ fn every_code_is_on_its_page_with_a_meaning() {
 }
 
 #[test]
-fn each_code_and_each_level_is_declared_once() {
+fn each_error_code_and_feature_level_is_declared_once() {
     hold(&codes::undeclared(&Tree::here()));
     codes::declared().windows(2).for_each(|pair| assert_ne!(pair[0].word, pair[1].word));
     for text in [r#"Refusal::new(Class::Refused, "new_one", "why")"#, r#"if note.code == "typo""#, "level >= Level(7)"]
@@ -248,7 +248,7 @@ fn each_code_and_each_level_is_declared_once() {
 }
 
 #[test]
-fn every_link_between_pages_leads_to_a_page_and_a_heading() {
+fn every_link_in_the_docs_points_to_an_existing_page_and_heading() {
     hold(&pages::links(&Tree::here()));
     let broken = |link| pages::links(&Tree::of([("docs/a.md", "# A VM's way"), ("docs/tasks/b.md", link)])).len();
     assert_eq!(broken("[a](../a.md#a-vms-way)"), 0);
@@ -256,7 +256,7 @@ fn every_link_between_pages_leads_to_a_page_and_a_heading() {
 }
 
 #[test]
-fn the_architecture_names_only_files_and_tests_that_exist() {
+fn architecture_doc_names_only_existing_files_and_tests() {
     hold(&pages::architecture_paths(&Tree::here()));
     let missing =
         |text| pages::architecture_paths(&Tree::of([("ARCHITECTURE.md", text), ("agent/a/b.rs", "fn c() {}")])).len();
@@ -265,7 +265,7 @@ fn the_architecture_names_only_files_and_tests_that_exist() {
 }
 
 #[test]
-fn the_manual_says_host_and_point() {
+fn manual_uses_user_terms_instead_of_code_terms() {
     hold(&pages::words(&Tree::here()));
     assert_eq!(pages::words(&planted("docs/a.md", "A node has a tick.")).len(), 2);
     assert!(pages::words(&planted("docs/a.md", "Run `landfall\nnode list`.\n```\nnode\n```")).is_empty());

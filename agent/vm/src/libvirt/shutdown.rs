@@ -272,7 +272,7 @@ esac
         }
     }
 
-    /// The other states are in `tests/libvirt/states.rs`: this one takes a guest that writes.
+    /// The other states are in `tests/libvirt/vm_states.rs`: this one takes a guest that writes.
     #[test]
     fn vm_paused_by_io_error_is_distinguished_from_user_pause() {
         let vm = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
