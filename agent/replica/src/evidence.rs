@@ -172,7 +172,7 @@ mod tests {
     const COPIED: Data = Data::Copied { is_unchanged: true, is_held: true };
 
     #[test]
-    fn only_what_is_held_or_discarded_may_go() {
+    fn file_may_be_deleted_only_if_its_data_is_copied_discarded_or_expired() {
         let expiring = |is_unchanged, now| Data::Expiring { is_unchanged, at: UnixMillis(100), now: UnixMillis(now) };
         let may_go = |data| decide(vec![("a".into(), Data::Unwritten), ("b".into(), data)], &Ok(vec![])).is_ok();
         for data in [Data::Unwritten, Data::OfTest, Data::Discarded, COPIED, expiring(true, 100)] {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_stays_that_is_used_by_any_name_or_may_be() {
+    fn deletion_is_refused_if_file_is_in_use_under_any_name_or_use_is_unknown() {
         let folder = tempfile::tempdir().unwrap();
         let [file, link, other] = ["file", "link", "other"].map(|name| folder.path().join(name));
         std::fs::write(&file, "x").and_then(|()| std::fs::hard_link(&file, &link)).unwrap();

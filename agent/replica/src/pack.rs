@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gets_smaller_is_packed_and_comes_out_as_it_was() {
+    fn compressible_extent_is_compressed_and_round_trips() {
         let (mut packer, mut unpacker) = (Packer::new(Compression::Auto), Unpacker::default());
         for length in [1536, 4096, 65_536, 200_704, EXTENT_MAX] {
             let whole = extent::data(3, 1 << 30, text(length));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_get_smaller_travels_as_it_is_and_costs_only_its_sample() {
+    fn incompressible_extent_is_sent_uncompressed_after_sampling() {
         let mut packer = Packer::new(Compression::Auto);
         for length in [1536, 4096, EXTENT_MAX] {
             assert_eq!(packed(&mut packer, random_bytes(length, 7)), None);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_never_makes_more_than_an_extent_nor_other_than_it_claims() {
+    fn compressed_frame_with_oversize_or_wrong_length_is_refused() {
         let mut unpacker = Unpacker::default();
         let good = packed(&mut Packer::new(Compression::Auto), text(EXTENT_MAX)).unwrap();
         // 64 MiB of zeroes in a few kilobytes.

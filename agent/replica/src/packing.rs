@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_is_spread_over_the_extent_and_small_beside_it() {
+    fn compression_sample_is_small_and_spread_over_the_extent() {
         for length in [1, 512, 1536, 4096, 8192, 65_536, 200_000, 300_001, EXTENT_MAX] {
             let ranges: Vec<_> = sample(length).collect();
             assert!(ranges.windows(2).all(|pair| pair[0].end <= pair[1].start), "{length}: {ranges:?}");
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_gets_smaller_by_an_eighth_is_tried_and_by_a_sixteenth_sent() {
+    fn compression_is_tried_if_sample_saves_an_eighth_and_must_save_a_sixteenth() {
         assert_eq!(by_sample(65_536, 1024, 896), Packing::Try { most: 61_440 });
         assert_eq!(by_sample(65_536, 1024, 897), Packing::Plain(Plain::SampleGainsNothing));
         assert_eq!(by_setting(Compression::Off), Some(Plain::Off));
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sample_lies_within_its_extent_and_what_is_sent_packed_is_smaller(
+        fn sample_stays_within_extent_and_compressed_size_limit_is_below_original(
             length in 1..=EXTENT_MAX,
             packed in 0usize..20_000,
         ) {

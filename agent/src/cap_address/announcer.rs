@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_of_address_families_denies_packet_sockets_as_a_missing_capability_does() {
+    fn address_family_filter_error_counts_as_permission_denied() {
         for (code, denied) in
             [(libc::EPERM, true), (libc::EACCES, true), (libc::EAFNOSUPPORT, true), (libc::ENODEV, false)]
         {

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gratuitous_request_has_the_address_as_sender_and_target() {
+    fn gratuitous_arp_has_the_address_as_sender_and_target() {
         let frame = announcement(ME, "10.0.0.50".parse().unwrap());
         let expected = "ffffffffffff525400aabb01080600010800060400015254\
                         00aabb010a0000320000000000000a000032";
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_goes_to_all_nodes_with_override_and_a_right_checksum() {
+    fn neighbor_advertisement_goes_to_all_nodes_with_override_flag_and_valid_checksum() {
         let ip = "fd00::50".parse().unwrap();
         let frame = announcement(ME, ip);
         assert_eq!(hex(&frame[..14]), "333300000001525400aabb0186dd");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_claims_nothing_and_asks_the_holder_alone() {
+    fn address_probe_makes_no_claim_and_uses_solicited_node_multicast() {
         for ip in ["10.0.0.50", "fd00::12:3456"] {
             let ip = ip.parse().unwrap();
             assert_eq!(parse_claim(&probe(ME, ip), ip), None, "{ip}");
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn no_frame_makes_the_reader_panic() {
+    fn truncated_frames_are_parsed_without_panic() {
         for ip in ["10.0.0.50", "fd00::50"] {
             let ip = ip.parse().unwrap();
             let frame = announcement(ME, ip);

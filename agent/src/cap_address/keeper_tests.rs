@@ -150,7 +150,7 @@ fn kinds(events: &Events) -> Vec<String> {
 }
 
 #[test]
-fn it_is_held_from_when_it_is_free_and_goes_when_it_is_dropped() {
+fn address_is_added_after_previous_lease_expires_and_removed_on_release() {
     let model = Model::new();
     let (mut keeper, events) = keeper(&model);
     let hold = AddressLease { requested_at: at(10_000), not_before: at(10_300) };
@@ -170,7 +170,7 @@ fn it_is_held_from_when_it_is_free_and_goes_when_it_is_dropped() {
 }
 
 #[test]
-fn a_renewal_that_is_late_is_not_sent_and_one_that_became_late_is_taken_back() {
+fn late_lease_renewal_is_skipped_and_one_delayed_in_the_kernel_is_undone() {
     let model = Model::new();
     let (mut keeper, _) = keeper(&model);
     let old = AddressLease { requested_at: at(9_500), not_before: at(0) };
@@ -191,7 +191,7 @@ fn a_renewal_that_is_late_is_not_sent_and_one_that_became_late_is_taken_back() {
 }
 
 #[test]
-fn an_interface_that_goes_and_a_kernel_that_refuses_are_told_and_the_address_is_gone() {
+fn interface_or_kernel_failure_drops_the_address_and_is_reported() {
     for (spoil, word) in [
         (&(|state: &mut State| state.link = None) as &dyn Fn(&mut State), "no interface eth0"),
         (&|state: &mut State| state.link = Some(Link { up: false, ..GOOD }), "is down"),
@@ -216,7 +216,7 @@ fn an_interface_that_goes_and_a_kernel_that_refuses_are_told_and_the_address_is_
 }
 
 #[test]
-fn a_look_finds_a_lost_link_between_renewals_and_a_node_that_could_not_hold_it() {
+fn eligibility_check_drops_address_on_link_loss_and_reports_unfit_host() {
     let model = Model::new();
     let (mut holder, _) = keeper(&model);
     holder.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
@@ -235,7 +235,7 @@ fn a_look_finds_a_lost_link_between_renewals_and_a_node_that_could_not_hold_it()
 }
 
 #[test]
-fn another_holder_is_an_alarm_and_announcements_and_no_resignation() {
+fn address_conflict_is_reported_and_reannounced_without_releasing_the_address() {
     let model = Model::new();
     let (mut keeper, events) = keeper(&model);
     keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
@@ -261,7 +261,7 @@ impl Hosts for Model {
 }
 
 #[tokio::test]
-async fn what_an_earlier_life_left_is_gone_before_the_node_stands_ready() {
+async fn address_left_by_previous_process_is_removed_at_startup() {
     let model = Model::new();
     model.change(|state| state.has.insert("10.0.0.50".parse().unwrap(), at(99_000)));
     let text = "node = \"r1\"\ndata_dir = \"/x\"\nlisten = \"[::]:7443\"\nadvertise = \"10.0.0.11:7443\"\n\

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_missed_a_round_is_asked_at_once_and_who_is_silent_or_was_never_heard_every_five_seconds() {
+    fn late_member_is_contacted_at_once_and_unreachable_member_every_five_seconds() {
         let silent = |millis| Some(Duration::from_millis(millis));
         let members = || [(1, silent(400)), (2, silent(600)), (3, silent(5_001)), (4, silent(86_400_000)), (5, None)];
         let mut greeting = ContactSchedule::new(Duration::from_millis(500));

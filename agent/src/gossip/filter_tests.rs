@@ -59,7 +59,7 @@ impl Stand {
 }
 
 #[test]
-fn a_sender_speaks_for_itself_only() {
+fn gossip_forged_on_behalf_of_other_members_is_dropped() {
     let mut stand = Stand::new();
     let own = known(id(BAD, 50), 8);
     // The heartbeat that would silence the other for good, a later life of it, one at another address, nodes that do
@@ -88,7 +88,7 @@ fn a_sender_speaks_for_itself_only() {
 }
 
 #[test]
-fn a_sender_is_bounded_in_what_it_says_of_itself() {
+fn gossip_with_out_of_range_versions_or_oversize_values_is_rejected() {
     let mut stand = Stand::new();
     let me = || known(id(BAD, 50), 8);
     let beyond = [
@@ -115,7 +115,7 @@ fn a_sender_is_bounded_in_what_it_says_of_itself() {
 }
 
 #[test]
-fn lives_and_messages_are_counted() {
+fn member_restarts_and_messages_are_rate_limited() {
     let mut stand = Stand::new();
     let refused = (51..1051).filter(|life| stand.hear(BAD, &message(vec![known(id(BAD, *life), 1)], vec![])).is_err());
     // 100 s passed: ten more than immediately, and the first one was used.
@@ -130,7 +130,7 @@ fn lives_and_messages_are_counted() {
 }
 
 #[test]
-fn a_node_that_starts_again_is_heard_in_its_new_life_even_where_its_clock_went_back() {
+fn restarted_member_is_accepted_even_if_its_clock_went_back() {
     let mut stand = Stand::new();
     let says = |life| message(vec![known(id(BAD, life), 3)], vec![news(id(BAD, life), 1, "new")]);
     assert_eq!(stand.hear(BAD, &says(60)).unwrap().deltas.len(), 1);
@@ -144,7 +144,7 @@ fn a_node_that_starts_again_is_heard_in_its_new_life_even_where_its_clock_went_b
 }
 
 #[test]
-fn another_cluster_and_garbage_are_refused() {
+fn gossip_from_another_cluster_or_malformed_gossip_is_rejected() {
     let mut stand = Stand::new();
     let syn = |cluster: &str| Message {
         kind: MessageKind::Syn,
@@ -162,7 +162,7 @@ fn another_cluster_and_garbage_are_refused() {
 }
 
 #[test]
-fn whoever_says_that_it_stops_has_stopped_until_it_is_heard_again() {
+fn member_that_announced_shutdown_counts_as_stopping_until_its_next_message() {
     let mut stand = Stand::new();
     let stops =
         |stand: &Stand, member| stand.sieve.last_contact(MemberId::from_number(member)).map(|heard| heard.is_stopping);

@@ -298,7 +298,7 @@ mod tests {
 
     /// What chitchat reads of our bytes, and writes anew, is the same message: packed where that is shorter.
     #[test]
-    fn chitchat_and_this_file_understand_each_other() {
+    fn gossip_encoding_is_compatible_with_chitchat() {
         for message in messages() {
             let ours = message.encode();
             assert_eq!(Message::decode(&ours), Some(message.clone()));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_message_or_too_much_of_one_are_not_read() {
+    fn truncated_or_oversize_gossip_message_is_not_decoded() {
         for message in messages() {
             let good = message.encode();
             (0..good.len()).for_each(|end| assert_eq!(Message::decode(&good[..end]), None, "{end} of {}", good.len()));

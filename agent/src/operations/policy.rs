@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_taken_for_dead_by_an_agent_that_has_just_begun() {
+    fn newly_started_agent_does_not_consider_unseen_hosts_dead() {
         let (at, gone_after) = (|millis| Time::default().after(Duration::from_millis(millis)), Duration::from_secs(5));
         let heard = |live, since: Option<u64>| MemberStatus {
             live,
@@ -345,20 +345,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_held_for_live_and_fails_every_call_is_missing() {
+    async fn waiting_for_live_host_fails_if_every_call_to_it_fails() {
         let (applied, calls) = fails_every_call(u32::MAX).await;
         assert_eq!(applied, Err("no answer".to_owned()));
         assert!(calls > 3, "it was asked to the end: {calls}");
     }
 
     #[tokio::test]
-    async fn a_node_that_nobody_holds_for_live_is_not_waited_for() {
+    async fn host_that_gossip_considers_dead_is_not_waited_for() {
         assert_eq!(fails_every_call(0).await, (Ok(()), 1));
         assert_eq!(fails_every_call(4).await, (Ok(()), 5), "a dead host is waited for until gossip says so");
     }
 
     #[tokio::test]
-    async fn a_node_that_refuses_is_asked_again_and_one_that_left_is_not_waited_for() {
+    async fn refusing_host_is_polled_again_until_it_leaves_the_cluster() {
         let calls = Cell::new(0);
         let ask = |_: Duration| {
             calls.set(calls.get() + 1);

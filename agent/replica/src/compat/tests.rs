@@ -8,7 +8,7 @@ use crate::image::test_disk::{MemoryDisk, apply, scanned};
 use crate::image::{Baseline, Comparison, HashIndex, IndexFolder, Question, cut_end, search, send_ranges};
 
 #[test]
-fn a_fuzzy_pass_then_a_frozen_one_send_everything_that_the_holder_lacks() {
+fn live_pass_followed_by_frozen_pass_sends_every_block_the_replica_lacks() {
     let folder = tempfile::tempdir().unwrap();
     let (fuzzy_path, path) = (folder.path().join("fuzzy"), folder.path().join("exact"));
     let mut holder = random_bytes(1 << 20, 1);
@@ -53,7 +53,7 @@ fn a_fuzzy_pass_then_a_frozen_one_send_everything_that_the_holder_lacks() {
 }
 
 #[test]
-fn an_index_is_the_same_whatever_it_was_guessed_by() {
+fn scan_with_outdated_baseline_writes_same_index_as_scan_without_baseline() {
     let folder = tempfile::tempdir().unwrap();
     let indexes = IndexFolder::open(folder.path()).unwrap();
     let target = "vda".parse().unwrap();
@@ -72,7 +72,7 @@ fn an_index_is_the_same_whatever_it_was_guessed_by() {
 }
 
 #[test]
-fn a_cleared_end_is_found_by_a_search_and_as_a_cut_unless_it_was_written() {
+fn zeroed_disk_tail_is_reported_as_truncation_unless_guest_wrote_it() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let mut disk = random_bytes(1 << 20, 1);
@@ -88,7 +88,7 @@ fn a_cleared_end_is_found_by_a_search_and_as_a_cut_unless_it_was_written() {
 }
 
 #[test]
-fn retaining_only_one_point_unlists_the_older_and_the_newer() {
+fn retaining_only_one_point_removes_older_and_newer_points() {
     let (_folder, _, mut store) = setup(&[200_000], 3);
     store.retain_only(2).unwrap();
     assert_eq!(listed(&store), [2]);

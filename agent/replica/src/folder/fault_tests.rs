@@ -72,17 +72,17 @@ fn every_step(first_content: bool, reopen: bool, number: i32) {
 }
 
 #[test]
-fn a_disk_that_fills_up_at_any_step_costs_no_listed_point() {
+fn full_disk_at_any_step_loses_no_recovery_point() {
     every_step(false, false, 28);
 }
 
 #[test]
-fn an_io_error_at_any_step_followed_by_a_restart_costs_no_listed_point() {
+fn io_error_at_any_step_followed_by_restart_loses_no_recovery_point() {
     every_step(false, true, 5);
 }
 
 #[test]
-fn first_content_survives_a_failure_at_any_step() {
+fn initial_replication_survives_failure_at_any_step() {
     every_step(true, false, 28);
     every_step(true, true, 5);
 }
@@ -110,7 +110,7 @@ impl Drop for Small {
 }
 
 #[test]
-fn a_file_system_that_is_really_full_costs_no_point_and_replication_goes_on_once_there_is_room() {
+fn full_file_system_loses_no_point_and_replication_resumes_once_space_is_freed() {
     let Some(small) = Small::mount(48) else {
         eprintln!("NOT TESTED: a full file system, because this process may not mount one");
         return;

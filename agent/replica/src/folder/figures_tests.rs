@@ -1,4 +1,4 @@
-//! Figures, not a test: `cargo test --release -p landfall-agent --lib figures -- --ignored --nocapture`.
+//! A benchmark: `cargo test --release -p landfall-agent --lib figures -- --ignored --nocapture`.
 
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
@@ -27,7 +27,7 @@ fn rate(what: &str, bytes: u64, since: Instant) {
 
 #[test]
 #[ignore = "prints figures"]
-fn figures() {
+fn benchmark_scan_replication_and_export_throughput() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("disk.raw");
     let file = std::fs::File::options().create(true).truncate(false).read(true).write(true).open(&path).unwrap();

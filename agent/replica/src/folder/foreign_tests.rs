@@ -72,7 +72,7 @@ fn set_extension(image: &Path, kind: u32, value: &str) {
 }
 
 #[test]
-fn a_folder_with_a_failover_and_a_branch_is_accepted_at_another_path() {
+fn imported_folder_with_failover_and_branch_is_accepted_at_another_path() {
     let folder = Folder::new();
     let mut store = ReplicaStore::open(&folder.path, VM).unwrap();
     let root = store.manifest().point(2).unwrap().root;
@@ -98,7 +98,7 @@ fn stored_runs_lists_failovers_with_images_but_no_tests() {
 }
 
 #[test]
-fn a_symlink_or_fifo_at_any_depth_is_refused() {
+fn imported_folder_with_symlink_or_fifo_at_any_depth_is_refused() {
     let folder = Folder::new();
     for path in [folder.path.join("extra"), folder.overlay.with_file_name("vdb.raw")] {
         symlink(folder.outside.path(), &path).unwrap();
@@ -168,7 +168,7 @@ fn a_qcow2_header_that_a_guest_wrote_into_a_raw_image_is_ignored() {
 }
 
 #[test]
-fn a_marker_that_names_a_file_outside_the_folder_is_refused() {
+fn overwrite_marker_naming_a_file_outside_the_folder_is_refused() {
     let folder = Folder::new();
     fs::write(folder.path.join("written-by-vm"), "../other.qcow2\n").unwrap();
     assert_eq!(folder.refusal().as_deref(), Some("leaves_folder"));
@@ -185,7 +185,7 @@ fn a_folder_with_an_open_store_is_neither_accepted_nor_claimed() {
 }
 
 #[test]
-fn a_claim_lowers_the_epoch_forgets_old_images_and_can_be_repeated() {
+fn claiming_a_folder_lowers_its_epoch_forgets_old_images_and_is_idempotent() {
     let folder = Folder::new();
     let manifest = || Manifest::load(&folder.path.join("manifest")).unwrap().unwrap();
     let epoch = Epoch::from_number(3);
@@ -204,7 +204,7 @@ fn a_claim_lowers_the_epoch_forgets_old_images_and_can_be_repeated() {
 }
 
 #[test]
-fn a_claim_writes_nothing_into_a_folder_without_a_manifest() {
+fn claiming_a_folder_without_manifest_writes_nothing() {
     let empty = tempfile::tempdir().unwrap();
     claim_folder(empty.path(), Epoch::from_number(3)).unwrap();
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
@@ -241,7 +241,7 @@ fn a_backing_format_that_can_name_further_files_is_refused() {
 }
 
 #[test]
-fn a_snapshot_supersedes_the_images_of_a_run_until_it_is_committed() {
+fn external_snapshot_supersedes_failover_images_until_committed() {
     let folder = Folder::new();
     let is_superseded = || stored_runs(&folder.path).unwrap()[0].is_superseded;
     assert!(!is_superseded());

@@ -67,7 +67,7 @@ mod tests {
     use crate::folder::store::ReplicaStore;
 
     #[test]
-    fn a_store_changes_nothing_in_a_directory_that_has_replaced_its_own() {
+    fn store_refuses_writes_after_its_directory_is_replaced() {
         let (old_root, old_primary, old_store) = setup(&[200_000], 3);
         let old_points = listed(&old_store);
         drop(old_store);

@@ -57,7 +57,7 @@ fn history(sequences: impl IntoIterator<Item = u64>) -> BTreeMap<u64, Vec<(DiskT
 
 /// What the child does until it is killed: run by the parent through this test's own name.
 #[test]
-fn the_child() {
+fn child_process_replicates_until_killed() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
     let folder = Path::new(&folder);
     let step = std::env::var(STEP).ok().and_then(|step| step.parse().ok());
@@ -114,7 +114,12 @@ fn say(what: &str, sequence: u64) {
 fn spawn(folder: &Path, step: Option<u64>) -> Child {
     // This very program, even where a build has replaced its file meanwhile.
     let mut command = Command::new("/proc/self/exe");
-    command.args(["--exact", "folder::kill_tests::the_child", "--nocapture", "--test-threads=1"]);
+    command.args([
+        "--exact",
+        "folder::kill_tests::child_process_replicates_until_killed",
+        "--nocapture",
+        "--test-threads=1",
+    ]);
     command.env(FOLDER, folder).stdout(Stdio::piped()).stderr(Stdio::null());
     if let Some(step) = step {
         command.env(STEP, step.to_string());
@@ -156,7 +161,7 @@ fn rounds(short: u64, long: u64) -> u64 {
 }
 
 #[test]
-fn killed_at_random_moments_every_listed_point_restores() {
+fn every_point_restores_after_kill_at_random_moment() {
     let folder = tempfile::tempdir().unwrap();
     let (mut newest, mut random) = (0, StdRng::seed_from_u64(20_261_122));
     for seed in 0..rounds(30, 600) {
@@ -188,7 +193,7 @@ fn goes_on(folder: &Path, newest: u64) {
 }
 
 #[test]
-fn killed_at_each_step_of_io_every_listed_point_restores() {
+fn every_point_restores_after_kill_at_each_io_step() {
     let folder = tempfile::tempdir().unwrap();
     let mut newest = 0;
     let mut step = 0;

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_in_use_or_not_those_that_were_judged_stay() {
+    fn leftover_replica_is_not_removed_if_in_use_or_changed_since_inspection() {
         let mut site = Site::new();
         let folder = site.folder();
         let judged = manifest_of(&folder, VM).unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_that_is_cut_off_at_any_step_is_whole_or_finished_later() {
+    fn interrupted_removal_leaves_replica_intact_or_is_completed_later() {
         let mut site = Site::new();
         let (mut failures, mut halves) = (0, 0);
         for at in 0.. {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_private_from_its_creation_to_its_removal() {
+    fn replica_folder_has_mode_0700_from_creation_to_removal() {
         let site = Site::new();
         let folder = site.folder();
         let mode = |folder: &Path| fs::metadata(folder).unwrap().mode() & 0o777;
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn only_folders_of_that_end_are_cleared() {
+    fn cleanup_removes_only_hidden_vm_folders_with_the_given_suffix() {
         let site = Site::new();
         let kept = [".not-a-vm.removed".to_owned(), format!(".{VM}.other"), format!("{VM}.removed")];
         for name in kept.iter().cloned().chain([format!(".{VM}.removed"), format!(".{VM}.import")]) {

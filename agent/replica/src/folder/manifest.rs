@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_reads_back_and_any_damage_is_refused() {
+    fn manifest_round_trips_and_any_corruption_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("manifest");
         assert_eq!(Manifest::load(&path).unwrap(), None);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_that_cannot_be_true_is_refused() {
+    fn inconsistent_manifest_is_refused() {
         let path = Path::new("manifest");
         let good = Manifest { points: vec![entry(3), entry(9)], ..Manifest::empty(VmId(uuid::Uuid::nil())) };
         let refused = |change: &dyn Fn(&mut Manifest)| {

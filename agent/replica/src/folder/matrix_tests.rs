@@ -207,13 +207,13 @@ fn run_case(folder: &Path, number: usize, case: &Case) -> Counts {
 /// Whether a child that is to die at a step of a case ended well.
 fn kill_at(folder: &Path, case: usize, step: usize) -> bool {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["--exact", "folder::matrix_tests::the_child", "--test-threads=1"]);
+    command.args(["--exact", "folder::matrix_tests::child_process_commits_until_killed", "--test-threads=1"]);
     command.env(CASE, case.to_string()).env(STEP, step.to_string()).env(FOLDER, folder);
     command.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
 }
 
 #[test]
-fn every_step_fails_and_every_listed_point_restores() {
+fn every_point_restores_after_fault_at_each_commit_step() {
     let folder = tempfile::tempdir().unwrap();
     let mut all = Counts::default();
     for (number, case) in CASES.iter().enumerate() {
@@ -243,7 +243,7 @@ fn every_step_fails_and_every_listed_point_restores() {
 
 /// Dies at a step of a case: run by the parent through this test's own name.
 #[test]
-fn the_child() {
+fn child_process_commits_until_killed() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
     let number = |name| std::env::var(name).unwrap().parse::<usize>().unwrap();
     let case = &CASES[number(CASE)];

@@ -22,7 +22,7 @@ fn a_lost_or_foreign_manifest_is_refused_and_nothing_is_removed() {
 }
 
 #[test]
-fn a_damaged_log_of_a_commit_under_way_is_never_listed_nor_replaced() {
+fn damaged_log_of_interrupted_commit_is_neither_applied_nor_overwritten() {
     for at in [20_u64, 140_000, 131_100] {
         let (folder, mut primary, mut store) = setup(&[500_000], 1);
         primary.disks[0].1[..40_000].fill(7);
@@ -45,7 +45,7 @@ fn a_damaged_log_of_a_commit_under_way_is_never_listed_nor_replaced() {
 }
 
 #[test]
-fn a_replica_that_was_acknowledged_is_never_begun_anew_where_its_storage_is_not_mounted() {
+fn acknowledged_replica_is_not_recreated_on_unmounted_storage() {
     let (folder, primary, store) = setup(&[200_000], 2);
     drop(store);
     let (location, mounted) = (folder.path().join("location"), folder.path().join("mounted"));

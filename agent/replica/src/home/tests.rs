@@ -227,12 +227,12 @@ fn history(seed: u64) {
 }
 
 #[test]
-fn any_history_ends_at_the_point_and_keeps_what_it_overwrites() {
+fn failback_reaches_target_point_and_saves_overwritten_data_after_random_faults() {
     (0..if std::env::var_os("LANDFALL_LONG").is_some() { 60 } else { 6 }).for_each(history);
 }
 
 #[test]
-fn only_the_blocks_that_differ_travel() {
+fn failback_transfers_only_differing_blocks() {
     let mut sites = Sites::new(&[20 << 20], 1);
     (0..20).for_each(|mib| sites.guest.disks[0].1[(mib << 20) + 5000] ^= 1);
     sites.guest.replicate(&mut sites.away.store).unwrap();
@@ -242,7 +242,7 @@ fn only_the_blocks_that_differ_travel() {
 }
 
 #[test]
-fn a_log_that_does_not_make_the_point_is_never_written() {
+fn failback_log_with_wrong_root_hash_is_never_applied() {
     let mut sites = Sites::new(&[1 << 20], 1);
     let before = sites.images();
     sites.guest.disks[0].1[5000] ^= 1;

@@ -90,14 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_is_counted_once() {
+    fn allocation_unit_touched_by_several_ranges_is_counted_once() {
         let mut counter = UnitCounter::new(100);
         [0..1, 50..60, 99..101, 450..460].iter().for_each(|range| counter.add(range));
         assert_eq!(counter.bytes, 300);
     }
 
     #[test]
-    fn a_hint_that_qemu_cannot_report_counts_as_its_default() {
+    fn extent_size_hint_defaults_if_qemu_cannot_report_it() {
         let reported = |data: Value| extent_hint(&json!({ "format-specific": { "type": "file", "data": data } }));
         assert_eq!(reported(json!({ "extent-size-hint": 4 << 20 })), Some(4 << 20));
         assert_eq!(reported(json!({})), None);

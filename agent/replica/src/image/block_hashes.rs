@@ -56,7 +56,7 @@ mod tests {
     use crate::image::tree::{MAX_DISK_BYTES, data_hash};
 
     #[test]
-    fn they_are_those_of_the_documented_interface() {
+    fn batched_block_hashes_match_hashes_computed_one_by_one() {
         // At 4 TiB the number of a chunk outgrows 32 bits.
         for offset in [0, 3 * BLOCK_BYTES, (4 << 40) - 5 * BLOCK_BYTES, MAX_DISK_BYTES - (1 << 20)] {
             for length in [0, 1, 4096, 4097, 3 * 4096, 65_536, 131 * 4096 + 1500] {

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn two_gibibytes_that_are_spread_over_three_tebibytes_stay_two() {
+    fn block_set_of_2_gib_scattered_over_3_tib_stays_exact_and_compact() {
         let blocks: Blocks = (0..3 << 40).step_by(6 << 20).map(|at| at..at + BLOCK_BYTES).collect();
         assert_eq!(in_batches(&blocks, 1 << 30).len() as u64 * BLOCK_BYTES, 2 << 30);
         for blocks in [blocks, Blocks::all(3 << 40)] {
@@ -173,7 +173,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn batches_have_each_block_once(
+        fn batches_contain_each_block_exactly_once(
             rows in vec((0..200_000u64, prop_oneof![8 => 1..100u64, 1 => 1..70_000u64]), 0..30),
             comb in 0..9000u64,
             done in 0..100_000u64,

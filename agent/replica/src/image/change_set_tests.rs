@@ -51,7 +51,7 @@ fn written(path: &Path, extents: &[Extent]) -> Vec<u8> {
 }
 
 #[test]
-fn a_change_set_reads_back_from_any_extent_on() {
+fn change_set_can_be_read_starting_at_any_extent() {
     let folder = tempfile::tempdir().unwrap();
     let (path, extents) = (folder.path().join("spool"), some_extents());
     written(&path, &extents);
@@ -66,7 +66,7 @@ fn a_change_set_reads_back_from_any_extent_on() {
 }
 
 #[test]
-fn a_tail_torn_at_any_byte_is_durable_up_to_the_last_whole_extent_and_can_be_resumed() {
+fn torn_change_set_keeps_its_complete_extents_and_can_be_resumed() {
     let folder = tempfile::tempdir().unwrap();
     let (path, extents) = (folder.path().join("log"), some_extents());
     let bytes = written(&path, &extents);
@@ -107,7 +107,7 @@ fn a_tail_torn_at_any_byte_is_durable_up_to_the_last_whole_extent_and_can_be_res
 }
 
 #[test]
-fn a_torn_header_is_no_change_set() {
+fn change_set_with_truncated_header_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("log");
     let bytes = written(&path, &some_extents());
@@ -120,7 +120,7 @@ fn a_torn_header_is_no_change_set() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn any_flipped_bit_ends_the_file_before_it(at in 0_usize..3000, bit in 0_u8..8) {
+    fn flipped_bit_limits_change_set_to_the_extents_before_it(at in 0_usize..3000, bit in 0_u8..8) {
         let folder = tempfile::tempdir().unwrap();
         let (path, extents) = (folder.path().join("log"), some_extents());
         let mut bytes = written(&path, &extents);
@@ -137,7 +137,7 @@ proptest! {
 }
 
 #[test]
-fn a_spool_gives_back_what_travels_and_either_proof_finds_damage() {
+fn spool_round_trips_extents_and_detects_damage_with_either_hash_type() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("spool");
     for data in [b"text ".repeat(4096), random_bytes(20_480, 1)] {

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_direct_copy_and_a_direct_search_find_exactly_what_the_disk_has() {
+    fn direct_io_copy_and_change_search_match_disk_content() {
         let folder = tempfile::tempdir().unwrap();
         let (path, index_path) = (folder.path().join("disk"), folder.path().join("index"));
         for seed in landfall_kit::seed()..landfall_kit::seed() + landfall_kit::rounds(8, 300) {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_found_without_a_seek() {
+    fn direct_io_probe_finds_data_without_seeking() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
         std::fs::write(&path, [vec![0; 2 * REGION + 9000], vec![1; 2 * REGION]].concat()).unwrap();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_size_and_one_that_has_taken_the_name_are_not_read() {
+    fn direct_io_refuses_resized_or_replaced_file() {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = (folder.path().join("disk"), folder.path().join("other"));
         [&path, &other].into_iter().for_each(|file| std::fs::write(file, vec![1; REGION]).unwrap());

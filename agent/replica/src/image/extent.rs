@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_extent_is_refused_with_what_is_wrong() {
+    fn invalid_extent_is_refused_with_the_reason() {
         let sizes = [100_000, 65_536];
         let zero = |disk, offset, length| Extent { disk, offset, content: Content::Zero(length) };
         check(&data(0, 4096, vec![1; 8192]), &sizes).unwrap();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn extents_come_in_order_and_never_overlap() {
+    fn out_of_order_or_overlapping_extents_are_refused() {
         let zero = |disk, offset, length| Extent { disk, offset, content: Content::Zero(length) };
         let mut order = Order::default();
         for good in [zero(0, 0, 4096), zero(0, 4096, 4096), zero(0, 40_960, 8192), zero(1, 0, 4096)] {

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_shared_below_an_exported_folder_and_on_an_unknown_file_system() {
+    fn file_counts_as_shared_below_nfs_export_or_on_unknown_file_system() {
         let exports = "/srv/vm\\040images\t10.0.0.0/24(rw,sync)\n";
         assert!(is_exported(Path::new("/srv/vm images/db.qcow2"), exports));
         assert!(!is_exported(Path::new("/srv/vm images-2/db.qcow2"), exports));

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn each_root_gets_the_records_that_lead_to_it_and_no_others() {
+    fn hash_log_applies_only_the_records_leading_to_the_requested_root() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         // 3 was dropped, the disk returned from 4 to the content 2, and 6 continues from an earlier point.
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_log_takes_no_more() {
+    fn full_hash_log_refuses_further_records() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let taken = (1..100).take_while(|root| append(&path, &record(*root, root + 1, 0..RECORD_BLOCKS_MAX))).count();

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn inspections_overlap_and_their_results_keep_the_order() {
+    fn inspections_run_concurrently_and_return_results_in_order() {
         const BLOCKED: usize = 100;
         let items = Vec::from_iter(0..10 * BLOCKED);
         let (waiting, arrived) = (Mutex::new(0), Condvar::new());

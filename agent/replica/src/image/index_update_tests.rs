@@ -64,7 +64,7 @@ fn as_before(path: &Path, bytes: u64, root: Root) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn an_index_that_follows_its_disk_in_place_is_what_a_scan_of_everything_finds(
+    fn index_updated_in_place_equals_index_from_full_scan(
         size in 65_536_usize..14_000_000,
         hole in any::<(u32, u32)>(),
         stored in 0_u8..3,
@@ -159,7 +159,7 @@ fn tear(folder: &Path, ranges: &[Range<u64>], bytes: u64) -> bool {
 }
 
 #[test]
-fn whatever_step_is_the_last_one_the_index_is_the_old_or_the_new_one() {
+fn index_update_is_atomic_when_interrupted_at_any_step() {
     let (old, new, ranges) = two_contents();
     let (mut ended, mut torn) = (0, 0);
     for at in 0.. {
@@ -199,7 +199,7 @@ fn whatever_step_is_the_last_one_the_index_is_the_old_or_the_new_one() {
 }
 
 #[test]
-fn a_log_that_is_damaged_or_of_another_index_changes_nothing() {
+fn damaged_or_abandoned_redo_log_leaves_index_unchanged() {
     let (old, new, ranges) = two_contents();
     let temporary = tempfile::tempdir().unwrap();
     let folder = IndexFolder::open(temporary.path()).unwrap();
@@ -224,7 +224,7 @@ fn a_log_that_is_damaged_or_of_another_index_changes_nothing() {
 }
 
 #[test]
-fn a_few_changes_of_a_large_disk_cost_a_few_kilobytes() {
+fn few_changes_to_large_disk_produce_small_redo_log() {
     /// 100 GiB that say of themselves that they are zeroes, but for one byte in each tenth of them.
     struct Large;
     const BYTES: u64 = 100 << 30;

@@ -84,7 +84,7 @@ fn every_kind_of_qcow2_image_reads_as_qemu_reads_it() {
 }
 
 #[test]
-fn an_image_whose_reference_counts_may_be_wrong_is_read_as_that_of_a_running_vm_is() {
+fn qcow2_image_with_dirty_refcount_flag_is_readable() {
     with_tools("images that are in use", |tools| {
         tools.img(&["create", "-q", "-f", "qcow2", "-o", "lazy_refcounts=on", "disk", "8M"]);
         tools.write("disk", &["write -P 5 1M 300k"]);
@@ -99,7 +99,7 @@ fn an_image_whose_reference_counts_may_be_wrong_is_read_as_that_of_a_running_vm_
 }
 
 #[test]
-fn a_base_is_followed_by_whatever_plain_name_it_has_and_another_is_refused_with_the_command_that_helps() {
+fn backing_file_path_is_followed_and_json_name_is_refused_with_remedy() {
     with_tools("names of bases", |tools| {
         std::fs::write(tools.1.join("seed"), random_bytes(2 << 20, 5)).unwrap();
         tools.img(&["convert", "-f", "raw", "-O", "qcow2", "seed", "base é.qcow2"]);
@@ -120,7 +120,7 @@ fn a_base_is_followed_by_whatever_plain_name_it_has_and_another_is_refused_with_
 }
 
 #[test]
-fn what_a_guest_wrote_onto_the_raw_disk_below_names_no_file() {
+fn qcow2_header_written_by_guest_into_raw_backing_file_is_not_followed() {
     with_tools("bases that a guest has written", |tools| {
         std::fs::write(tools.1.join("secret"), vec![7; 1 << 20]).unwrap();
         tools.img(&["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "secret", "written", "1M"]);

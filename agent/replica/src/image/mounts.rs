@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_folder_awaits_the_file_system_that_is_known_to_belong_there() {
+    fn empty_folder_below_unmounted_fstab_entry_counts_as_awaiting_mount() {
         let root = tempfile::tempdir().unwrap();
         let point = root.path().canonicalize().unwrap().join("my images");
         let below = point.join("vms");

@@ -22,7 +22,7 @@ fn export(socket: &Path, changed: &str) -> Export {
 }
 
 #[test]
-fn a_real_server_shows_the_disk_its_holes_and_what_was_written_since_the_mark() {
+fn qemu_nbd_export_yields_disk_content_holes_and_dirty_bitmap() {
     if !has_qemu_nbd("views of a disk") {
         return;
     }
@@ -143,7 +143,7 @@ fn simple(handle: u64, error: u32) -> Vec<u8> {
 type Answer = fn(u64) -> Vec<u8>;
 
 #[test]
-fn a_server_that_says_nonsense_or_nothing_is_refused_in_time() {
+fn malformed_or_missing_nbd_reply_fails_within_the_timeout() {
     let folder = tempfile::tempdir().unwrap();
     let says = |name: &str, greeting: Vec<u8>, answer: Answer| {
         let socket = folder.path().join(name);
@@ -242,7 +242,7 @@ fn heard<'a>(mut said: &[u8], mut request: Request<'a>) -> std::io::Result<Resul
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn a_read_is_whole_exactly_where_each_byte_has_come_once(
+    fn nbd_read_succeeds_only_if_each_byte_arrives_exactly_once(
         parts in prop::collection::vec((1_usize..3000, any::<bool>()), 1..12),
         order: u64,
         fault in 0_usize..4,
@@ -285,7 +285,7 @@ proptest! {
     }
 
     #[test]
-    fn a_status_covers_what_was_asked_for_by_extents_that_each_go_on(
+    fn nbd_block_status_is_accepted_only_with_nonempty_extents_starting_in_range(
         extents in prop::collection::vec((0_u32..5000, 0_u32..4), 1..9),
         asked in 1_u32..9000,
     ) {
@@ -302,7 +302,7 @@ proptest! {
 }
 
 #[test]
-fn a_client_that_ends_closes_its_connection() {
+fn dropped_nbd_client_closes_its_connection() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("nbd");
     let server = server(&socket, greeting(), |_| Vec::new());

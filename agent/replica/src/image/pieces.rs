@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_ahead_is_the_same_in_order_as_what_is_read_piece_by_piece() {
+    fn read_ahead_yields_same_pieces_in_same_order_as_sequential_reading() {
         let disk = Striped::new(u64::MAX);
         let mut found = [Vec::new(), Vec::new()];
         for (found, ahead) in found.iter_mut().zip([true, false]) {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_fails_ahead_is_the_failure_of_the_pass_once_its_turn_has_come() {
+    fn read_ahead_error_is_returned_after_all_earlier_pieces() {
         let disk = Striped::new(10 << 20);
         let mut until = 0;
         let failed =
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_that_is_given_up_ends_its_reading_too() {
+    fn consumer_error_stops_read_ahead() {
         let disk = Striped::new(u64::MAX);
         let mut taken = 0;
         let ended =
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_fails_is_the_failure_of_the_pass_and_nothing_behind_it_is_taken() {
+    fn worker_error_fails_the_pass_and_later_pieces_are_not_delivered() {
         let disk = Striped::new(u64::MAX);
         let mut until = 0;
         let work = |piece: &Piece<'_>| match piece.offset {

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_may_take_its_time_between_making_its_socket_and_listening() {
+    fn client_waits_for_server_that_creates_its_socket_before_listening() {
         let image = Image { target: "vda".parse().unwrap(), path: "none".into(), format: ImageFormat::Raw, bytes: 1 };
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "touch \"$4\"; sleep 0.3; echo awaited >&2", "sh"]);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_misses_the_first_signal_ends_with_its_input() {
+    fn server_that_ignores_first_sigterm_is_still_stopped_when_stdin_closes() {
         let deaf_once = "trap 'trap - TERM' TERM; echo; for _ in $(seq 200); do sleep 0.1; done";
         let mut command = Command::new("/bin/sh");
         command.args(["-c", KILL_ON_EOF_SCRIPT, "sh", "/bin/sh", "-c", deaf_once]);

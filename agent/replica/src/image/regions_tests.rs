@@ -81,7 +81,7 @@ fn same(sparse: &HashIndex, plain: &HashIndex) {
 }
 
 #[test]
-fn an_index_without_holes_says_what_one_with_them_says_whatever_becomes_of_the_disk() {
+fn sparse_index_matches_dense_index_as_disk_changes() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let mut disk = thin();
@@ -114,7 +114,7 @@ fn an_index_without_holes_says_what_one_with_them_says_whatever_becomes_of_the_d
 }
 
 #[test]
-fn what_was_a_hole_and_is_one_is_neither_hashed_again_nor_written() {
+fn unchanged_hole_is_neither_rehashed_nor_stored() {
     let folder = tempfile::tempdir().unwrap();
     let (first, second) = (folder.path().join("first"), folder.path().join("second"));
     let disk = Thin { bytes: 1 << 30, ..thin() };

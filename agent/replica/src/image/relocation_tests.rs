@@ -12,7 +12,7 @@ use super::durable::faults;
 use super::relocation::Relocation;
 
 #[test]
-fn after_any_broken_moves_one_whole_folder_is_left() {
+fn exactly_one_complete_folder_remains_after_interrupted_moves() {
     let root = tempfile::tempdir().unwrap();
     let places = ["data", "one", "two"].map(|name| root.path().join(name));
     places.iter().for_each(|place| fs::create_dir(place).unwrap());
@@ -43,7 +43,7 @@ fn after_any_broken_moves_one_whole_folder_is_left() {
 }
 
 #[test]
-fn a_link_of_a_person_and_a_folder_that_is_not_mounted_are_left_alone() {
+fn relocation_leaves_user_symlink_and_unmounted_folder_untouched() {
     let root = tempfile::tempdir().unwrap();
     let [path, theirs, work, away] = ["senders", "theirs", "work", "away"].map(|name| root.path().join(name));
     fs::create_dir(&theirs).unwrap();

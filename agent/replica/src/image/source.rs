@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_qcow2_image_over_a_backing_file_reads_as_qemu_reads_it_and_is_refused_when_cut() {
+    fn qcow2_with_backing_file_reads_correctly_and_truncated_image_is_refused() {
         with_qemu_img("qcow2 sources", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();
             let (raw, base, top) = ("base.raw", "base.qcow2", "top.qcow2");

@@ -31,7 +31,7 @@ fn check_extents(extents: &[Extent], bytes: u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn a_scan_finds_exactly_the_changed_blocks_and_the_root_of_plain_blake3(
+    fn scan_finds_exactly_the_changed_blocks_and_computes_blake3_root(
         size in 65_536_usize..3_000_000,
         seed: u64,
         writes in prop::collection::vec((any::<u32>(), 1_usize..20_000, 0_u8..3), 0..12),
@@ -76,7 +76,7 @@ proptest! {
     }
 
     #[test]
-    fn an_index_answers_for_every_size_of_node_as_the_tree_does(size in 65_536_usize..2_000_000, shift in 12_u32..24) {
+    fn index_returns_correct_tree_hashes_for_every_node_size(size in 65_536_usize..2_000_000, shift in 12_u32..24) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("index");
         let disk = random_bytes(size, 1);
@@ -92,7 +92,7 @@ proptest! {
     }
 
     #[test]
-    fn a_grown_disk_is_covered_from_its_old_end_on(size in 65_536_usize..400_000, more in 1_usize..300_000) {
+    fn scan_of_grown_disk_sends_everything_beyond_the_old_end(size in 65_536_usize..400_000, more in 1_usize..300_000) {
         let folder = tempfile::tempdir().unwrap();
         let (old_path, new_path) = (folder.path().join("old"), folder.path().join("new"));
         let old = random_bytes(size, 2);
@@ -122,7 +122,7 @@ proptest! {
 }
 
 #[test]
-fn a_disk_that_several_threads_hash_is_found_as_by_one_pass_over_it() {
+fn multithreaded_scan_finds_correct_root_hash_and_changed_blocks() {
     let folder = tempfile::tempdir().unwrap();
     let (old_path, new_path) = (folder.path().join("old"), folder.path().join("new"));
     let mut disk = random_bytes((12 << 20) + 5000, 4);
@@ -144,7 +144,7 @@ fn a_disk_that_several_threads_hash_is_found_as_by_one_pass_over_it() {
 }
 
 #[test]
-fn a_sink_can_end_a_scan_and_nothing_is_left_under_the_indexs_name() {
+fn scan_aborted_by_its_sink_leaves_no_index_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let stop = || landfall_proto::Refusal::new(landfall_proto::refusal::Class::Failed, "stopped", "stopped");
@@ -169,7 +169,7 @@ fn a_sink_can_end_a_scan_and_nothing_is_left_under_the_indexs_name() {
 }
 
 #[test]
-fn a_damaged_or_foreign_index_is_none_and_a_failed_write_leaves_the_old_one() {
+fn damaged_or_mismatched_index_is_ignored_and_failed_write_keeps_the_old_one() {
     let folder = tempfile::tempdir().unwrap();
     let indexes = IndexFolder::open(folder.path()).unwrap();
     let target = "vda".parse().unwrap();

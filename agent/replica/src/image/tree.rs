@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_pushed_among_blocks_give_the_same_root() {
+    fn mixing_leaf_and_block_hashes_gives_the_same_root_hash() {
         for (size, every) in [(131_072, 1), (131_072, 2), (200_001, 2), (262_144, 3), (1_000_003, 2), (1_000_003, 5)] {
             let data = bytes_of(size, size as u64);
             let mut merger = Merger::default();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_of_every_awkward_size_is_plain_blake3() {
+    fn root_hash_equals_blake3_for_boundary_sizes() {
         for size in [65_536, 65_537, 66_560, 69_632, 100_000, 131_072, 131_073, 196_608, 200_001, 262_144, 1_000_003] {
             let data = bytes_of(size, size as u64);
             assert_eq!(root_by(&data, 4096), *blake3::hash(&data).as_bytes(), "{size} by blocks");
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_below_a_leaf_or_named_twice_is_refused() {
+    fn disk_list_with_invalid_size_or_duplicate_name_is_refused() {
         let disk = |target: &str, bytes| DiskSpec { target: target.parse().unwrap(), bytes };
         assert_eq!(check_disks(&[disk("vda", 65_535)]).unwrap_err().code, "disk_size");
         assert_eq!(check_disks(&[disk("vda", MAX_DISK_BYTES + 1)]).unwrap_err().code, "disk_size");
@@ -275,13 +275,13 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
         #[test]
-        fn any_size_has_the_root_of_plain_blake3(size in 65_536_usize..900_000, seed: u64) {
+        fn root_hash_equals_blake3_for_any_size(size in 65_536_usize..900_000, seed: u64) {
             let data = bytes_of(size, seed);
             prop_assert_eq!(root_by(&data, 4096), *blake3::hash(&data).as_bytes());
         }
 
         #[test]
-        fn a_node_merged_from_blocks_is_the_node_hashed_whole(size in 65_536_usize..900_000, shift in 13_u32..20) {
+        fn node_hash_merged_from_blocks_equals_hash_of_the_whole_node(size in 65_536_usize..900_000, shift in 13_u32..20) {
             let data = bytes_of(size, 7);
             let node = 1_usize << shift;
             let blocks = nodes(&data, 4096);

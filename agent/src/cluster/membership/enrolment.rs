@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_both_cas_are_kept_while_one_follows_the_other() {
+    fn both_ca_keys_are_kept_during_rotation() {
         let identity_files = IdentityFiles::new(Arc::new(MemoryFiles::default()));
         let (first, next, third) = (ca(1), ca(2), ca(3));
         let has = |ca: &Authority| identity_files.authority(ca.certificate()).unwrap().is_some();

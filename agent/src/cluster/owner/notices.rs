@@ -49,7 +49,7 @@ mod tests {
     use crate::node::workers::tasks::TaskSet;
 
     #[tokio::test]
-    async fn whoever_gives_a_notice_out_waits_for_no_peer_and_no_more_than_the_bound_are_under_way() {
+    async fn sending_notices_never_blocks_and_limits_the_number_in_flight() {
         let set = TaskSet::default();
         let notices = Notices::new(set.spawner());
         let mut answers = Vec::new();

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_keeps_its_earlier_points_if_the_start_point_is_damaged() {
+    fn second_copy_keeps_earlier_points_if_failover_start_point_is_damaged() {
         let target: DiskTarget = "vda".parse().unwrap();
         let damage = Damage { disk: target.clone(), start: 0, end: DISK_BYTES };
         for (damage, expected) in [(vec![], vec![2_u64]), (vec![damage], vec![1, 2])] {

@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vm_with_the_longest_name_can_be_tested() {
+    fn test_failover_name_is_truncated_to_fit_the_vm_name_limit() {
         for (name, test) in [("web".to_owned(), "web - Test".to_owned()), ("ä".repeat(100), "ä".repeat(93) + " - Test")]
         {
             assert_eq!(test_name(&name.parse().unwrap()).unwrap().as_str(), test);

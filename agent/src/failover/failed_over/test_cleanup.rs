@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_is_found_again_after_a_failed_deletion() {
+    fn test_failover_folder_is_found_again_after_failed_deletion() {
         let replica = tempfile::tempdir().unwrap();
         let id = PromotionId(7);
         let folders = [(VmId(uuid::Uuid::from_u128(1)), replica.path().to_owned())];
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_a_test_is_looked_at_again_after_a_minute_or_once_its_vm_is_tested() {
+    fn folder_without_test_failover_is_rescanned_after_a_minute_or_when_a_test_starts() {
         let at = |seconds| Time(Duration::from_secs(seconds));
         let [one, other, new] = [1, 2, 3].map(|number| VmId(uuid::Uuid::from_u128(number)));
         let mut clean = CleanFolders::default();

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn other_programs_find_the_label_and_read_the_files() {
+    fn cloud_init_image_label_and_files_are_readable_by_standard_tools() {
         let folder = tempfile::tempdir().unwrap();
         let path = written(folder.path());
         let image = path.to_str().unwrap();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_the_same_each_time_and_holds_no_more_than_it_can() {
+    fn cloud_init_image_is_deterministic_and_refuses_oversize_content() {
         assert_eq!(build_image(&sample()).unwrap(), build_image(&sample()).unwrap());
         let large = Seed { user_data: "x".repeat(IMAGE_BYTES), ..sample() };
         assert!(build_image(&large).is_err());

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_with_a_quota_does_not_get_the_space_of_another_on_its_device() {
+    fn folders_on_one_device_are_limited_by_the_smallest_quota() {
         let root = tempfile::tempdir().unwrap();
         let candidate = |folder: &str, device, free, headroom_bytes| {
             let mut balance = room::balance(root.path()).unwrap();

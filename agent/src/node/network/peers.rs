@@ -383,7 +383,7 @@ mod tests {
     type Ask = BoxFuture<'static, Result<&'static str, &'static str>>;
 
     #[tokio::test]
-    async fn a_silent_node_is_waited_for_only_until_the_next_one_answers() {
+    async fn first_successful_reply_is_returned_without_waiting_for_unresponsive_host() {
         let asks: Vec<Ask> = vec![Box::pin(pending()), Box::pin(ready(Err("refused"))), Box::pin(ready(Ok("r3")))];
         assert_eq!(first_success(asks.into_iter(), Duration::from_millis(1)).await, Ok("r3"));
         // Nobody else is asked while the first one has time left.

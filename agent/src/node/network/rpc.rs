@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_read_a_refusal_is_passed_on_and_another_kind_breaks_the_protocol() {
+    fn reply_parser_returns_value_or_refusal_and_rejects_wrong_reply_type() {
         assert_eq!(hears().parse_reply(ControlAnswer::Hears(true)).unwrap(), Ok(true));
         let refusal = Refusal::not_found("vm", "web");
         assert_eq!(hears().parse_reply(ControlAnswer::Refused(refusal.clone())).unwrap(), Err(refusal));

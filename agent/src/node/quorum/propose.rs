@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_was_idle_for_long_goes_on_in_a_new_session_and_only_then() {
+    fn request_in_expired_session_is_refused_and_succeeds_in_new_session() {
         let mut log = Log::founded();
         let mut lane = RequestId { session: 7, sequence: 0 };
         for _ in 0..=SESSION_ANSWERS {

@@ -104,7 +104,7 @@ fn member(key: u8) -> Member {
 }
 
 #[test]
-fn a_replica_takes_data_from_its_own_primary_until_that_has_disabled_it() {
+fn replica_accepts_data_only_from_its_own_primary_until_removed() {
     let (p, q) = ("p.contoso.com", "q.contoso.com");
     let mut site = Site::new();
     site.pair(p, 2);
@@ -125,7 +125,7 @@ fn a_replica_takes_data_from_its_own_primary_until_that_has_disabled_it() {
 }
 
 #[test]
-fn a_cluster_made_anew_under_its_name_is_another_one() {
+fn cluster_recreated_with_the_same_name_has_a_different_identity() {
     let p = "p.contoso.com";
     let mut site = Site::new();
     site.pair(p, 2);

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_export_goes_on_until_it_stalls() {
+    async fn slow_export_continues_while_progressing_and_fails_once_stalled() {
         let exports = Exports::default();
         let export = add(&exports, "/mnt/a").unwrap();
         let work = async {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_taken_until_the_work_in_it_has_ended() {
+    fn export_folder_stays_reserved_until_stopped_export_has_exited() {
         let exports = Exports::default();
         let export = add(&exports, "/mnt/a").unwrap();
         assert!(exports.stop(VmId(uuid::Uuid::nil())).is_empty() && export.report_progress(1).is_ok());

@@ -53,7 +53,7 @@ mod tests {
     use crate::node::network::answers::LIST_BYTES_MAX;
 
     #[test]
-    fn a_list_of_any_length_goes_in_parts_that_fit() {
+    fn long_vm_list_is_paginated_within_the_message_size_limit() {
         let vm = |number: u128| LocalVm {
             vm: VmSpec {
                 id: VmId(Uuid::from_u128(number)),

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_worker_that_panics_is_restarted_ever_later_and_named_for_days() {
+    async fn panicking_worker_is_restarted_with_backoff_and_reported_for_a_limited_time() {
         let supervisor = Supervisor::default();
         let begun = Instant::now();
         let starts = Arc::new(Mutex::new(Vec::new()));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_worker_is_named_once_its_failures_last_and_until_it_succeeds() {
+    async fn worker_is_reported_after_persistent_failures_until_it_succeeds() {
         let supervisor = Supervisor::default();
         for _ in 0..5 {
             supervisor.record_step("leftovers", Some(Refusal::new(Class::Failed, "io_error", "the disk fails")));

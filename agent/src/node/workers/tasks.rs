@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_waits_for_ever_lets_go_of_what_it_holds_when_its_set_ends() {
+    async fn task_set_shutdown_drops_pending_tasks_and_refuses_new_ones() {
         let (set, held) = (TaskSet::default(), Arc::new(()));
         let tasks = set.spawner();
         let begin = || {

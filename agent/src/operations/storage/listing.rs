@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_replicas_of_all_nodes_are_listed_by_size_and_a_node_that_says_nothing_is_named_with_the_reason() {
+    fn storage_list_sorts_replicas_by_size_and_names_unresponsive_hosts_with_reason() {
         let files = |vm: u128, bytes: u64, usage: FilesUse| StoredFiles {
             vm: VmId(uuid::Uuid::from_u128(vm)),
             name: None,

@@ -98,7 +98,7 @@ mod tests {
     /// The schedule "a joiner is added to the in-sync set while a change set is in flight, its answer lost". That a
     /// late command admits nobody is held in the committed state's own tests.
     #[test]
-    fn a_joiner_is_waited_for_from_before_it_is_proposed_until_its_own_answer() {
+    fn joining_copy_is_required_from_before_its_proposal_until_the_result_is_known() {
         let (pending, vm) = (PendingCopies::default(), VmId(uuid::Uuid::from_u128(7)));
         let (me, joiner) = (MemberId::from_number(1), MemberId::from_number(2));
         let mut replica = Replica {

@@ -324,7 +324,7 @@ mod tests {
     use crate::node::replication::exports::Exports;
 
     #[test]
-    fn each_round_brings_the_image_and_its_hashes_up_to_date() {
+    fn each_seed_export_round_updates_the_image_and_its_hashes() {
         let root = tempfile::tempdir().unwrap();
         let disk = DiskSpec { target: "vda".parse().unwrap(), bytes: 4 << 20 };
         let path = root.path().join("disk");

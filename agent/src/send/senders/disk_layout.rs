@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happened_to_the_disks_is_told_and_a_shrunk_one_changes_nothing() {
+    fn disk_layout_changes_are_described_and_shrinking_is_detected() {
         let before = vm(&[("vda", 100), ("vdb", 50)]);
         assert_eq!(describe_changes(&before, &before), None);
         let now = vm(&[("vda", 200), ("vdc", 10)]);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_image_that_calls_itself_another_is_not_followed_until_an_administrator_says_so() {
+    fn raw_image_changing_format_at_the_same_path_requires_administrator_action() {
         let with = |path: &str, raw| {
             let image = LaunchImage { target: "vda".parse().unwrap(), path: path.to_owned(), raw };
             VmSpec { launch: Launch { command: vec!["qemu".to_owned()], images: vec![image] }, ..vm(&[("vda", 100)]) }

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_that_cannot_be_followed_is_told_once_and_instead_of_being_called_growing() {
+    fn disk_growth_error_is_reported_once_and_replaces_the_growing_status() {
         let (unfollowed, vm) = (LayoutErrors::default(), VmId(uuid::Uuid::from_u128(7)));
         let refusal = |code: &str| Refusal::new(landfall_proto::Class::Failed, code, "why");
         let growing = || unfollowed.root_cause(vm, refusal(Code::DiskGrowing.word())).code;

@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_saved_backlog_comes_back_whole_and_a_damaged_one_not_at_all() {
+    fn backlog_round_trips_and_any_corruption_is_refused() {
         let disk = |name: &str, left| DiskBacklog {
             left,
             ..DiskBacklog::in_sync(DiskSpec { target: name.parse().unwrap(), bytes: 1 << 30 }, Root([1; 32]))

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_that_is_not_known_is_never_dated_too_late() {
+    fn estimated_time_of_unknown_point_is_never_too_late() {
         let taken = |sequence| Point { taken_at: UnixMillis(sequence * 100), ..point(sequence, 1, "r1") };
         let mut record = SenderRecord { relationship: UnixMillis(50), ..SenderRecord::default() };
         record.merge_listed(&[taken(2)]);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_that_the_holder_was_not_sure_of_counts_once_a_sure_one_is_made_upon_it() {
+    fn unconfirmed_point_is_confirmed_once_a_confirmed_point_builds_on_it() {
         let tip = |sequence| Tip { sequence, root: Root([sequence as u8; 32]) };
         let known = |sequence| PointContent { tip: tip(sequence), disks: Vec::new() };
         let unsure = |sequence| Point { state: PointState::Unconfirmed, ..point(sequence, sequence as u8, "r1") };
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_that_does_not_stay_is_forgotten_once_a_sure_one_follows() {
+    fn unretained_point_is_forgotten_once_a_confirmed_point_follows() {
         let passing = |sequence| Point { stays: false, ..point(sequence, sequence as u8, "r1") };
         let unsure = |sequence| Point { state: PointState::Unconfirmed, ..passing(sequence) };
         let known =
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn another_relationship_knows_the_disks_but_none_of_the_points() {
+    fn new_replication_relationship_keeps_disk_state_but_forgets_points() {
         let folder = tempfile::tempdir().unwrap();
         let (mut record, is_new) = SenderRecord::load(folder.path(), UnixMillis(1));
         assert!(is_new);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_counts_as_none_and_one_of_the_first_release_is_read() {
+    fn damaged_sender_record_is_ignored_and_first_release_format_is_readable() {
         let folder = tempfile::tempdir().unwrap();
         let mut record = SenderRecord { relationship: UnixMillis(1), ..SenderRecord::default() };
         acknowledge(&mut record, point(7, 1, "r1"));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_sender_learns_what_the_holder_lists_and_keeps_what_it_knows_itself() {
+    fn sender_merges_points_listed_by_replica_host_with_its_own() {
         let mut record = SenderRecord::default();
         acknowledge(&mut record, point(4, 4, "r1"));
         assert!(record.merge_listed(&[point(2, 2, "r2"), point(3, 3, "r2"), point(4, 4, "r2"), point(5, 5, "r2")]));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_points_are_known_as_a_replica_can_keep() {
+    fn sender_remembers_only_as_many_points_as_a_replica_can_keep() {
         let mut record = SenderRecord::default();
         let listed: Vec<Point> = (1..=60).map(|sequence| point(sequence, 1, "r1")).collect();
         record.merge_listed(&listed);

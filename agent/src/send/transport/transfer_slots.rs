@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn fewer_places_take_effect_as_transfers_end() {
+    async fn lowered_transfer_limit_takes_effect_as_transfers_finish() {
         let transfers = TransferSlots::new(2);
         let (first, second) = (transfers.acquire().await, transfers.acquire().await);
         transfers.set_limit(1);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_transfer_makes_room_for_those_that_wait_and_goes_on_in_its_turn() {
+    async fn slow_transfer_yields_its_slot_to_waiters_and_resumes_later() {
         let (transfers, clock) = (TransferSlots::new(1), Arc::new(ByHand::default()));
         let mut slow = transfers.acquire_time_sliced(clock.clone()).await;
         let mut waiting = Box::pin(transfers.acquire_time_sliced(clock.clone()));

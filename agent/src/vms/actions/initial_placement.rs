@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thin_vm_says_what_it_holds_and_one_that_is_full_or_not_known_says_nothing() {
+    fn allocated_size_is_reported_only_for_thin_vm_with_known_disk_usage() {
         let disk = |target: &str| DiskSpec { target: target.parse().unwrap(), bytes: 100 };
         let vm = VmSpec {
             id: VmId(uuid::Uuid::from_u128(7)),

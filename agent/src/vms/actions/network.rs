@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hardware_address_is_one_however_it_is_written() {
+    fn mac_address_notations_normalize_to_the_same_value() {
         for text in ["52:54:00:aa:bb:01", "52-54-00-AA-BB-01", "5254.00aa.bb01", "525400AABB01"] {
             assert_eq!(normalize_mac(text).as_deref(), Some("525400aabb01"), "{text}");
         }

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_port_is_told_with_what_to_open() {
+    fn closed_port_error_names_the_address_and_firewall_rule() {
         let host = Member {
             id: MemberId::from_number(1),
             node: "r1".parse().unwrap(),

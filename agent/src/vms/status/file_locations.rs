@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_every_node_has_is_shown_with_its_name_and_who_says_nothing_is_named() {
+    fn vm_details_list_files_per_host_and_name_unresponsive_hosts() {
         let mut shown = samples::vm_detail();
         (shown.status.primary_host, shown.status.replica_host) = (Some("p2".to_owned()), None);
         (shown.disks[0].path, shown.disks[0].node) = (None, None);

@@ -59,7 +59,7 @@ impl Site {
 }
 
 #[test]
-fn a_branch_keeps_its_point_over_a_restart_until_it_is_removed() {
+fn branch_keeps_its_recovery_point_across_restart_until_removed() {
     let mut site = Site::new();
     drop(site.with_branch());
     let mut store = ReplicaStore::open(&site.replica(), VM).unwrap();
@@ -87,7 +87,7 @@ fn transferred(store: &mut ReplicaStore, target: &Path) -> Import {
 }
 
 #[test]
-fn a_copy_that_takes_the_place_of_the_replica_leaves_its_branches_beside_it() {
+fn replacing_replica_with_a_copy_preserves_its_branches_in_a_sibling_folder() {
     let mut site = Site::new();
     let mut elsewhere = site.with_branch_and_copy();
     let here = site.replica();

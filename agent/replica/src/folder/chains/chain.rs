@@ -426,7 +426,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlay_has_the_smallest_clusters_whose_table_is_small_enough() {
+    fn overlay_cluster_size_grows_with_disk_size_to_bound_its_table() {
         for (bytes, cluster) in [
             (65_536, 4 << 10),
             (64 << 30, 4 << 10),

@@ -53,7 +53,7 @@ fn no_leftovers(store: &ReplicaStore) {
 }
 
 #[test]
-fn chains_of_points_restore_byte_for_byte_while_retention_moves_on() {
+fn points_restore_byte_for_byte_while_retention_prunes_older_ones() {
     let folder = tempfile::tempdir().unwrap();
     for (round, keep) in [(1, 5), (2, 0), (3, 2)] {
         let mut primary = Primary::new(&folder.path().join("scratch"), &[2_500_000, 100_001, 65_536], round);
@@ -81,7 +81,7 @@ fn chains_of_points_restore_byte_for_byte_while_retention_moves_on() {
 }
 
 #[test]
-fn the_root_of_a_disk_is_what_b3sum_prints_for_its_export() {
+fn disk_root_hash_equals_blake3_of_exported_image() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_000], 1);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -91,7 +91,7 @@ fn the_root_of_a_disk_is_what_b3sum_prints_for_its_export() {
 }
 
 #[test]
-fn an_overlay_takes_the_blocks_that_changed_and_little_more() {
+fn overlay_size_is_close_to_size_of_changed_blocks() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[4 << 20], 8);
     primary.disks[0].1.copy_from_slice(&random_bytes(4 << 20, 1));
@@ -111,7 +111,7 @@ fn an_overlay_takes_the_blocks_that_changed_and_little_more() {
 
 /// Of more than 4 GiB, so that the table of its reference counts has to grow and to move.
 #[test]
-fn a_large_overlay_is_whole() {
+fn overlay_larger_than_4_gib_reads_back_intact() {
     const BYTES: u64 = 5 << 30;
     let folder = tempfile::tempdir().unwrap();
     let layout = layout::Layout::new(folder.path());
@@ -135,7 +135,7 @@ fn a_large_overlay_is_whole() {
 }
 
 #[test]
-fn an_unchanged_disk_shares_its_file_and_an_added_one_gets_a_base() {
+fn unchanged_disk_reuses_its_file_and_added_disk_gets_new_base_image() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000, 200_000], 4);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -166,7 +166,7 @@ fn an_unchanged_disk_shares_its_file_and_an_added_one_gets_a_base() {
 }
 
 #[test]
-fn a_grown_disk_keeps_its_older_points_and_its_base_follows_when_they_go() {
+fn growing_a_disk_preserves_older_points_and_shrinking_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[400_001], 5);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -186,7 +186,7 @@ fn a_grown_disk_keeps_its_older_points_and_its_base_follows_when_they_go() {
 }
 
 #[test]
-fn a_pinned_point_stays_and_holds_no_others_back() {
+fn pinned_point_is_kept_without_blocking_pruning_of_other_points() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -223,7 +223,7 @@ fn a_pinned_point_stays_and_holds_no_others_back() {
 }
 
 #[test]
-fn the_folder_can_be_moved() {
+fn replica_still_restores_after_its_folder_is_moved() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -240,7 +240,7 @@ fn the_folder_can_be_moved() {
 }
 
 #[test]
-fn a_listed_points_files_are_read_only_and_nothing_is_exported_over_a_file() {
+fn point_files_are_read_only_and_export_never_overwrites_a_file() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000], 6);
@@ -259,7 +259,7 @@ fn a_listed_points_files_are_read_only_and_nothing_is_exported_over_a_file() {
 }
 
 #[test]
-fn damage_is_named_by_point_disk_and_range_and_repaired_by_comparing() {
+fn damage_is_reported_by_point_disk_and_range_and_repaired_by_resync() {
     use std::os::unix::fs::FileExt;
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_000_000], 8);
@@ -307,7 +307,7 @@ fn damage_is_named_by_point_disk_and_range_and_repaired_by_comparing() {
 }
 
 #[test]
-fn lost_leaves_cost_nothing_and_a_lost_overlay_is_an_error() {
+fn missing_hash_files_are_tolerated_but_missing_overlay_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_000_000], 9);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -333,7 +333,7 @@ fn lost_leaves_cost_nothing_and_a_lost_overlay_is_an_error() {
 }
 
 #[test]
-fn a_replica_is_copied_whole_and_a_damaged_piece_never_takes_its_place() {
+fn replica_copy_is_installed_only_if_received_data_is_intact() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[2_000_000, 100_000], 10);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

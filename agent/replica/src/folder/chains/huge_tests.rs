@@ -14,7 +14,7 @@ const WINDOW: usize = (512 << 10) + 512;
 const STARTS: [u64; 3] = [0, (512 << 30) - (256 << 10), BYTES - WINDOW as u64];
 
 #[test]
-fn any_writes_in_any_order_leave_their_neighbours_through_overlays_and_merges() {
+fn random_writes_to_8_tib_disk_preserve_adjacent_blocks_across_merges() {
     let folder = tempfile::tempdir().unwrap();
     let layout = Layout::new(folder.path());
     let mut random = StdRng::seed_from_u64(1);
@@ -49,7 +49,7 @@ fn any_writes_in_any_order_leave_their_neighbours_through_overlays_and_merges() 
 }
 
 #[test]
-fn the_largest_file_of_a_folder_can_be_made_and_no_larger_one() {
+fn reported_maximum_file_size_is_the_exact_file_system_limit() {
     let folder = tempfile::tempdir().unwrap();
     let largest = room::largest_file(folder.path()).unwrap();
     let file = tempfile::tempfile_in(folder.path()).unwrap();

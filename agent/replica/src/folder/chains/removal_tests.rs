@@ -14,7 +14,7 @@ fn names(store: &ReplicaStore) -> Vec<PointName> {
 }
 
 #[test]
-fn only_the_points_that_were_named_go() {
+fn removing_points_deletes_only_those_requested() {
     let (mut removed, mut refused) = (0, 0);
     for seed in 0..landfall_kit::rounds(4, 300) {
         println!("seed {seed}");

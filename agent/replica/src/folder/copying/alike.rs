@@ -180,7 +180,7 @@ mod tests {
     use crate::folder::layout::point_name;
 
     #[test]
-    fn a_base_is_found_whatever_its_number() {
+    fn base_image_is_found_regardless_of_its_sequence_number() {
         let name = |disk: &str, number| point_name(&disk.parse().unwrap(), number);
         // Initial replication gives its base a higher number than the overlays that follow.
         for number in [1, 1 << 62] {

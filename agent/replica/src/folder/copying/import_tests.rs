@@ -83,7 +83,7 @@ fn begin(target: &Path, source: &CopySource) -> Result<Import, landfall_proto::R
 }
 
 #[test]
-fn the_holder_goes_on_during_the_first_pass_and_the_frozen_one_carries_only_the_rest() {
+fn replication_continues_during_first_copy_pass_and_final_pass_sends_only_the_rest() {
     let mut site = Site::new(&[4_000_000, 100_000]);
     let first = site.store.manifest().points[0].sequence;
     let mut source = site.store.copy_source(false).unwrap();
@@ -129,7 +129,7 @@ fn the_holder_goes_on_during_the_first_pass_and_the_frozen_one_carries_only_the_
 }
 
 #[test]
-fn a_change_set_that_had_begun_does_not_land_in_a_frozen_replica_and_goes_on_after_it() {
+fn change_set_in_progress_is_refused_while_replica_is_frozen_and_resumes_afterwards() {
     let mut site = Site::new(&[500_000]);
     site.primary.write();
     site.primary.disks[0].1[5] ^= 1;
@@ -149,7 +149,7 @@ fn a_change_set_that_had_begun_does_not_land_in_a_frozen_replica_and_goes_on_aft
 }
 
 #[test]
-fn a_pass_over_files_that_changed_meanwhile_is_found_out_or_right() {
+fn copy_whose_source_changed_between_passes_is_either_refused_or_correct() {
     let mut site = Site::new(&[900_000]);
     let mut source = site.store.copy_source(false).unwrap();
     let mut import = begin(&site.target(), &source).unwrap();
@@ -196,7 +196,7 @@ fn broken_off(site: &mut Site, stop: usize, most: usize) -> Option<()> {
 }
 
 #[test]
-fn a_copy_that_breaks_off_in_any_pass_leaves_the_holder_as_it_is_and_the_next_one_right() {
+fn interrupted_copy_leaves_source_intact_and_retry_succeeds() {
     let mut site = Site::new(&[1_500_000]);
     for stop in 0..2 {
         for most in [0, 1, 2] {
@@ -223,7 +223,7 @@ fn a_copy_that_breaks_off_in_any_pass_leaves_the_holder_as_it_is_and_the_next_on
 }
 
 #[test]
-fn a_copy_whose_disk_fails_at_any_step_is_made_again() {
+fn copy_can_be_retried_after_io_error_at_any_step() {
     let mut site = Site::new(&[300_000]);
     // The disk is full, or fails.
     for error in [28, 5] {
@@ -280,7 +280,7 @@ fn copy_once(folder: &Path) -> Result<(), landfall_proto::Refusal> {
 }
 
 #[test]
-fn a_copy_that_is_killed_at_any_step_is_made_again() {
+fn copy_can_be_retried_after_kill_at_any_step() {
     let Site { folder, primary, store } = Site::new(&[300_000]);
     let (newest, place) = (listed(&store).last().copied(), folder.path().join("there").join("replica"));
     drop(store);
@@ -300,7 +300,7 @@ fn a_copy_that_is_killed_at_any_step_is_made_again() {
             std::fs::remove_dir_all(&place).unwrap();
         }
         let mut child = std::process::Command::new("/proc/self/exe");
-        child.args(["--exact", "folder::copying::import_tests::the_copying_child", "--test-threads=1"]);
+        child.args(["--exact", "folder::copying::import_tests::child_process_copies_until_killed", "--test-threads=1"]);
         child.env(FOLDER, folder.path()).env(STEP, step.to_string());
         child.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         killed += u64::from(!child.status().unwrap().success());
@@ -317,7 +317,7 @@ fn a_copy_that_is_killed_at_any_step_is_made_again() {
 
 /// Dies at a step of a copy: run by the test above through this one's own name.
 #[test]
-fn the_copying_child() {
+fn child_process_copies_until_killed() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
     faults::kill_at(std::env::var(STEP).unwrap().parse().unwrap());
     copy_once(Path::new(&folder)).unwrap();

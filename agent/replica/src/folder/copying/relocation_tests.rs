@@ -52,7 +52,7 @@ fn names_beside(folder: &Path) -> usize {
 }
 
 #[test]
-fn points_and_branches_that_appear_during_a_move_arrive_too() {
+fn relocation_includes_points_and_branches_created_while_it_runs() {
     let mut host = Host::new();
     let mut relocation = host.first_pass();
     let point = PointName { sequence: 1, root: host.store.manifest().point(1).unwrap().root };
@@ -79,7 +79,7 @@ fn points_and_branches_that_appear_during_a_move_arrive_too() {
 }
 
 #[test]
-fn the_switch_waits_for_readers_and_refuses_an_outdated_copy() {
+fn relocation_switch_waits_for_readers_and_refuses_outdated_copy() {
     let mut host = Host::new();
     let relocation = host.first_pass();
     let export = host.store.pin(None).unwrap();
@@ -92,7 +92,7 @@ fn the_switch_waits_for_readers_and_refuses_an_outdated_copy() {
 }
 
 #[test]
-fn files_of_another_origin_are_neither_replaced_nor_deleted() {
+fn relocation_neither_replaces_nor_deletes_unrelated_files() {
     let mut host = Host::new();
     fs::create_dir(&host.new).unwrap();
     fs::copy(host.old.join(MANIFEST), host.new.join(MANIFEST)).unwrap();

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_that_a_vm_writes_is_left_alone_until_the_vm_is_gone_and_stays_with_its_run() {
+    fn base_image_written_by_a_vm_is_not_merged_while_in_use_and_its_data_is_kept() {
         let root = tempfile::tempdir().unwrap();
         let (path, id) = (root.path().join("r"), PromotionId(1));
         let mut primary = Primary::new(&root.path().join("scratch"), &[300_001], 4);

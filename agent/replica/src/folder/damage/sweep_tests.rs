@@ -66,7 +66,7 @@ impl Replica {
 }
 
 #[test]
-fn age_and_cursor_outlast_points_merges_and_restarts() {
+fn scrub_position_and_age_survive_new_points_merges_and_restarts() {
     let mut replica = Replica::new();
     let made = UNIX_EPOCH + Duration::from_secs(5);
     File::open(replica.store.layout().path(LOCK)).unwrap().set_modified(made).unwrap();
@@ -84,7 +84,7 @@ fn age_and_cursor_outlast_points_merges_and_restarts() {
 }
 
 #[test]
-fn what_points_share_is_read_once_and_holes_cost_nothing() {
+fn scrub_reads_shared_data_once_and_skips_holes() {
     let mut replica = Replica::new();
     assert_eq!(replica.sweep(UnixMillis(1)), Slice { bytes: DISK + 100_001 + 2 * LEAF_BYTES, mismatch: None });
     let mut empty = Primary::new(&replica.folder.path().join("other"), &[64 * DISK as usize], 1);
@@ -95,7 +95,7 @@ fn what_points_share_is_read_once_and_holes_cost_nothing() {
 }
 
 #[test]
-fn a_flipped_bit_in_any_file_stops_the_cursor_until_its_point_is_judged() {
+fn scrub_stops_at_flipped_bit_until_affected_point_is_verified() {
     for (point, disk, offset) in [(0, 0, DISK - 64), (0, 1, 99_000), (1, 0, LEAF_BYTES), (2, 0, 2 * LEAF_BYTES)] {
         let mut replica = Replica::new();
         replica.rot(point, disk, offset);

@@ -142,7 +142,7 @@ mod tests {
     use crate::folder::reading::read_back::leaf_byte_range;
 
     #[test]
-    fn a_full_list_still_covers_the_damage_of_further_disks() {
+    fn full_damage_list_still_records_damage_on_further_disks() {
         let mut damage = Vec::new();
         for target in ["vda", "vdb"] {
             let disk = DiskEntry {

@@ -90,7 +90,7 @@ impl LeafSource for Other<'_> {
 }
 
 #[test]
-fn a_point_that_is_whole_is_proven_and_says_when() {
+fn verifying_an_intact_point_records_the_time_durably() {
     let Pair { folder, mut one, .. } = pair();
     assert_eq!(examine(&mut one, 2), Vec::<u64>::new());
     let verified = |store: &ReplicaStore| -> Vec<_> {
@@ -102,7 +102,7 @@ fn a_point_that_is_whole_is_proven_and_says_when() {
 }
 
 #[test]
-fn what_was_found_while_a_point_was_read_stays_known_though_the_reading_had_passed_there() {
+fn damage_found_during_slow_verification_is_not_cleared_by_its_stale_result() {
     let Pair { folder, primary, mut one, .. } = pair();
     let (entry, base) = (one.manifest().points[1].clone(), one.manifest().points[0].disks[0].file.clone());
     let (begun, content) = (one.damage_of(&entry), primary.history[&1][0].1[2 * 65_536 + 100..][..64].to_vec());
@@ -116,7 +116,7 @@ fn what_was_found_while_a_point_was_read_stays_known_though_the_reading_had_pass
 }
 
 #[test]
-fn a_flipped_bit_damages_the_points_that_show_it_and_no_others_and_is_repaired_from_another_copy() {
+fn flipped_bit_marks_only_affected_points_and_is_repaired_from_second_copy() {
     let Pair { folder, primary, mut one, mut two } = pair();
     let path = folder.path().join("one");
     // In the base, in what point 3 covers: points 1 and 2 show it.
@@ -176,7 +176,7 @@ fn overwrite(folder: &Path, name: &str, offset: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn an_overlay_that_cannot_be_opened_is_made_anew_out_of_another_copy_and_nothing_is_lost_without_one() {
+fn unreadable_overlay_is_rebuilt_from_second_copy_or_left_untouched_without_one() {
     let Pair { folder, mut primary, mut one, mut two } = pair();
     let path = folder.path().join("one");
     let broken = one.manifest().points[1].disks[0].file.clone();
@@ -210,7 +210,7 @@ fn an_overlay_that_cannot_be_opened_is_made_anew_out_of_another_copy_and_nothing
 }
 
 #[test]
-fn what_a_damaged_table_has_lost_is_repaired_where_it_was_and_no_older_point_is_harmed() {
+fn damaged_qcow2_table_is_repaired_without_harming_older_points() {
     let Pair { folder, primary, mut one, mut two } = pair();
     let path = folder.path().join("one");
     let overlay = one.manifest().points[2].disks[0].file.clone();
@@ -231,7 +231,7 @@ fn what_a_damaged_table_has_lost_is_repaired_where_it_was_and_no_older_point_is_
 }
 
 #[test]
-fn a_damaged_head_is_compared_with_its_primary_and_the_next_point_is_whole() {
+fn damaged_newest_point_triggers_resync_and_next_point_is_intact() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let head = one.manifest().points[3].disks[0].file.clone();
     flip(&folder.path().join("one"), &head, &primary.history[&4][0].1[3 * 65_536 + 100..][..64]);
@@ -248,7 +248,7 @@ fn a_damaged_head_is_compared_with_its_primary_and_the_next_point_is_whole() {
 }
 
 #[test]
-fn what_somebody_else_changed_is_noticed_before_anything_is_built_upon_it() {
+fn externally_modified_file_is_detected_before_next_change_set_is_applied() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let path = folder.path().join("one");
     for name in
@@ -298,7 +298,7 @@ fn fetched(from: &mut ReplicaStore, to: &Path) -> (Import, Vec<u64>) {
 }
 
 #[test]
-fn a_point_that_is_damaged_at_the_holder_is_copied_as_it_is_and_keeps_no_other_from_being_copied() {
+fn copy_carries_known_damaged_points_along_with_intact_ones() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     let base = one.manifest().points[0].disks[0].file.clone();
@@ -335,7 +335,7 @@ fn a_point_that_is_damaged_at_the_holder_is_copied_as_it_is_and_keeps_no_other_f
 }
 
 #[test]
-fn a_damaged_head_is_copied_as_doubted_and_the_next_compared_change_set_mends_both() {
+fn copy_of_damaged_newest_point_needs_resync_which_repairs_both_replicas() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     let overlay = one.manifest().points[1].disks[0].file.clone();
@@ -363,7 +363,7 @@ fn a_damaged_head_is_copied_as_doubted_and_the_next_compared_change_set_mends_bo
 }
 
 #[test]
-fn a_block_is_repaired_in_the_overlay_that_has_no_other_of_its_leaf() {
+fn repair_fixes_block_in_overlay_that_stores_only_part_of_its_leaf() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_000_000], 31);
     primary.disks[0].1.copy_from_slice(&random_bytes(1_000_000, 4));
@@ -400,7 +400,7 @@ fn a_block_is_repaired_in_the_overlay_that_has_no_other_of_its_leaf() {
 }
 
 #[test]
-fn a_copy_makes_lost_leaf_hashes_anew_where_the_content_has_its_root() {
+fn copy_rebuilds_damaged_leaf_hashes_if_content_matches_root_hash() {
     let Pair { folder, primary, mut one, .. } = pair();
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     for (point, damage) in [(0_usize, 5000_u64), (2, 4100)] {

@@ -64,7 +64,7 @@ fn write_later(path: &Path) {
 }
 
 #[test]
-fn what_a_cancelled_vm_wrote_stays_until_its_date_and_longer_if_it_is_written_again() {
+fn writes_of_cancelled_failover_are_kept_until_expiry_or_longer_if_modified() {
     assert_eq!(Site::new(false, false).close(&End::Cancelled(WEEK), unused()), None, "it wrote nothing");
 
     let mut site = Site::new(false, true);
@@ -83,7 +83,7 @@ fn what_a_cancelled_vm_wrote_stays_until_its_date_and_longer_if_it_is_written_ag
 }
 
 #[test]
-fn after_a_failback_only_what_the_point_has_is_removed() {
+fn failback_deletes_images_only_if_a_recovery_point_has_their_content() {
     let mut site = Site::new(false, true);
     site.store.record_taken(RUN, false, &[site.stamp()]).unwrap();
     assert_eq!(site.close(&site.store.end_by(RUN).unwrap(), unused()), None);
@@ -104,7 +104,7 @@ fn after_a_failback_only_what_the_point_has_is_removed() {
 }
 
 #[test]
-fn an_image_that_another_vm_has_keeps_its_path_however_its_run_ends() {
+fn image_used_by_another_vm_keeps_its_path_however_the_failover_ends() {
     for end in [End::Test(WEEK), End::Cancelled(WEEK), End::GaveWay, End::Left(Vec::new())] {
         let mut site = Site::new(matches!(end, End::Test(_)), false);
         let branch = site.close(&end, site.used()).unwrap();
@@ -124,7 +124,7 @@ fn an_image_that_another_vm_has_keeps_its_path_however_its_run_ends() {
 }
 
 #[test]
-fn the_images_of_a_test_stay_only_while_nobody_can_tell_who_uses_them() {
+fn test_failover_images_are_kept_only_while_their_use_is_unknown() {
     assert_eq!(Site::new(true, true).close(&End::Test(WEEK), unused()), None);
 
     let mut site = Site::new(true, true);
@@ -135,7 +135,7 @@ fn the_images_of_a_test_stay_only_while_nobody_can_tell_who_uses_them() {
 }
 
 #[test]
-fn a_run_begins_with_a_copy_of_an_overlay_of_a_branch_and_never_without_it() {
+fn failover_from_branch_copies_its_overlay_and_fails_if_branch_is_gone() {
     let mut site = Site::new(false, false);
     let mut write = std::process::Command::new("qemu-io");
     if !write.args(["-c", "write -P 7 4k 4k"]).arg(&site.image).output().is_ok_and(|done| done.status.success()) {
@@ -161,7 +161,7 @@ fn a_run_begins_with_a_copy_of_an_overlay_of_a_branch_and_never_without_it() {
 }
 
 #[test]
-fn a_failover_that_becomes_final_leaves_a_test_its_point() {
+fn completing_a_failover_keeps_the_point_used_by_a_test_failover() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_032], 11);
     let mut store = ReplicaStore::open(&folder.path().join("replica"), VM).unwrap();

@@ -111,7 +111,7 @@ impl Home {
 }
 
 #[test]
-fn an_image_is_written_again_after_a_crash_and_never_if_it_has_changed() {
+fn old_image_update_resumes_after_crash_but_refuses_externally_changed_image() {
     let Some(mut home) = Home::new() else { return };
     home.record(Root([0; 32]));
     home.hold(UNTIL);
@@ -140,7 +140,7 @@ fn an_image_is_written_again_after_a_crash_and_never_if_it_has_changed() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_listed_is_not_taken_for_a_discarded_branch() {
+fn old_image_update_is_refused_if_branch_folder_cannot_be_listed() {
     let Some(mut home) = Home::new() else { return };
     home.leave();
     home.take_copy();
@@ -151,7 +151,7 @@ fn a_folder_that_cannot_be_listed_is_not_taken_for_a_discarded_branch() {
 }
 
 #[test]
-fn an_image_is_written_after_a_copy_has_replaced_the_replica_unless_its_branch_is_damaged() {
+fn old_image_is_updated_after_replica_replacement_unless_its_branch_is_damaged() {
     for is_damaged in [false, true] {
         let Some(mut home) = Home::new() else { return };
         home.leave();
@@ -171,7 +171,7 @@ fn an_image_is_written_after_a_copy_has_replaced_the_replica_unless_its_branch_i
 }
 
 #[test]
-fn an_image_whose_point_was_not_held_is_not_overwritten() {
+fn old_image_is_not_overwritten_if_its_recovery_point_was_pruned() {
     let Some(mut home) = Home::new() else { return };
     home.record(home.store.manifest().points[0].root);
     home.write_elsewhere();
@@ -181,7 +181,7 @@ fn an_image_whose_point_was_not_held_is_not_overwritten() {
 }
 
 #[test]
-fn what_an_image_held_after_a_move_stays_until_a_date_after_it_is_overwritten() {
+fn previous_content_of_overwritten_old_image_is_kept_until_expiry() {
     let Some(mut home) = Home::new() else { return };
     let expiry = |home: &Home| branch::described(home.store.folder())[0].expires_at;
     home.leave();
@@ -195,7 +195,7 @@ fn what_an_image_held_after_a_move_stays_until_a_date_after_it_is_overwritten() 
 }
 
 #[test]
-fn the_record_of_a_move_by_the_last_release_gets_its_branch() {
+fn move_record_from_previous_release_gets_a_branch_for_its_old_image() {
     let Some(mut home) = Home::new() else { return };
     let holds = (1, home.store.manifest().points[0].disks[0].root);
     let image = format!(
@@ -213,7 +213,7 @@ fn the_record_of_a_move_by_the_last_release_gets_its_branch() {
 }
 
 #[test]
-fn an_image_below_another_is_not_overwritten() {
+fn old_image_that_backs_another_image_is_not_overwritten() {
     let Some(mut home) = Home::new() else { return };
     home.leave();
     let clone = home.image.path.with_file_name("clone.qcow2");
@@ -248,7 +248,7 @@ impl Drop for LoopDevice {
 }
 
 #[test]
-fn a_volume_is_read_back_from_the_disk_and_hashed_again_unless_it_was_held_and_idle() {
+fn block_volume_is_verified_from_disk_and_rehashed_unless_held_open_and_idle() {
     let Some(mut home) = Home::new() else { return };
     let attached = Command::new("losetup").args(["--find", "--show"]).arg(&home.image.path).output();
     let Some(attached) = attached.ok().filter(|output| output.status.success()) else {
@@ -294,7 +294,7 @@ impl Drop for IoStatistics {
 }
 
 #[test]
-fn a_volume_whose_writes_are_not_counted_is_not_taken_for_unchanged() {
+fn volume_without_io_statistics_is_not_assumed_unchanged() {
     let Some(mut home) = Home::new() else { return };
     let attached = Command::new("losetup").args(["--find", "--show"]).arg(&home.image.path).output();
     let Some(attached) = attached.ok().filter(|output| output.status.success()) else {

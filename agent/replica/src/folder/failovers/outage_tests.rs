@@ -322,19 +322,19 @@ fn history(seed: u64, recovery_points: Range<u8>) {
 }
 
 #[test]
-fn after_any_outage_every_point_is_what_was_sent() {
+fn every_point_matches_sent_data_after_random_failovers() {
     let first = seed();
     (first..first + rounds(5, 300)).for_each(|seed| history(seed, 0..5));
 }
 
 #[test]
-fn after_any_outage_of_a_replica_with_a_long_chain_every_point_is_what_was_sent() {
+fn every_point_of_long_chain_matches_sent_data_after_random_failovers() {
     let first = seed();
     (first..first + rounds(2, 100)).for_each(|seed| history(seed, 24..25));
 }
 
 #[test]
-fn a_shortened_chain_is_copied_and_merged_as_its_points_go() {
+fn shortened_backing_chain_can_be_copied_and_is_merged_as_points_expire() {
     let mut outage = Outage::new(1, 0, 24);
     outage.old_cycles(26);
     let reader = outage.store.pin(None).unwrap();
@@ -366,7 +366,7 @@ fn a_shortened_chain_is_copied_and_merged_as_its_points_go() {
 }
 
 #[test]
-fn a_run_that_has_ended_stops_the_shortening_and_leaves_no_file() {
+fn cancelled_failover_stops_chain_shortening_and_leaves_no_files() {
     let mut outage = Outage::new(1, 0, 24);
     outage.old_cycles(25);
     let run = outage.run(25);
@@ -390,7 +390,7 @@ fn no_chain_is_shortened_while_a_host_has_an_older_version() {
 }
 
 #[test]
-fn five_hundred_cycles_of_a_failed_over_vm_take_bounded_room() {
+fn failed_over_vm_uses_bounded_disk_space_over_500_cycles() {
     for (points_back, rewind_seconds) in [(0, 0), (3, 20)] {
         let mut outage = Outage::new(points_back, rewind_seconds, 4);
         outage.vm.stays_every = 5;

@@ -35,7 +35,7 @@ fn check_overlays(run: &RunFolder, disks: &[(DiskTarget, Vec<u8>)]) {
 }
 
 #[test]
-fn an_overlay_keeps_its_point_while_replication_goes_on_and_over_a_restart() {
+fn failover_overlay_keeps_its_base_point_across_replication_and_restart() {
     let folder = tempfile::tempdir().unwrap();
     let replica = folder.path().join("r");
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576, 102_400], 3);
@@ -76,7 +76,7 @@ fn an_overlay_keeps_its_point_while_replication_goes_on_and_over_a_restart() {
 }
 
 #[test]
-fn raw_images_are_the_point_and_let_it_go() {
+fn raw_failover_images_match_the_point_and_allow_it_to_be_pruned() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576, 102_400], 4);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -102,7 +102,7 @@ fn raw_images_are_the_point_and_let_it_go() {
 }
 
 #[test]
-fn what_a_crash_left_is_made_anew_and_another_content_is_refused() {
+fn failover_images_are_recreated_after_crash_and_wrong_root_hash_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let replica = folder.path().join("r");
     let mut primary = Primary::new(&folder.path().join("scratch"), &[262_144], 5);
@@ -131,7 +131,7 @@ fn what_a_crash_left_is_made_anew_and_another_content_is_refused() {
 }
 
 #[test]
-fn a_final_failover_keeps_its_point_alone() {
+fn completed_failover_keeps_only_its_start_point() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -153,7 +153,7 @@ fn a_final_failover_keeps_its_point_alone() {
 }
 
 #[test]
-fn files_that_are_relabelled_under_a_run_are_not_read_again_but_written_ones_are() {
+fn relabelled_files_are_not_reverified_during_failover_but_modified_files_are() {
     let folder = tempfile::tempdir().unwrap();
     let replica = folder.path().join("r");
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576], 3);

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_without_a_point_makes_no_long_chain_and_writes_no_byte_often() {
+    fn folding_a_day_of_change_sets_bounds_chain_length_and_write_amplification() {
         for (name, size) in [
             ("even", (|_| 100) as fn(u64) -> u64),
             ("growing", |number| 1 + number),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn large_overlays_are_written_a_few_times_however_many_come() {
+    fn folding_many_large_overlays_has_bounded_write_amplification() {
         let backlog = series(1000, 48, |_| 1 << 30);
         let outage = series(21 * 24, 20, |hour| (1 + hour * 7 % 5) << 30);
         let quiet = series(500, 20, |hour| if hour == 0 { 500 << 30 } else { 1 << 20 });
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn no_fold_begins_without_room() {
+    fn fold_is_not_scheduled_without_enough_free_space() {
         let layers = vec![Layer { bytes: 1 << 30, ..Layer::default() }; 6];
         let mut stack = OverlayStack {
             layers,
@@ -233,7 +233,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_no_chain_grows_long_and_what_is_folded_is_there(
+        fn folding_bounds_chain_length_for_any_overlay_sizes(
             sizes in prop::collection::vec(prop_oneof![1u64..100, 1u64..1 << 40], 1..60),
         ) {
             if let Some(count) = count_to_fold(&sizes) {

@@ -132,7 +132,7 @@ fn grow_base(from: u64, to: u64, fails_at: Option<u64>) -> bool {
 }
 
 #[test]
-fn a_base_grows_in_place_whatever_step_fails() {
+fn base_image_grows_in_place_despite_failure_at_any_step() {
     for (from, to) in [(1024, 4096), (512 << 20, 513 << 20), (1 << 20, 40 << 30), (2 << 40, 3 << 40)] {
         assert!(!grow_base(from, to, None));
     }
@@ -141,7 +141,7 @@ fn a_base_grows_in_place_whatever_step_fails() {
 }
 
 #[test]
-fn a_grown_disk_costs_its_tables() {
+fn merging_a_grown_disk_does_not_rewrite_its_data() {
     let mut holder = Holder::new(&[16 << 20], 1, None, 1);
     holder.vm.disks[0].1.resize(20 << 20, 0);
     holder.cycle(4096);
@@ -151,7 +151,7 @@ fn a_grown_disk_costs_its_tables() {
 }
 
 #[test]
-fn points_above_one_in_use_cost_their_change() {
+fn pruning_points_newer_than_a_pinned_one_writes_only_their_changes() {
     let mut holder = Holder::new(&[8 << 20], 2, None, 1);
     let _start = holder.store.pin(None).unwrap();
     holder.cycle(8 << 20);
@@ -162,7 +162,7 @@ fn points_above_one_in_use_cost_their_change() {
 }
 
 #[test]
-fn no_point_has_more_files_than_libvirt_opens_and_a_long_copy_stops_nothing() {
+fn backing_chain_stays_within_libvirt_limit_during_long_copy() {
     let mut holder = Holder::new(&[300_032], 24, None, 1);
     holder.vm.stays_every = 2;
     let mut copy = None;
@@ -185,7 +185,7 @@ fn no_point_has_more_files_than_libvirt_opens_and_a_long_copy_stops_nothing() {
 }
 
 #[test]
-fn a_failover_begins_in_the_middle_of_a_merge_and_copies_nothing() {
+fn failover_during_a_merge_starts_without_copying_data() {
     let mut holder = Holder::new(&[8 << 20], 1, Some(1 << 20), 1);
     holder.cycle(8 << 20);
     assert!(written_by(|| holder.cycle(4096)) < 1 << 20, "the commit has merged");
@@ -206,7 +206,7 @@ fn a_failover_begins_in_the_middle_of_a_merge_and_copies_nothing() {
 }
 
 #[test]
-fn on_a_busy_host_a_replica_has_one_fold_open_and_still_finishes_all() {
+fn busy_host_limits_replica_to_one_open_fold_and_still_finishes_all() {
     let open_folds = |folds_of_others: usize| {
         let counter = FoldCounter::default();
         let mut others: Vec<_> = (0..folds_of_others).map(|_| counter.ticket()).collect();
@@ -279,7 +279,7 @@ fn history(seed: u64) {
 }
 
 #[test]
-fn whatever_happens_between_slices_every_point_is_what_was_sent() {
+fn every_point_matches_sent_data_after_random_events_between_merge_slices() {
     let first = seed();
     (first..first + rounds(3, 300)).for_each(history);
 }

@@ -156,7 +156,7 @@ mod tests {
     use crate::folder::test_primary::{Primary, VM};
 
     #[test]
-    fn exactly_the_blocks_that_differ_are_told_as_many_as_were_asked_for() {
+    fn diff_reports_exactly_the_differing_blocks_up_to_the_range_limit() {
         let folder = tempfile::tempdir().unwrap();
         let mut primary = Primary::new(&folder.path().join("scratch"), &[400_000, 70_001], 9);
         let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

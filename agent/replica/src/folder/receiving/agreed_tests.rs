@@ -68,7 +68,7 @@ fn next_holder() -> Epochs {
 }
 
 #[test]
-fn a_holder_that_dies_between_staged_and_listed_has_its_point_listed_by_the_next_and_by_itself_when_it_returns() {
+fn point_staged_before_replica_host_crash_is_committed_on_both_copies() {
     let (_folder, mut primary, mut holder, mut second) = alike();
     let before = holder.state().newest.unwrap();
     primary.write();
@@ -90,7 +90,7 @@ fn a_holder_that_dies_between_staged_and_listed_has_its_point_listed_by_the_next
 }
 
 #[test]
-fn what_only_one_copy_has_staged_is_dropped_there_and_what_only_the_holder_has_is_passed_on_from_its_log() {
+fn change_set_staged_only_on_second_copy_is_dropped_and_only_on_holder_is_forwarded() {
     let (_folder, mut primary, mut holder, mut second) = alike();
     let before = holder.state().newest.unwrap();
     primary.write();
@@ -121,7 +121,7 @@ fn what_only_one_copy_has_staged_is_dropped_there_and_what_only_the_holder_has_i
 }
 
 #[test]
-fn a_copy_that_was_away_gets_only_what_it_lacks() {
+fn outdated_second_copy_receives_only_missing_data() {
     let (folder, mut primary, mut holder, second) = alike();
     drop(second);
     primary.write();
@@ -137,7 +137,7 @@ fn a_copy_that_was_away_gets_only_what_it_lacks() {
 }
 
 #[test]
-fn a_copy_that_went_another_way_or_is_damaged_counts_only_as_far_as_it_is_the_same() {
+fn diverged_or_damaged_second_copy_is_rebuilt_to_match_the_replica() {
     let (folder, mut primary, mut holder, mut second) = alike();
     // It took a point that was never acknowledged, as a holder that was cut off.
     let before = primary.disks.clone();
@@ -169,7 +169,7 @@ fn a_copy_that_went_another_way_or_is_damaged_counts_only_as_far_as_it_is_the_sa
 }
 
 #[test]
-fn a_copy_that_was_away_for_longer_than_points_are_kept_gets_the_pieces_that_differ() {
+fn second_copy_without_common_point_receives_only_differing_data() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
     let mut holder = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
@@ -200,7 +200,7 @@ impl Wants for NoTimeToMerge {
 }
 
 #[test]
-fn a_pending_merge_on_either_node_does_not_make_the_whole_disk_travel() {
+fn pending_merge_on_either_host_does_not_cause_full_disk_transfer() {
     let oldest_is_overlay =
         |store: &ReplicaStore| chain(store.layout(), &store.manifest().points[0].disks[0].file).unwrap().len() > 1;
     for (at_source, at_destination) in [(false, true), (true, false), (true, true)] {

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_point_passes_its_mark_to_the_point_that_replaces_it() {
+    fn suspect_flag_is_inherited_by_the_replacing_point() {
         let (_folder, mut primary, mut store) = setup(&[200_000], 1);
         store.set_recovery_points(0).unwrap();
         let first = store.manifest().points[0].clone();

@@ -118,7 +118,7 @@ fn reads_a_whole_disk(steps: &[String]) -> bool {
 }
 
 #[test]
-fn a_small_cycle_writes_the_log_and_no_hash_file_until_a_point_stays() {
+fn small_change_sets_write_only_the_hash_log_until_a_point_is_retained() {
     for keep in [0, 2] {
         let mut replica = Replica::of(&[20 << 20, 70_001], 1, keep);
         for _ in 0..2 {
@@ -135,7 +135,7 @@ fn a_small_cycle_writes_the_log_and_no_hash_file_until_a_point_stays() {
 }
 
 #[test]
-fn no_log_is_written_while_a_host_of_the_site_cannot_read_it() {
+fn hash_log_is_not_written_while_a_host_is_too_old_to_read_it() {
     #[derive(Debug)]
     struct Older;
     impl Wants for Older {
@@ -148,7 +148,7 @@ fn no_log_is_written_while_a_host_of_the_site_cannot_read_it() {
 }
 
 #[test]
-fn a_damaged_log_costs_no_point_and_the_next_cycle_replaces_it() {
+fn damaged_hash_log_loses_no_point_and_is_replaced_by_next_cycle() {
     let mut replica = Replica::of(&[300_000], 3, 1);
     replica.cycle();
     replica.cycle();
@@ -162,7 +162,7 @@ fn a_damaged_log_costs_no_point_and_the_next_cycle_replaces_it() {
 }
 
 #[test]
-fn after_any_history_every_point_has_its_hashes() {
+fn every_point_has_valid_hashes_after_random_operations() {
     let seeds = if std::env::var_os("LANDFALL_LONG").is_some() { 300 } else { 6 };
     for seed in 0..seeds {
         let mut random = StdRng::seed_from_u64(seed);

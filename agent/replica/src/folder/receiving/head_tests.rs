@@ -23,7 +23,7 @@ fn expected(now: u64, every: u64, keep: u64) -> Vec<u64> {
 }
 
 #[test]
-fn the_newest_is_listed_with_the_ones_that_stay_and_what_is_between_is_folded() {
+fn newest_and_retained_points_are_listed_and_intermediate_overlays_are_folded() {
     let folder = tempfile::tempdir().unwrap();
     let long = std::env::var_os("LANDFALL_LONG").is_some();
     for (keep, every, rounds) in [(2, 40, if long { 400 } else { 130 }), (3, 5, 40), (0, 4, 12)] {
@@ -56,7 +56,7 @@ fn the_newest_is_listed_with_the_ones_that_stay_and_what_is_between_is_folded() 
 }
 
 #[test]
-fn a_head_that_is_read_stays_as_it_is_until_the_reader_has_done() {
+fn files_of_pinned_newest_point_are_unchanged_until_reader_finishes() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000], 8);
     primary.stays_every = 100;
@@ -95,7 +95,7 @@ fn a_head_that_is_read_stays_as_it_is_until_the_reader_has_done() {
 }
 
 #[test]
-fn a_disk_that_grows_between_two_points_is_folded_with_what_it_was() {
+fn overlays_fold_correctly_when_disk_grows_between_points() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], 9);
     primary.stays_every = 9;
@@ -123,7 +123,7 @@ impl Wants for Wanted {
 }
 
 #[test]
-fn a_point_that_somebody_will_read_stays_also_over_a_restart_and_goes_when_nobody_will() {
+fn reserved_point_survives_restart_and_is_pruned_once_released() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], 4);
     primary.stays_every = 100;
@@ -155,7 +155,7 @@ impl Wants for Retained {
 }
 
 #[test]
-fn a_retained_point_stays_while_newer_ones_come_and_go() {
+fn retained_point_is_kept_while_newer_points_are_pruned() {
     let folder = tempfile::tempdir().unwrap();
     for (keep, retained, end) in [(0, 1, vec![1, 13]), (0, 3, vec![3, 13]), (2, 4, vec![4, 10, 12, 13])] {
         let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], retained);
@@ -178,7 +178,7 @@ fn a_retained_point_stays_while_newer_ones_come_and_go() {
 }
 
 #[test]
-fn a_failover_gets_back_the_room_of_what_is_superseded_unless_it_is_being_read() {
+fn folding_superseded_overlays_frees_space_unless_they_are_being_read() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000], 8);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_at_once_as_the_limit_and_no_more() {
+    fn parallel_run_reaches_but_never_exceeds_its_concurrency_limit() {
         for limit in [0, 1, 3, 9] {
             let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
             let together = limit.clamp(1, 6);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_is_told_and_nothing_is_begun_after_it() {
+    fn parallel_run_returns_first_error_and_starts_no_further_items() {
         for limit in [1, 4] {
             let begun = AtomicUsize::new(0);
             let items: Vec<u64> = (0..1_000).collect();

@@ -23,7 +23,7 @@ fn take_in(store: &mut ReplicaStore, primary: &Primary, sequence: u64) -> Result
 }
 
 #[test]
-fn a_seed_is_compared_and_only_what_changed_since_is_sent() {
+fn replication_after_seed_import_sends_only_blocks_changed_since_the_seed() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[900_000, 70_001], 3);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -48,7 +48,7 @@ fn a_seed_is_compared_and_only_what_changed_since_is_sent() {
 }
 
 #[test]
-fn nothing_is_kept_of_a_seed_whose_files_are_damaged() {
+fn damaged_seed_is_refused_and_none_of_its_data_is_kept() {
     let folder = tempfile::tempdir().unwrap();
     let primary = Primary::new(&folder.path().join("scratch"), &[400_000, 70_001], 4);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -63,7 +63,7 @@ fn nothing_is_kept_of_a_seed_whose_files_are_damaged() {
 }
 
 #[test]
-fn the_disks_of_a_vm_that_is_off_become_a_point_once() {
+fn importing_unchanged_disks_of_stopped_vm_twice_creates_one_point() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[400_000, 70_001], 5);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -85,7 +85,7 @@ fn the_disks_of_a_vm_that_is_off_become_a_point_once() {
 }
 
 #[test]
-fn taking_disks_in_may_fail_at_any_step_and_is_done_again() {
+fn local_disk_import_can_be_retried_after_failure_at_any_step() {
     for with_points in [false, true] {
         let mut at = 0;
         loop {

@@ -157,17 +157,17 @@ fn history(seed: u64, sizes: &[usize], steps: u32) {
 }
 
 #[test]
-fn after_any_history_of_parts_every_point_is_whole() {
+fn every_point_is_intact_after_random_batched_transfers() {
     (0..landfall_kit::rounds(12, 1000)).for_each(|seed| history(seed, &[300_000, 70_001], 25));
 }
 
 #[test]
-fn the_same_holds_for_a_disk_of_several_regions() {
+fn every_point_of_multi_region_disk_is_intact_after_random_batched_transfers() {
     (0..2).for_each(|seed| history(seed, &[(36 << 20) + 700], 7));
 }
 
 #[test]
-fn endless_parts_of_the_same_blocks_take_bounded_room() {
+fn repeated_batches_of_the_same_blocks_use_bounded_disk_space() {
     let (_folder, mut primary, mut store) = setup(&[300_000], 1);
     let mut closing = primary.record_set(store.state().newest);
     let mut room_after = |parts: u32| {
@@ -183,7 +183,7 @@ fn endless_parts_of_the_same_blocks_take_bounded_room() {
 }
 
 #[test]
-fn a_point_whose_parts_have_lost_their_record_is_not_listed() {
+fn batched_point_is_not_committed_if_its_batch_record_is_damaged() {
     let (folder, mut primary, mut store) = setup(&[300_000], 1);
     primary.write();
     let mut closing = primary.record_set(store.state().newest);
@@ -201,7 +201,7 @@ fn a_point_whose_parts_have_lost_their_record_is_not_listed() {
 }
 
 #[test]
-fn a_staged_change_counts_neither_trims_nor_new_disks() {
+fn staged_change_size_excludes_trims_and_new_disks() {
     let (_folder, mut primary, mut store) = setup(&[1 << 20], 0);
     primary.replicate(&mut store).unwrap();
     primary.disks[0].1[..256 << 10].fill(0);

@@ -88,7 +88,7 @@ fn staging_writes_as_much_for_a_large_disk_as_for_a_small_one() {
 }
 
 #[test]
-fn points_have_their_own_leaf_hashes_while_they_come_and_go_and_the_disk_grows() {
+fn every_point_keeps_valid_leaf_hashes_through_pruning_and_disk_growth() {
     let mut replica = Replica::of(PAGE_BYTES);
     assert!(!replica.spare().exists(), "a disk of one page has no use for a spare");
     replica.store.set_recovery_points(2).unwrap();
@@ -103,7 +103,7 @@ fn points_have_their_own_leaf_hashes_while_they_come_and_go_and_the_disk_grows()
 }
 
 #[test]
-fn damaged_leaf_hashes_do_not_keep_the_next_point_out() {
+fn damaged_leaf_hashes_do_not_block_the_next_point() {
     let leaves_end = 4096 + 3 * 4096;
     // A leaf, the hash of a page, and a leaf of a file of an earlier version.
     for (at, length) in [(9000, None), (leaves_end + 40, None), (9000, Some(leaves_end))] {
@@ -117,7 +117,7 @@ fn damaged_leaf_hashes_do_not_keep_the_next_point_out() {
 }
 
 #[test]
-fn damage_in_a_spare_lasts_only_until_its_page_is_refreshed() {
+fn damage_in_spare_hash_file_lasts_only_until_its_page_is_refreshed() {
     let mut replica = Replica::of(3 * PAGE_BYTES);
     writable(&replica.spare()).write_all_at(&[0xa5; 8], 9000).unwrap();
     assert!(!replica.try_cycle(0));
@@ -128,7 +128,7 @@ fn damage_in_a_spare_lasts_only_until_its_page_is_refreshed() {
 }
 
 #[test]
-fn a_spare_that_a_copy_has_a_link_to_is_not_written() {
+fn hard_linked_spare_hash_file_is_not_overwritten() {
     let mut replica = Replica::of(2 * PAGE_BYTES);
     let link = replica.folder.path().join("link");
     fs::hard_link(replica.spare(), &link).unwrap();
@@ -138,7 +138,7 @@ fn a_spare_that_a_copy_has_a_link_to_is_not_written() {
 }
 
 #[test]
-fn a_failure_at_any_step_of_staging_leaves_no_wrong_spare() {
+fn staging_failure_at_any_step_leaves_no_incorrect_spare_hash_file() {
     let mut replica = Replica::of(2 * PAGE_BYTES);
     for step in 0.. {
         let before = replica.primary.disks.clone();

@@ -21,7 +21,7 @@ fn rename(primary: &mut Primary, names: &[&str]) {
 }
 
 #[test]
-fn a_disk_on_another_bus_is_not_sent_again_and_goes_on_from_what_it_was() {
+fn disk_moved_to_another_bus_keeps_its_data_and_is_not_sent_again() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000, 300_001, 500_000], 5);
     let path = folder.path().join("r");
@@ -56,7 +56,7 @@ fn a_disk_on_another_bus_is_not_sent_again_and_goes_on_from_what_it_was() {
 }
 
 #[test]
-fn a_new_disk_that_is_as_large_as_one_that_went_is_its_own() {
+fn new_disk_with_size_of_removed_disk_does_not_inherit_its_content() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001, 200_000], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

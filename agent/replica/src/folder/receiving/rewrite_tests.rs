@@ -41,7 +41,7 @@ impl Wants for OlderMembers {
 }
 
 #[test]
-fn only_a_point_that_nobody_needs_is_overwritten() {
+fn point_is_overwritten_in_place_only_if_nothing_needs_it() {
     for (needed, overlays) in
         [("by nobody", 0), ("by a reader", 2), ("as an older point", 2), ("by an older version", 2)]
     {
@@ -58,7 +58,7 @@ fn only_a_point_that_nobody_needs_is_overwritten() {
 }
 
 #[test]
-fn a_point_that_is_overwritten_in_part_is_not_given_out() {
+fn partly_overwritten_point_cannot_be_read_until_its_log_is_applied() {
     let [counted, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let steps = steps(&mut staged(counted.path(), Arc::new(pins::Nothing)).0);
     let second_write = steps.iter().rposition(|step| step == "write base").unwrap();
@@ -84,7 +84,7 @@ fn a_point_that_is_overwritten_in_part_is_not_given_out() {
 }
 
 #[test]
-fn a_damaged_log_is_found_before_the_base_is_touched() {
+fn damaged_staging_log_is_detected_before_base_image_is_modified() {
     let folder = tempfile::tempdir().unwrap();
     let (mut store, primary) = staged(folder.path(), Arc::new(pins::Nothing));
     let log = folder.path().join("r").join(layout::STAGED);

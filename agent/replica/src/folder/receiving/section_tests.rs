@@ -145,7 +145,7 @@ impl Pair {
 }
 
 #[test]
-fn after_any_history_both_sides_have_the_root_of_the_disk() {
+fn sender_and_replica_agree_on_root_hash_after_random_operations() {
     let seeds = if std::env::var_os("LANDFALL_LONG").is_some() { 100 } else { 8 };
     for seed in 0..seeds {
         let mut random = StdRng::seed_from_u64(seed);
@@ -202,7 +202,7 @@ fn a_converted_index_takes_under_2_gib_for_a_tib_and_still_finds_single_blocks()
 }
 
 #[test]
-fn a_print_that_misleads_makes_no_wrong_point() {
+fn block_fingerprint_collision_never_produces_an_incorrect_point() {
     // The print of block 1 is made that of its new content.
     let mislead = |pair: &Pair| {
         let mut block = [0; 4096];

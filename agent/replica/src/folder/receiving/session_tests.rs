@@ -18,7 +18,7 @@ fn is_told(refusal: &Refusal, (code, field): (&str, &str), (found, seen): (&str,
 }
 
 #[test]
-fn lower_epochs_are_refused_even_after_a_restart_and_a_newer_session_ends_an_older_one() {
+fn stale_epochs_are_refused_across_restart_and_new_session_ends_older_one() {
     let (folder, mut primary, mut store) = setup(&[200_000], 1);
     let specs = primary.specs();
     let newer = Epochs { assignment: Epoch::from_number(8), sender: SenderEpoch::from_number(4), ..epochs() };
@@ -98,7 +98,7 @@ fn sender_epochs_of_different_primary_clusters_are_not_compared() {
 }
 
 #[test]
-fn a_set_that_does_not_fit_is_refused_and_changes_nothing() {
+fn invalid_change_set_is_refused_and_changes_nothing() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 2);
     let newest = store.state().newest;
     primary.write();
@@ -142,7 +142,7 @@ fn a_set_that_does_not_fit_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn staging_goes_on_where_a_broken_session_left_it() {
+fn staging_resumes_where_interrupted_session_stopped() {
     let (folder, mut primary, mut store) = setup(&[3_000_000], 1);
     for at in (0..3_000_000).step_by(40_000) {
         primary.disks[0].1[at] ^= 1;
@@ -195,7 +195,7 @@ fn staging_goes_on_where_a_broken_session_left_it() {
 }
 
 #[test]
-fn what_is_staged_whole_is_synced_with_its_name_before_that_is_answered() {
+fn staged_log_and_its_directory_are_synced_before_acknowledgement() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 1);
     primary.disks[0].1[0] ^= 1;
     let (set, extents) = primary.next_set(store.state().newest);
@@ -225,7 +225,7 @@ fn a_resync_over_a_chain_makes_an_overlay_and_keeps_the_points() {
 }
 
 #[test]
-fn points_known_elsewhere_are_listed_as_unreachable_until_newer_ones_take_their_room() {
+fn points_on_another_host_are_listed_as_unreachable_until_newer_ones_replace_them() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 3);
     let known: Vec<_> = store.points();
     let other = tempfile::tempdir().unwrap();
@@ -248,7 +248,7 @@ fn points_known_elsewhere_are_listed_as_unreachable_until_newer_ones_take_their_
 }
 
 #[test]
-fn points_of_an_earlier_sender_are_unreachable_when_their_holder_dies_under_the_next_one() {
+fn new_replica_host_lists_points_of_previous_sender_as_unreachable() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 3);
     // The VM migrates: its new node knows what the holder's welcome lists, and makes one point.
     let mut known = store.points();
@@ -264,7 +264,7 @@ fn points_of_an_earlier_sender_are_unreachable_when_their_holder_dies_under_the_
 }
 
 #[test]
-fn older_points_of_its_own_do_not_hide_newer_ones_that_only_another_node_has() {
+fn outdated_replica_lists_newer_points_on_another_host_as_unreachable() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 2);
     let other = tempfile::tempdir().unwrap();
     let mut stale = ReplicaStore::open(&other.path().join("r"), VM).unwrap();
@@ -296,7 +296,7 @@ fn stores_readers_and_writers_can_be_moved_to_another_thread() {
 }
 
 #[test]
-fn disks_that_are_written_at_once_make_the_same_points() {
+fn writing_disks_in_parallel_produces_correct_points() {
     let (_folder, mut primary, mut store) = setup(&[300_000, 65_536, 90_001, 200_000, 70_000], 0);
     store.set_disks_at_once(3);
     for _ in 0..6 {

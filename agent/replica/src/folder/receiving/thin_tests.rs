@@ -57,7 +57,7 @@ fn copy(store: &mut ReplicaStore, to: &Path) -> usize {
 }
 
 #[test]
-fn a_thin_disk_takes_the_room_and_the_reads_of_its_data_and_keeps_its_root() {
+fn thin_disk_uses_space_and_reads_in_proportion_to_its_data() {
     let folder = tempfile::tempdir().unwrap();
     let (path, replica) = (folder.path().join("disk.raw"), folder.path().join("r"));
     let disk = File::create(&path).unwrap();

@@ -85,7 +85,7 @@ impl Holder {
 }
 
 #[test]
-fn a_restore_overwrites_only_what_a_point_has_and_only_with_the_point_that_was_chosen() {
+fn in_place_restore_refuses_forged_data_and_unreplicated_writes() {
     if !has_qemu("a restore") {
         return;
     }
@@ -150,7 +150,7 @@ fn history(seed: u64, restores: bool) {
 }
 
 #[test]
-fn after_any_history_every_tick_and_every_restore_is_right() {
+fn rewind_points_and_restores_match_sent_data_after_random_operations() {
     let (first, restores) = (seed(), has_qemu("restores in a history"));
     (first..first + rounds(3, 1000)).for_each(|seed| history(seed, restores));
 }

@@ -138,7 +138,7 @@ impl Holder {
 }
 
 #[test]
-fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
+fn every_rewind_point_restores_and_idle_cycles_create_no_log_file() {
     let mut holder = Holder::new(3600, 1);
     holder.cycles(5);
     (0..4).for_each(|_| holder.send().unwrap());
@@ -163,7 +163,7 @@ fn every_tick_restores_without_older_points_and_idle_ones_take_no_file() {
 }
 
 #[test]
-fn ticks_of_a_clock_that_was_behind_have_no_time_and_one_that_was_far_ahead_removes_none() {
+fn clock_jumps_neither_remove_rewind_points_nor_break_lookup_by_time() {
     const HOUR: u64 = 3_600_000;
     let mut holder = Holder::new(24 * 3600, 1);
     for now in [HOUR, HOUR + 600_000, HOUR + 100_000, 9000 * HOUR, HOUR + 700_000] {
@@ -179,7 +179,7 @@ fn ticks_of_a_clock_that_was_behind_have_no_time_and_one_that_was_far_ahead_remo
 }
 
 #[test]
-fn a_trail_reaches_as_far_as_it_is_set_with_few_points_and_goes_when_it_is_turned_off() {
+fn rewind_journal_covers_configured_period_and_is_removed_when_disabled() {
     let mut holder = Holder::new(16, 2);
     holder.primary.stays_every = 1;
     for sent in 1..=40_u64 {
@@ -196,7 +196,7 @@ fn a_trail_reaches_as_far_as_it_is_set_with_few_points_and_goes_when_it_is_turne
 }
 
 #[test]
-fn gaps_are_shown_and_a_primary_that_makes_many_loses_only_those_between() {
+fn rewind_journal_reports_gaps_and_stays_bounded_when_gaps_are_frequent() {
     let mut holder = Holder::new(3600, 3);
     holder.cycles(3);
     holder.now += 60_000;
@@ -212,7 +212,7 @@ fn gaps_are_shown_and_a_primary_that_makes_many_loses_only_those_between() {
 }
 
 #[test]
-fn damage_ends_the_ticks_up_to_the_next_point_whoever_finds_it() {
+fn journal_damage_invalidates_rewind_points_up_to_next_recovery_point() {
     let (log, records) =
         (format!("{}/3", leg::file_name(1, leg::LOGS_EXTENSION)), leg::file_name(1, leg::TICKS_EXTENSION));
     for finder in ["replay", "read back", "record"] {
@@ -237,7 +237,7 @@ fn damage_ends_the_ticks_up_to_the_next_point_whoever_finds_it() {
 }
 
 #[test]
-fn a_tick_that_does_not_get_its_root_is_no_point() {
+fn rewind_point_with_wrong_root_hash_is_refused_as_damaged() {
     let mut holder = Holder::new(3600, 5);
     for _ in 0..3 {
         holder.primary.disks[0].1[0] ^= 1;
@@ -250,7 +250,7 @@ fn a_tick_that_does_not_get_its_root_is_no_point() {
 }
 
 #[test]
-fn a_tick_in_use_outlasts_its_trail_and_harms_no_later_point() {
+fn pinned_rewind_point_survives_journal_pruning_without_harming_later_points() {
     let mut holder = Holder::new(3600, 6);
     holder.cycles(5);
     holder.make(3).unwrap();
@@ -269,7 +269,7 @@ fn a_tick_in_use_outlasts_its_trail_and_harms_no_later_point() {
 }
 
 #[test]
-fn whichever_step_fails_no_leg_gives_way_in_silence() {
+fn pruning_of_journal_segment_is_recorded_despite_failure_at_any_step() {
     for step in 0.. {
         let mut holder = Holder::new(3600, 6);
         holder.cycles(3);
@@ -291,7 +291,7 @@ fn whichever_step_fails_no_leg_gives_way_in_silence() {
 }
 
 #[test]
-fn a_leg_gives_way_while_its_store_clears_away_the_same_files() {
+fn pruning_a_journal_segment_succeeds_during_concurrent_file_cleanup() {
     let mut holder = Holder::new(3600, 6);
     // The clock goes back, so that a shorter date replaces a longer one.
     for now in (5..25).rev().map(UnixMillis) {
@@ -312,7 +312,7 @@ fn a_leg_gives_way_while_its_store_clears_away_the_same_files() {
 }
 
 #[test]
-fn a_trail_that_has_moved_still_says_when_it_gave_way() {
+fn rewind_journal_keeps_its_last_pruning_time_after_replica_move() {
     let mut holder = Holder::new(3600, 6);
     for now in [7, 8, 9].map(UnixMillis) {
         holder.cycles(3);
@@ -323,7 +323,7 @@ fn a_trail_that_has_moved_still_says_when_it_gave_way() {
 }
 
 #[test]
-fn a_leg_without_logs_takes_room_once_it_has_ended() {
+fn journal_segment_without_logs_becomes_prunable_once_closed() {
     let mut holder = Holder::new(3600, 6);
     holder.cycles(1);
     holder.send().unwrap();
@@ -340,7 +340,7 @@ fn a_leg_without_logs_takes_room_once_it_has_ended() {
 }
 
 #[test]
-fn a_tick_displaces_no_point_and_a_final_failover_keeps_the_later_ticks() {
+fn rewind_point_evicts_no_recovery_point_and_completed_failover_keeps_later_ones() {
     let mut holder = Holder::new(3600, 7);
     holder.store.set_recovery_points(2).unwrap();
     holder.primary.stays_every = 3;
@@ -354,7 +354,7 @@ fn a_tick_displaces_no_point_and_a_final_failover_keeps_the_later_ticks() {
 }
 
 #[test]
-fn a_move_carries_the_trail_and_a_node_that_returns_fetches_only_what_it_lacks() {
+fn replica_move_copies_rewind_journal_and_returning_host_fetches_only_missing_logs() {
     let mut holder = Holder::new(3600, 8);
     holder.cycles(6);
     assert_eq!(holder.move_away(2), 7);
@@ -364,7 +364,7 @@ fn a_move_carries_the_trail_and_a_node_that_returns_fetches_only_what_it_lacks()
 }
 
 #[test]
-fn every_step_fails_and_every_tick_restores() {
+fn every_rewind_point_restores_after_failure_at_any_step() {
     let prepared = || {
         let mut holder = Holder::new(u64::from(u32::MAX) << 8, 9);
         holder.cycles(3);
@@ -407,7 +407,7 @@ fn a_segment_that_is_unreadable_for_a_while_keeps_its_rewind_points() {
 
 proptest! {
     #[test]
-    fn whatever_the_records_hold_they_are_listed_without_a_panic(
+    fn arbitrary_journal_records_are_listed_without_panic(
         records in prop::collection::vec((prop::array::uniform7(prop_oneof![0_u64..3, any::<u64>()]), any::<bool>()), 0..6),
         torn in 0..RECORD_BYTES,
     ) {
@@ -431,7 +431,7 @@ proptest! {
 }
 
 #[test]
-fn a_replay_on_full_storage_names_its_whole_need_and_can_be_repeated() {
+fn replay_on_full_storage_reports_required_space_and_can_be_retried() {
     let mut holder = Holder::new(3600, 1);
     holder.cycles(4);
     let replay = holder.store.begin_replay(3).unwrap().unwrap();

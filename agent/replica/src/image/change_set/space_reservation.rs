@@ -80,7 +80,7 @@ mod tests {
     use crate::image::{ChangeSetWriter, extent};
 
     #[test]
-    fn a_file_that_leaves_too_little_is_given_up_and_says_what_it_needs() {
+    fn spool_that_would_exhaust_free_space_is_dropped_and_reports_required_size() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("spool");
         let append = |writer: &mut ChangeSetWriter, count: u64| {

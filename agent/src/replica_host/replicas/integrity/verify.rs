@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reading_keeps_to_its_rate_and_does_not_make_up_for_the_time_that_it_stood() {
+    fn throttled_verification_keeps_its_rate_and_does_not_catch_up_after_a_pause() {
         let always = |_| Proceed::Now;
         let close = |took: Duration, seconds: u64| took.abs_diff(Duration::from_secs(seconds)) < DISK * 16;
         let took = read(Pace::Slow(RATE), 20, always).unwrap();

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_that_a_vm_left_are_found_by_the_file_that_was_set_aside() {
+    fn leftover_disks_are_found_through_vm_definition_set_aside_by_failover() {
         let root = tempfile::tempdir().unwrap();
         let (vm, other) = (id(7), id(8));
         let describe = |folder: &str, name: &str, vm: VmId| {
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_too_long_for_one_answer_comes_in_parts_without_a_gap() {
+    fn long_file_list_is_paginated_without_gaps() {
         let files = |vm: u128, storage: &str| StoredFiles {
             vm: id(vm),
             name: Some("n".repeat(100)),

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_takes_what_its_file_system_keeps_for_it() {
+    fn sparse_image_is_measured_by_its_allocated_size() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("thin.raw");
         fs::write(&path, vec![7; 1 << 20]).unwrap();

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_behind_dates_nothing_and_one_that_was_far_ahead_holds_nothing_up() {
+    fn clock_running_behind_gives_no_arrival_time_and_jump_ahead_blocks_nothing() {
         assert_eq!(dates(&[10, 3, 4, 13]), [Some(10), None, None, Some(13)]);
         assert_eq!(dates(&[10, 9000, 12]), [Some(10), Some(9000), Some(12)]);
     }

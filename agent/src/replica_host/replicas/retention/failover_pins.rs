@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_choice_ends_by_itself_and_begins_anew_when_its_point_was_read() {
+    fn failover_pin_expires_and_is_renewed_only_for_its_own_point() {
         let (chosen, vm, then) = (TemporaryPins::default(), VmId(uuid::Uuid::nil()), Instant::now());
         let later = then + 100 * FAILOVER_PIN_TTL;
         chosen.pin_for_failover(vm, 7, then);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_interval_outlasts_its_point_only_if_no_older_points_are_wanted() {
+    fn point_interval_timer_outlives_its_point_only_with_zero_recovery_points() {
         let vm = VmId(uuid::Uuid::from_u128(1));
         let timers = PointTimers::default();
         let age = |recovery_points, sequence, stays| {

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_earlier_boot_order_goes_first_unless_it_hangs() {
+    fn vm_with_earlier_boot_order_resyncs_first_unless_it_stalls() {
         let (order, at) = (ResyncQueue::default(), |seconds| Time::default().after(Duration::from_secs(seconds)));
         let join =
             |number, boot_order, seconds| order.join(VmId(uuid::Uuid::from_u128(number)), boot_order, 1, at(seconds));
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_vm_of_a_boot_order_goes_first() {
+    fn smallest_vm_within_a_boot_order_resyncs_first() {
         let queue = ResyncQueue::default();
         let now = Time::default();
         let join = |number, boot_order, bytes| queue.join(VmId(uuid::Uuid::from_u128(number)), boot_order, bytes, now);

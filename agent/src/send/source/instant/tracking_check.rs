@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_covers_every_disk_once_a_week_and_continues_after_a_restart() {
+    fn tracking_check_covers_every_disk_weekly_and_resumes_after_restart() {
         let disk = |target: &str, bytes| DiskSpec { target: target.parse().unwrap(), bytes };
         let (vda, vdb, folder) = (disk("vda", 500 * MIB), disk("vdb", 70_000), tempfile::tempdir().unwrap());
         let cycle = |disks: &[&DiskSpec], now| {
