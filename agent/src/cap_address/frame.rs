@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(hex(&frame[..14]), "333300000001525400aabb0186dd");
         assert_eq!((frame[14 + 6], frame[14 + 7], frame[54], frame[58]), (58, 255, 136, 0x20));
         assert_eq!(parse_claim(&frame, ip), Some(ME));
-        // What carries its own checksum sums up to all ones.
+        // Data that includes its own checksum sums to all ones.
         let body = &frame[54..];
         let pseudo = [&frame[22..54], &[0, 0, 0, 32, 0, 0, 0, 58], body].concat();
         let mut sum: u32 = pseudo.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();

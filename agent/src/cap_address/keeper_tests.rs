@@ -1,4 +1,4 @@
-//! The thread's steps, against a model of a kernel: what it has, until when, and how long a call takes.
+//! The address keeper, against a model of the kernel's addresses, their lifetimes and the duration of calls.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use landfall_vm::config::NodeConfig;
 const L: Duration = Duration::from_secs(2);
 const GOOD: Link = Link { index: 2, up: true, running: true };
 
-/// A machine whose next answers a test decides. Its kernel ends an address as late as a kernel may.
+/// The state of the simulated machine. Its kernel expires an address as late as a real kernel may.
 #[derive(Debug)]
 struct State {
     now: Time,
@@ -180,7 +180,7 @@ fn late_lease_renewal_is_skipped_and_one_delayed_in_the_kernel_is_undone() {
     model.change(|state| state.slow = Duration::from_millis(500));
     keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
     assert_eq!((model.has(), keeper.state.borrow().held), (0, false));
-    // What was sent in time stays, when the next is late, until the kernel ends it.
+    // If the next renewal is late, the address remains until the kernel expires it.
     keeper.renew(AddressLease { requested_at: at(10_400), not_before: at(0) });
     assert_eq!(model.has(), 2);
     model.pass(700);

@@ -296,7 +296,7 @@ mod tests {
         ]
     }
 
-    /// What chitchat reads of our bytes, and writes anew, is the same message: packed where that is shorter.
+    /// Chitchat decodes our encoding, and we decode its compressed blocks.
     #[test]
     fn gossip_encoding_is_compatible_with_chitchat() {
         for message in messages() {

@@ -29,7 +29,7 @@ fn live_pass_followed_by_frozen_pass_sends_every_block_the_replica_lacks() {
     let ranges = comparison.into_ranges();
     assert_eq!(ranges.len(), 2);
 
-    // The guest goes on writing, into what was read already and into what is read now.
+    // The guest keeps writing, both to ranges that were already read and to those being read.
     disk[150_000..160_000].fill(11);
     disk[900_000..900_100].fill(12);
     let mut sent = Vec::new();
@@ -40,7 +40,7 @@ fn live_pass_followed_by_frozen_pass_sends_every_block_the_replica_lacks() {
     });
     assert_eq!(bytes.unwrap(), ranges[0].end - ranges[0].start);
     apply(&mut holder, &sent);
-    // The second range is never sent: the index forgets what the holder has there.
+    // The second range is never sent, so the index marks its hashes as unknown.
     index.forget(&ranges[1]).unwrap();
     assert_eq!(index.read(ranges[1].start / 4096, 1).unwrap(), [UNKNOWN]);
     disk[120_000] = 13;

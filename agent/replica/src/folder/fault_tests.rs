@@ -1,17 +1,17 @@
-//! Every step of IO fails in turn: the listed points stay as they are, and what was interrupted is completed or sent
+//! Fails each I/O step in turn. The listed points must not change, and interrupted work must be completed or sent
 //! again.
 
 use super::test_primary::{Primary, VM, check_points, listed};
 use super::*;
 use crate::image::durable::faults;
 
-/// How many steps to pass over between two that fail, so that the short form stays short.
+/// The distance between two failing steps, which keeps the default run short.
 fn stride() -> u64 {
     if std::env::var_os("LANDFALL_LONG").is_some() { 1 } else { 3 }
 }
 
-/// Lets step after step of one cycle fail, with the store kept open or opened anew afterwards.
-fn every_step(first_content: bool, reopen: bool, number: i32) {
+/// Fails each step of one cycle in turn, and then either keeps the store open or reopens it.
+fn fail_each_step(first_content: bool, reopen: bool, number: i32) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("r");
     let mut primary = Primary::new(&folder.path().join("scratch"), &[400_000, 70_001], 11);
@@ -55,7 +55,7 @@ fn every_step(first_content: bool, reopen: bool, number: i32) {
         assert!(done.is_err() || now.contains(&set.tip.sequence), "step {at}: a committed point is not listed");
         assert!(before.iter().rev().take(1).all(|point| now.contains(point)) || now.contains(&set.tip.sequence));
         check_points(&store, &primary.history);
-        // What is staged whole is completed, the rest is sent again.
+        // A fully staged change set is committed. Anything else is sent again.
         if store.state().staged_whole {
             store.commit().unwrap_or_else(|refusal| panic!("step {at}: {refusal}"));
         }
@@ -73,25 +73,25 @@ fn every_step(first_content: bool, reopen: bool, number: i32) {
 
 #[test]
 fn full_disk_at_any_step_loses_no_recovery_point() {
-    every_step(false, false, 28);
+    fail_each_step(false, false, 28);
 }
 
 #[test]
 fn io_error_at_any_step_followed_by_restart_loses_no_recovery_point() {
-    every_step(false, true, 5);
+    fail_each_step(false, true, 5);
 }
 
 #[test]
 fn initial_replication_survives_failure_at_any_step() {
-    every_step(true, false, 28);
-    every_step(true, true, 5);
+    fail_each_step(true, false, 28);
+    fail_each_step(true, true, 5);
 }
 
-/// A small file system of its own, unmounted at the end.
-struct Small(tempfile::TempDir);
+/// A small file system, which is unmounted on drop.
+struct SmallFileSystem(tempfile::TempDir);
 
-impl Small {
-    /// `None` where this process may not mount: the test says so.
+impl SmallFileSystem {
+    /// Returns `None` if this process may not mount.
     fn mount(megabytes: u32) -> Option<Self> {
         let folder = tempfile::tempdir().unwrap();
         let size = format!("size={megabytes}m");
@@ -103,7 +103,7 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallFileSystem {
     fn drop(&mut self) {
         let _ = std::process::Command::new("umount").arg(self.0.path()).status();
     }
@@ -111,7 +111,7 @@ impl Drop for Small {
 
 #[test]
 fn full_file_system_loses_no_point_and_replication_resumes_once_space_is_freed() {
-    let Some(small) = Small::mount(48) else {
+    let Some(small) = SmallFileSystem::mount(48) else {
         eprintln!("NOT TESTED: a full file system, because this process may not mount one");
         return;
     };
@@ -150,7 +150,7 @@ fn full_file_system_loses_no_point_and_replication_resumes_once_space_is_freed()
 
 #[test]
 fn an_overlay_that_does_not_fit_frees_its_space_and_is_written_later() {
-    let Some(small) = Small::mount(128) else {
+    let Some(small) = SmallFileSystem::mount(128) else {
         eprintln!("NOT TESTED: a full file system, because this process may not mount one");
         return;
     };

@@ -1,8 +1,8 @@
-//! A holder that is killed with SIGKILL at any moment, again and again, over one replica.
+//! Kills a replica host with SIGKILL repeatedly, at any moment, on the same replica.
 //!
-//! The test runs its own binary as the child: it stages and commits points whose content follows from their number, and
-//! says so. After each kill every listed point must restore byte for byte, nothing that was said to be listed may be
-//! gone, and nothing that was said to be staged may be lost.
+//! The test runs its own binary as a child, which stages and commits points and reports each step. The content of a
+//! point follows from its number. After each kill, every listed point must restore byte for byte, and no point that was
+//! reported as listed or staged may be lost.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -24,7 +24,7 @@ const STEP: &str = "LANDFALL_KILL_STEP";
 const SIZES: [usize; 2] = [1_500_000, 90_001];
 const KEEP: u8 = 2;
 
-/// Every third change set stays as a point, so that between any two there are heads to fold.
+/// Every third change set is retained as a point, so there are overlays to fold between any two points.
 const STAYS_EVERY: u64 = 3;
 
 fn stays(sequence: u64) -> bool {
@@ -55,7 +55,7 @@ fn history(sequences: impl IntoIterator<Item = u64>) -> BTreeMap<u64, Vec<(DiskT
     sequences.into_iter().map(|sequence| (sequence, content(sequence))).collect()
 }
 
-/// What the child does until it is killed: run by the parent through this test's own name.
+/// The child process of the kill tests, which run it by name.
 #[test]
 fn child_process_replicates_until_killed() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
@@ -80,7 +80,7 @@ fn child_process_replicates_until_killed() {
     loop {
         if store.state().staged_whole {
             let point = store.commit().unwrap();
-            say("listed", point.sequence);
+            report_to_parent("listed", point.sequence);
         }
         let newest = listed(&store).last().copied().unwrap_or(0);
         primary.disks = content(newest + 1);
@@ -92,7 +92,7 @@ fn child_process_replicates_until_killed() {
             None => {
                 let extents = primary.resync_extents(&mut store);
                 let half = extents.len() / 2;
-                // First content: some of it ahead of the set, as from a running VM.
+                // Initial replication sends some data ahead of the change set, as it does for a running VM.
                 if state.staged.is_none() {
                     extents[..half].iter().for_each(|extent| store.fill(&epochs(), extent).unwrap());
                 }
@@ -101,11 +101,11 @@ fn child_process_replicates_until_killed() {
             }
         };
         stage(&mut store, &set, &extents).unwrap();
-        say("staged", set.tip.sequence);
+        report_to_parent("staged", set.tip.sequence);
     }
 }
 
-fn say(what: &str, sequence: u64) {
+fn report_to_parent(what: &str, sequence: u64) {
     let mut out = std::io::stdout().lock();
     writeln!(out, "\n@ {what} {sequence}").unwrap();
     out.flush().unwrap();
@@ -127,8 +127,8 @@ fn spawn(folder: &Path, step: Option<u64>) -> Child {
     command.spawn().unwrap()
 }
 
-/// What the child said last: the point listed, and the one staged.
-fn heard(child: &mut Child) -> (u64, u64) {
+/// Returns the last points that the child reported as listed and as staged.
+fn read_reports(child: &mut Child) -> (u64, u64) {
     let (mut last_listed, mut last_staged) = (0, 0);
     for line in BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok) {
         if let Some((what, sequence)) = line.strip_prefix("@ ").and_then(|rest| rest.split_once(' ')) {
@@ -166,22 +166,22 @@ fn every_point_restores_after_kill_at_random_moment() {
     let (mut newest, mut random) = (0, StdRng::seed_from_u64(20_261_122));
     for seed in 0..rounds(30, 600) {
         let mut child = spawn(folder.path(), None);
-        // The moment of the kill is drawn, not waited for: any is right.
+        // The delay is random on purpose: a kill at any moment must be safe.
         let until = Instant::now() + Duration::from_micros(random.random_range(5_000..250_000));
         while Instant::now() < until {
             std::thread::sleep(Duration::from_micros(200));
         }
         child.kill().unwrap();
-        let said = heard(&mut child);
+        let said = read_reports(&mut child);
         child.wait().unwrap();
         newest = check(folder.path(), said, newest, seed);
     }
-    goes_on(folder.path(), newest);
+    check_replication_continues(folder.path(), newest);
 }
 
-/// After all that, the child makes points as if nothing had been: waited for, since a loaded machine may have killed it
-/// before it had made any.
-fn goes_on(folder: &Path, newest: u64) {
+/// Waits until a new child creates further points. On a loaded machine, every earlier child may have been killed before
+/// it created any.
+fn check_replication_continues(folder: &Path, newest: u64) {
     let mut child = spawn(folder, None);
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let mut listed = lines.filter_map(|line| line.strip_prefix("@ listed ")?.parse::<u64>().ok());
@@ -199,7 +199,7 @@ fn every_point_restores_after_kill_at_each_io_step() {
     let mut step = 0;
     for round in 0..rounds(40, 700) {
         let mut child = spawn(folder.path(), Some(step));
-        let said = heard(&mut child);
+        let said = read_reports(&mut child);
         let status = child.wait().unwrap();
         assert!(!status.success(), "the child ended by itself");
         newest = check(folder.path(), said, newest, round);

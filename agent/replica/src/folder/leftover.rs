@@ -163,7 +163,7 @@ mod tests {
                 check_points(&ReplicaStore::open(&folder, VM).unwrap(), &site.primary.history);
             } else if site.names() > 0 {
                 halves += 1;
-                // A replica that comes back meanwhile is not what is removed.
+                // The cleanup must not remove a replica that was recreated in the meantime.
                 if at % 2 == 0 {
                     site.primary.history.clear();
                     site.replicate();

@@ -22,14 +22,14 @@ const FOLDER: &str = "LANDFALL_MATRIX_FOLDER";
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-/// A commit that has something to do.
+/// A commit scenario.
 struct Case {
     name: &'static str,
     keep: u8,
-    /// Of each change set before it, whether it stays as a point.
+    /// For each earlier change set, whether it is retained as a point.
     before: &'static [bool],
     stays: bool,
-    /// How many parts come ahead of it.
+    /// The number of batches that precede the change set.
     parts: u8,
 }
 
@@ -96,7 +96,7 @@ fn prepare(folder: &Path, scratch: &Path, case: &Case) {
     assert!(store.fault().is_none(), "{}: {:?}", case.name, store.fault());
 }
 
-/// What the fault interrupts: a session, the change set, its commit.
+/// Runs the operations that the fault interrupts: a session, staging and the commit.
 fn act(store: &mut ReplicaStore, primary: &mut Primary, case: &Case) -> Result<u64, landfall_proto::Refusal> {
     let state = store.admit(&epochs(), &primary.specs(), &[])?;
     primary.stays_every = if case.stays { 1 } else { u64::MAX };
@@ -109,7 +109,7 @@ fn act(store: &mut ReplicaStore, primary: &mut Primary, case: &Case) -> Result<u
     }
     let extents = faults::outside(|| primary.extents_of(&set));
     if set.base.is_none() {
-        // Some of the first content ahead of its change set, as from a running VM.
+        // Initial replication sends some data ahead of the change set, as it does for a running VM.
         for extent in &extents[..extents.len() / 2] {
             store.fill(&epochs(), extent)?;
         }
@@ -133,7 +133,7 @@ struct Counts {
     compared: usize,
 }
 
-/// The store after a fault: all that it lists is whole, nothing is lost, and the next attempt is right.
+/// Asserts that after a fault every listed point is intact, nothing is lost, and the next attempt succeeds.
 fn check(folder: &Path, scratch: &Path, case: &Case, done: bool, shown: &str, counts: &mut Counts) {
     let mut store = ReplicaStore::open(folder, VM).unwrap_or_else(|refusal| panic!("{shown}: {refusal}"));
     let fresh = case.before.len() as u64;
@@ -204,7 +204,7 @@ fn run_case(folder: &Path, number: usize, case: &Case) -> Counts {
     counts
 }
 
-/// Whether a child that is to die at a step of a case ended well.
+/// Runs a child that is killed at `step` of `case`, and returns whether it exited successfully.
 fn kill_at(folder: &Path, case: usize, step: usize) -> bool {
     let mut command = Command::new("/proc/self/exe");
     command.args(["--exact", "folder::matrix_tests::child_process_commits_until_killed", "--test-threads=1"]);
@@ -241,7 +241,7 @@ fn every_point_restores_after_fault_at_each_commit_step() {
     }
 }
 
-/// Dies at a step of a case: run by the parent through this test's own name.
+/// The child process of the crash matrix, which runs it by name.
 #[test]
 fn child_process_commits_until_killed() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };

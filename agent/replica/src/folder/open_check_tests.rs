@@ -29,7 +29,7 @@ fn damaged_log_of_interrupted_commit_is_neither_applied_nor_overwritten() {
         let (set, extents) = primary.next_set(store.state().newest);
         stage(&mut store, &set, &extents).unwrap();
         drop(store);
-        // As a crash right after the first step of a commit leaves it, and then a bit flips.
+        // Simulate a crash right after the first step of a commit, followed by a flipped bit.
         let replica = folder.path().join("r");
         let mut log = std::fs::read(replica.join(layout::STAGED)).unwrap();
         log[at as usize] ^= 1;
@@ -62,7 +62,7 @@ fn acknowledged_replica_is_not_recreated_on_unmounted_storage() {
     std::fs::create_dir(&location).unwrap();
     refused("at an empty mount point");
     assert_eq!(std::fs::read_dir(&location).unwrap().count(), 0, "nothing was made there");
-    // What a placement left there before anything was acknowledged is no replica either.
+    // A folder that was created but never acknowledged does not count as the replica either.
     let mut left = ReplicaStore::open(&replica, VM).unwrap();
     left.admit(&epochs(), &primary.specs(), &[]).unwrap();
     drop(left);

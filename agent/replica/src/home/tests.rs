@@ -1,4 +1,4 @@
-//! Random histories of a failback's disks: real images and a real replica, a line that breaks, and a host that restarts.
+//! Random failback histories with real images and a real replica, link failures and host restarts.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -22,7 +22,7 @@ use crate::image::test_disk::read_all;
 use crate::image::{Export, Source};
 use crate::pack::{Packer, Unpacker};
 
-/// The other site, behind a line that breaks after so many requests.
+/// The other site, behind a link that fails after a given number of requests.
 struct Away {
     store: ReplicaStore,
     start: PointName,

@@ -1,5 +1,5 @@
-//! An index that is brought to the next content in place is the one that a scan of everything would write; and whatever
-//! ends the agent meanwhile, it is found as it was before or as it is afterwards.
+//! An index that is updated in place equals the index from a full scan. After a crash it is in either the old or the
+//! new state.
 
 use std::fs::{File, OpenOptions};
 use std::ops::Range;
@@ -34,7 +34,7 @@ fn whole_scan(folder: &IndexFolder, disk: &[u8]) -> Root {
     root
 }
 
-/// Brings the index of `from` to `disk`, of which `ranges` may have changed; the root that it found, and what differs.
+/// Updates `index` to `disk`, in which `ranges` may have changed. Returns the new root and the differing extents.
 fn update(folder: &IndexFolder, index: &HashIndex, disk: &[u8], ranges: &[Range<u64>]) -> (Root, Vec<Extent>) {
     let (mut update, mut extents) = (folder.begin_update(&vda(), index).unwrap(), Vec::new());
     let mut sink = |extent| {
@@ -50,8 +50,8 @@ fn hashes(index: &HashIndex) -> Vec<entry::Entry> {
     index.entries(0, u64::MAX).unwrap()
 }
 
-/// Makes the index at `path` what the version before this one wrote.
-fn as_before(path: &Path, bytes: u64, root: Root) {
+/// Converts the index at `path` to the format of the previous version.
+fn convert_to_previous_format(path: &Path, bytes: u64, root: Root) {
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     for (number, region) in (0..).zip(Region::read(&file, 0, regions::count(bytes)).unwrap()) {
         if region.hole_hash().is_none() {
@@ -79,7 +79,7 @@ proptest! {
         let mut now = whole_scan(&folder, &disk);
         let path = temporary.path().join(format!("vda-{now}.index"));
         match stored {
-            0 => as_before(&path, size as u64, now),
+            0 => convert_to_previous_format(&path, size as u64, now),
             1 => {
                 let writer = IndexWriter::create(&path, size as u64, BLOCK_BYTES).unwrap();
                 let content = MemoryDisk(disk.clone());
@@ -99,7 +99,7 @@ proptest! {
                 match kind {
                     0 => disk[start..end].fill(0),
                     1 => disk[start..end].copy_from_slice(&random_bytes(end - start, u64::from(at))),
-                    // Written with what was there.
+                    // Rewritten with the same data.
                     _ => {}
                 }
                 ranges.push(start as u64 / 65_536 * 65_536..(end as u64).next_multiple_of(65_536).min(size as u64));
@@ -168,7 +168,7 @@ fn index_update_is_atomic_when_interrupted_at_any_step() {
         let before = whole_scan(&folder, &old);
         let index = folder.find_to_update(&vda(), &before).unwrap().unwrap();
         let (expected, after) = (hashes(&index), root(&new));
-        // Everything from this step on is not done any more, as if the agent had been killed there.
+        // Every step from this one on fails, as if the agent had been killed there.
         faults::fail_from(Some(at), 5);
         let mut noted = false;
         let done = folder.begin_update(&vda(), &index).and_then(|mut update| {
@@ -217,7 +217,7 @@ fn damaged_or_abandoned_redo_log_leaves_index_unchanged() {
             assert!(hashes(&folder.find(&vda(), &before).unwrap().unwrap()) == hashes(&index), "byte {at}");
         }
     }
-    // Given up: the old one goes on.
+    // The update is abandoned, and the old index remains valid.
     std::fs::write(&log, &good).unwrap();
     folder.retain(&[(vda(), before)]).unwrap();
     assert!(!log.exists() && folder.find(&vda(), &before).unwrap().is_some());

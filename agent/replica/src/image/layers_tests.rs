@@ -1,4 +1,5 @@
-//! qcow2 images as QEMU's own tools make them: what is read is the disk that a guest sees, and no file that a guest names.
+//! qcow2 images from QEMU's own tools read as the guest sees them, and file names written by a guest are never
+//! followed.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -26,7 +27,7 @@ impl Tools<'_> {
         self.run(Path::new("qemu-io"), &args.collect::<Vec<_>>());
     }
 
-    /// The disk in `image` is what QEMU takes it for.
+    /// Asserts that `image` reads as QEMU reads it.
     fn check(&self, image: &str) {
         self.img(&["convert", "-U", "-f", "qcow2", "-O", "raw", image, "expected"]);
         let expected = std::fs::read(self.1.join("expected")).unwrap();
@@ -35,7 +36,7 @@ impl Tools<'_> {
             Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Qcow2, bytes: expected.len() as u64 };
         let source = Source::open(&spec).unwrap_or_else(|refusal| panic!("{image}: {refusal}"));
         assert!(read_all(&source) == expected, "{image}");
-        // In pieces that fit nothing.
+        // Read in unaligned pieces.
         let mut piece = vec![1; 77_777];
         for at in (0..expected.len() - piece.len()).step_by(311_113) {
             source.read_at(at as u64, &mut piece).unwrap();
@@ -73,7 +74,7 @@ fn every_kind_of_qcow2_image_reads_as_qemu_reads_it() {
             tools.img(&args);
             tools.write(name, &["write -P 7 1500k 10k", "write -z 5100k 200k", "discard 256k 300k"]);
             tools.check(name);
-            // A larger disk over it, which has some of its own.
+            // A larger overlay with data of its own.
             let above = format!("{name}-above");
             let options = if name.contains("parts") { "extended_l2=on" } else { "cluster_size=4k" };
             tools.img(&["create", "-q", "-f", "qcow2", "-o", options, "-F", "qcow2", "-b", name, &above, "9M"]);
@@ -89,7 +90,7 @@ fn qcow2_image_with_dirty_refcount_flag_is_readable() {
         tools.img(&["create", "-q", "-f", "qcow2", "-o", "lazy_refcounts=on", "disk", "8M"]);
         tools.write("disk", &["write -P 5 1M 300k"]);
         tools.img(&["convert", "-f", "qcow2", "-O", "raw", "disk", "before"]);
-        // What QEMU sets when the first write comes, and takes back when the VM ends.
+        // The dirty flag, which QEMU sets at the first write and clears when the VM stops.
         let file = OpenOptions::new().write(true).open(tools.1.join("disk")).unwrap();
         file.write_all_at(&[1], 79).unwrap();
         let (target, path) = ("vda".parse().unwrap(), tools.1.join("disk"));
@@ -125,10 +126,10 @@ fn qcow2_header_written_by_guest_into_raw_backing_file_is_not_followed() {
         std::fs::write(tools.1.join("secret"), vec![7; 1 << 20]).unwrap();
         tools.img(&["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "secret", "written", "1M"]);
         std::fs::rename(tools.1.join("written"), tools.1.join("disk.raw")).unwrap();
-        // Above it lies an overlay that an administrator made, and that says what is below.
+        // An administrator's overlay that states the format of its backing file.
         tools.img(&["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "disk.raw", "stated"]);
         tools.check("stated");
-        // One that does not say it, as older tools have made them.
+        // An overlay without a backing format, as older tools created them.
         tools.img(&["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", "disk.raw", "silent", "1M"]);
         let bytes = std::fs::read(tools.1.join("silent")).unwrap();
         let at = bytes.windows(4).position(|word| word == [0xe2, 0x79, 0x2a, 0xca]).unwrap();

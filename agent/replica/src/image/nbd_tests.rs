@@ -1,4 +1,4 @@
-//! The NBD client with a real server, and with servers that say what no server should.
+//! The NBD client against a real server, and against servers that violate the protocol.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -53,7 +53,7 @@ fn qemu_nbd_export_yields_disk_content_holes_and_dirty_bitmap() {
     let none = Export { name: "vdb".to_owned(), ..export(&server.socket, "x") };
     assert!(Source::view(&none, 12 * MIB).err().unwrap().message.contains("not offered"));
 
-    // What ends an instant: the server is gone, and nothing more is read.
+    // Once the server has gone, every read fails.
     drop(server);
     let refusal = source.read_at(0, &mut [0; 4096]).unwrap_err();
     assert!(refusal.code == "disk_view" && refusal.remedy.is_some(), "{refusal}");
@@ -67,7 +67,7 @@ fn option_reply(option: u32, kind: u32, body: &[u8]) -> Vec<u8> {
     reply
 }
 
-/// All that a server of a disk of 1 MiB says before it is asked to read.
+/// Returns the server's half of the handshake for a disk of 1 MiB.
 fn greeting() -> Vec<u8> {
     let size = [&[0, 0][..], &MIB.to_be_bytes(), &[0, 1]].concat();
     let context = |number: u8, name: &str| [&[0, 0, 0, number], name.as_bytes()].concat();
@@ -83,7 +83,7 @@ fn greeting() -> Vec<u8> {
     .concat()
 }
 
-/// Says `greeting`, and reads the client's half of the handshake.
+/// Sends `greeting`, and reads the client's half of the handshake.
 fn greet(stream: &mut UnixStream, greeting: &[u8]) -> std::io::Result<()> {
     stream.write_all(greeting)?;
     let mut head = [0; 16];
@@ -104,7 +104,7 @@ fn read_request(stream: &mut UnixStream) -> std::io::Result<(u64, u64)> {
     Ok((number_at(8), number_at(16)))
 }
 
-/// A server that says `greeting`, and then `answer` to the first request.
+/// Starts a server that sends `greeting`, and then `answer` to the first request.
 fn server(socket: &Path, greeting: Vec<u8>, answer: impl FnOnce(u64) -> Vec<u8> + Send + 'static) -> JoinHandle<()> {
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
@@ -139,7 +139,7 @@ fn simple(handle: u64, error: u32) -> Vec<u8> {
     [&0x6744_6698_u32.to_be_bytes()[..], &error.to_be_bytes(), &handle.to_be_bytes()].concat()
 }
 
-/// What a server says to the request with that number.
+/// Builds the server's reply to the request with the given handle.
 type Answer = fn(u64) -> Vec<u8>;
 
 #[test]
@@ -233,8 +233,8 @@ fn an_invalid_reply_fails_all_concurrent_reads_with_its_reason() {
     }
 }
 
-/// What comes of a request of which `said` is the answer.
-fn heard<'a>(mut said: &[u8], mut request: Request<'a>) -> std::io::Result<Result<Payload<'a>, String>> {
+/// Returns the result of `request` if the server replies with `said`.
+fn parse_server_reply<'a>(mut said: &[u8], mut request: Request<'a>) -> std::io::Result<Result<Payload<'a>, String>> {
     while !request.receive(ReplyHeader::read(&mut said)?, &mut said)? {}
     request.finish()
 }
@@ -271,17 +271,17 @@ proptest! {
         chunks.push(chunk(5, 1, 0, &[]));
         let mut said = chunks.concat();
         let mut buffer = vec![7; length];
-        match heard(&said, Request::read(4096, &mut buffer)) {
+        match parse_server_reply(&said, Request::read(4096, &mut buffer)) {
             Ok(Ok(Payload::Bytes(bytes, _))) => prop_assert!(!(1..3).contains(&fault) && bytes[..] == content[..]),
             other => prop_assert!((1..3).contains(&fault) && other.is_err(), "{other:?}"),
         }
-        // Any one bit: whatever is made of it, no more than was asked for.
+        // With any one bit flipped, the result is never longer than requested.
         let at = flip.0 as usize % said.len();
         said[at] ^= 1 << flip.1;
-        if let Ok(Ok(Payload::Bytes(bytes, _))) = heard(&said, Request::read(4096, &mut buffer)) {
+        if let Ok(Ok(Payload::Bytes(bytes, _))) = parse_server_reply(&said, Request::read(4096, &mut buffer)) {
             prop_assert_eq!(bytes.len(), length);
         }
-        drop(heard(&said, Request::status(4096, length as u32)));
+        drop(parse_server_reply(&said, Request::status(4096, length as u32)));
     }
 
     #[test]
@@ -294,7 +294,7 @@ proptest! {
         let said = chunk(5, 1, 5, &[&[0, 0, 0, 2], &numbers[..]].concat());
         let before: u32 = extents[..extents.len() - 1].iter().map(|(length, _)| length).sum();
         let sound = extents.iter().all(|(length, _)| *length > 0) && before < asked;
-        match heard(&said, Request::status(0, asked)) {
+        match parse_server_reply(&said, Request::status(0, asked)) {
             Ok(found) => prop_assert!(sound && found == Ok(Payload::Status(vec![(2, extents)]))),
             Err(_) => prop_assert!(!sound),
         }
@@ -308,7 +308,7 @@ fn dropped_nbd_client_closes_its_connection() {
     let server = server(&socket, greeting(), |_| Vec::new());
     let nbd = NbdClient::open(&export(&socket, "changed"), Duration::from_secs(60)).unwrap();
     drop(nbd);
-    // Its end of the line is closed, and the server has nobody to wait for.
+    // The client has closed the connection, so the server exits.
     server.join().unwrap();
     assert!(UnixStream::connect(&socket).is_err());
 }

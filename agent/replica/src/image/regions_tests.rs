@@ -1,4 +1,4 @@
-//! The index of a thin disk: what it says is what a plain one says, and what is a hole costs nothing twice.
+//! The sparse index of a thin disk equals a dense index, and holes are hashed only once.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -121,13 +121,13 @@ fn unchanged_hole_is_neither_rehashed_nor_stored() {
     let (before, _) = index(&disk, Baseline::None, &first, true);
     let stored = std::fs::metadata(&first).unwrap().blocks() * 512;
     assert!(stored < 256 << 10, "{stored} bytes for 100 KiB on a disk of 1 GiB");
-    // A hash that no zeroes have: taken over, not made anew.
+    // Plant a wrong hash for a hole, to show that it is reused and not recomputed.
     let table = File::options().write(true).open(&first).unwrap();
     table.write_all_at(&[7; 32], 4096 + 40 * 5).unwrap();
     let (after, changed) = index(&disk, Baseline::Index(&before), &second, true);
     assert!(changed.is_empty() && after.root() != before.root());
     assert_eq!(after.node_hashes(REGION_BYTES, 5, 1).unwrap(), [[7; 32]]);
-    // Where both sides are compared nothing is taken on trust.
+    // A resync does not trust the stored hashes.
     let (right, _) = index(&disk, Baseline::Guess(&after), &first, true);
     assert_eq!(right.root(), before.root());
 }

@@ -1,4 +1,4 @@
-//! A folder that moves back and forth keeps its files, wherever a move breaks off.
+//! A folder that is moved back and forth keeps its files, wherever a move is interrupted.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, symlink};

@@ -1,4 +1,4 @@
-//! Index and scan together: what is read, hashed and found changed is exactly what is there.
+//! The index and the scan together read, hash and report exactly the data and the changes of the disk.
 
 use proptest::prelude::*;
 
@@ -54,7 +54,7 @@ proptest! {
             match kind {
                 0 => new[start..end].fill(0),
                 1 => new[start..end].copy_from_slice(&random_bytes(end - start, u64::from(at))),
-                // Written with what was there: not a change.
+                // Rewritten with the same data, which is not a change.
                 _ => {}
             }
         }
@@ -148,8 +148,8 @@ fn scan_aborted_by_its_sink_leaves_no_index_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let stop = || landfall_proto::Refusal::new(landfall_proto::refusal::Class::Failed, "stopped", "stopped");
-    struct Impatient(u64);
-    impl ExtentSink for Impatient {
+    struct AbortingSink(u64);
+    impl ExtentSink for AbortingSink {
         fn extent(&mut self, _: Extent) -> Result<(), landfall_proto::Refusal> {
             Ok(())
         }
@@ -160,7 +160,7 @@ fn scan_aborted_by_its_sink_leaves_no_index_file() {
     }
     let disk = MemoryDisk(random_bytes(4 << 20, 1));
     let writer = IndexWriter::create(&path, 4 << 20, BLOCK_BYTES).unwrap();
-    let ended = scan(&disk, 0, Baseline::None, writer, &StepClock::default(), &mut Impatient(2 << 20));
+    let ended = scan(&disk, 0, Baseline::None, writer, &StepClock::default(), &mut AbortingSink(2 << 20));
     assert_eq!(ended.unwrap_err().code, "stopped");
     let writer = IndexWriter::create(&path, 4 << 20, BLOCK_BYTES).unwrap();
     let ended = scan(&disk, 0, Baseline::Zeroes, writer, &StepClock::default(), &mut |_| Err(stop()));

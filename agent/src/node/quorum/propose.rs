@@ -354,7 +354,7 @@ mod tests {
         for other in 0..SESSIONS as u128 {
             log.apply(Some(RequestId { session: 1_000 + other, sequence: 1 }), Command::Probe).unwrap();
         }
-        // The session is forgotten for good: its own next requests do not bring it back.
+        // The session has expired permanently: further requests do not revive it.
         for _ in 0..2 {
             lane.sequence += 1;
             let refusal = log.apply(Some(lane), Command::Probe).unwrap_err();

@@ -1,4 +1,4 @@
-//! Which primary a replica takes data from, by what is committed.
+//! The committed state decides which primary a replica accepts data from.
 
 use std::collections::BTreeMap;
 

@@ -95,8 +95,8 @@ mod tests {
 
     use super::*;
 
-    /// The schedule "a joiner is added to the in-sync set while a change set is in flight, its answer lost". That a
-    /// late command admits nobody is held in the committed state's own tests.
+    /// A joiner is added to the in-sync set while a change set is in flight, and the answer is lost. The tests of the
+    /// committed state check that a late command admits no host.
     #[test]
     fn joining_copy_is_required_from_before_its_proposal_until_the_result_is_known() {
         let (pending, vm) = (PendingCopies::default(), VmId(uuid::Uuid::from_u128(7)));
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(pending.required_copies(Some(&replica), me), [joiner].into());
         pending.remove_joiner(vm, joiner);
         assert_eq!(pending.required_copies(Some(&replica), me), [joiner].into());
-        // Another node holds it, or is being filled: nothing of this node's is on all of them.
+        // If another host holds the replica or is being seeded, this host requires no copies.
         assert_eq!(pending.required_copies(Some(&replica), joiner), [].into());
         replica.seeding = Some(MemberId::from_number(3));
         assert_eq!(pending.required_copies(Some(&replica), me), [].into());

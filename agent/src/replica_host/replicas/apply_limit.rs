@@ -61,7 +61,7 @@ mod tests {
         let applying = ApplyLimiter::default();
         let [one, other]: [Fqdn; 2] = ["p.contoso.com", "q.contoso.com"].map(|cap| cap.parse().unwrap());
         let first = applying.acquire(&one, || Some(1));
-        // Another primary's replicas do not wait for this one's: here there would be nobody to wake it.
+        // Another primary has its own limit. Otherwise this call would block forever.
         let beside = applying.acquire(&other, || Some(1));
         let (entered, heard) = mpsc::channel();
         let (waiter, cap) = (applying.clone(), one.clone());

@@ -329,7 +329,7 @@ mod tests {
         tally.count_traffic(4096, 3000);
         tally.count_traffic(0, 100);
         assert_eq!(tallies.total_traffic(vm), of(4096, 3100));
-        // Back after another node had it: counted on, not twice, and what that node says is added.
+        // The VM returns from another host. Counting continues without duplicates, and that host's traffic is added.
         let again = tallies.for_sender(&primary(9));
         again.load(folder.path()).await;
         again.count_traffic(4096, 500);

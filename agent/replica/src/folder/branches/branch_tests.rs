@@ -1,4 +1,4 @@
-//! Branches: they outlive retention, copies that take the replica's place, and nothing but an operator's word.
+//! Branches survive retention and the replacement of their replica, until an operator removes them.
 
 use landfall_proto::model::PointName;
 
@@ -33,7 +33,7 @@ impl Site {
         self.primary.replicate(store).unwrap();
     }
 
-    /// A replica of one point with a branch over it, and points that came later.
+    /// Creates a replica with a branch on its first point, followed by later points.
     fn with_branch(&mut self) -> ReplicaStore {
         let mut store = ReplicaStore::open(&self.replica(), VM).unwrap();
         store.set_recovery_points(1).unwrap();
@@ -92,7 +92,7 @@ fn replacing_replica_with_a_copy_preserves_its_branches_in_a_sibling_folder() {
     let mut elsewhere = site.with_branch_and_copy();
     let here = site.replica();
     assert_eq!(elsewhere.branches(), [], "a branch is where it was made");
-    // The replica comes back to where the branch is.
+    // Move the replica back to the folder that has the branch.
     transferred(&mut elsewhere, &here).finish().unwrap();
     let mut store = ReplicaStore::open(&here, VM).unwrap();
     check_points(&store, &site.primary.history);

@@ -18,7 +18,7 @@ pub(in crate::folder) fn qemu(qemu_img: &Path, args: &[&str]) {
     assert!(!text.contains("leaked") && !text.contains("ERROR"), "qemu-img {args:?}: {text}");
 }
 
-/// Every listed point as qemu-img sees it: clean, and the same as what this program exports.
+/// Asserts that qemu-img finds every listed point free of errors and equal to its export.
 pub(in crate::folder) fn check_with_qemu(store: &ReplicaStore) {
     with_qemu_img("chains of points", |qemu_img| {
         for point in &store.manifest().points {
@@ -109,7 +109,7 @@ fn overlay_size_is_close_to_size_of_changed_blocks() {
     check_with_qemu(&store);
 }
 
-/// Of more than 4 GiB, so that the table of its reference counts has to grow and to move.
+/// Above 4 GiB, the refcount table has to grow and move.
 #[test]
 fn overlay_larger_than_4_gib_reads_back_intact() {
     const BYTES: u64 = 5 << 30;
@@ -146,7 +146,7 @@ fn unchanged_disk_reuses_its_file_and_added_disk_gets_new_base_image() {
     let points = &store.manifest().points;
     assert_eq!(points[0].disks[1], points[1].disks[1]);
     assert_ne!(points[0].disks[0].file, points[1].disks[0].file);
-    // Nothing changed at all: still a point.
+    // A cycle without changes still creates a point.
     primary.replicate(&mut store).unwrap();
     primary.disks.push(("vdz".parse().unwrap(), random_bytes(150_000, 9)));
     primary.replicate(&mut store).unwrap();
@@ -269,7 +269,7 @@ fn damage_is_reported_by_point_disk_and_range_and_repaired_by_resync() {
         primary.disks[0].1[900_000] ^= 1;
         primary.replicate(&mut store).unwrap();
     }
-    // One byte of guest data in the base, which all three points show.
+    // Corrupt one byte of guest data in the base image, which all three points share.
     let (base, wanted) = (store.folder().join(&store.manifest().points[0].disks[0].file), &primary.disks[0].1);
     let bytes = std::fs::read(&base).unwrap();
     let at = bytes.windows(64).position(|window| window == &wanted[131_100..131_164]).unwrap();

@@ -1,4 +1,4 @@
-//! Random histories in which a person removes points: all others stay, and restore to what they were.
+//! Random histories in which an operator removes points. All other points must remain and restore correctly.
 
 use landfall_proto::id::Root;
 use landfall_proto::model::PointName;

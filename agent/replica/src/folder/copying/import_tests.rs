@@ -1,5 +1,4 @@
-//! Copies of a replica in passes, while its holder goes on: what each pass carries, and what is left of one that broke
-//! off.
+//! Copying a replica in passes while replication continues, including interrupted copies.
 
 use std::path::Path;
 
@@ -37,14 +36,14 @@ impl Site {
         self.folder.path().join("there").join("replica")
     }
 
-    /// The holder takes a change set.
+    /// Replicates one change set.
     fn point(&mut self) {
         self.primary.write();
         self.primary.disks[0].1[0] ^= 1;
         self.primary.replicate(&mut self.store).unwrap();
     }
 
-    /// The copy that took its place is the replica, and goes on from there.
+    /// Asserts that the installed copy is a valid replica that can continue replication.
     fn check_copy(&mut self) {
         let mut copy = ReplicaStore::open(&self.target(), VM).unwrap();
         assert!(copy.fault().is_none(), "{:?}", copy.fault());
@@ -66,7 +65,7 @@ impl Site {
     }
 }
 
-/// Fetches up to `most` pieces; the files that were asked for.
+/// Fetches up to `most` pieces, and returns the names of the requested files.
 fn fetch(import: &mut Import, source: &mut CopySource, most: usize) -> Result<Vec<String>, landfall_proto::Refusal> {
     let mut files = Vec::new();
     for _ in 0..most {
@@ -97,7 +96,7 @@ fn replication_continues_during_first_copy_pass_and_final_pass_sends_only_the_re
     import.check().unwrap();
     let (unfrozen, earlier) = (import.received(), source.files().to_vec());
 
-    // The listing that freezes is made while the earlier one still holds its pins.
+    // Take the frozen listing while the earlier listing still holds its pins.
     let mut frozen = site.store.copy_source(true).unwrap();
     drop(source);
     let (set, extents) = {
@@ -122,7 +121,7 @@ fn replication_continues_during_first_copy_pass_and_final_pass_sends_only_the_re
     site.primary.sequence -= 1;
     site.check_copy();
 
-    // The holder that was not relieved goes on as well.
+    // The source replica remains usable too.
     let mut source = site.primary.history.keys().copied().collect::<Vec<_>>();
     source.retain(|sequence| listed(&site.store).contains(sequence));
     assert!(export_point(&site.store, source[0]).is_ok());
@@ -155,7 +154,7 @@ fn copy_whose_source_changed_between_passes_is_either_refused_or_correct() {
     let mut import = begin(&site.target(), &source).unwrap();
     fetch(&mut import, &mut source, usize::MAX).unwrap();
     import.check().unwrap();
-    // Nobody holds the points of the first listing: they are merged, and names mean other files.
+    // Unpin the points of the first listing. They get merged, so their file names now refer to other content.
     drop(source);
     for _ in 0..2 {
         site.point();
@@ -176,8 +175,8 @@ fn copy_whose_source_changed_between_passes_is_either_refused_or_correct() {
     site.check_copy();
 }
 
-/// Goes through both passes, and stops after `most` pieces in pass `stop`.
-fn broken_off(site: &mut Site, stop: usize, most: usize) -> Option<()> {
+/// Runs both passes, but stops after `most` pieces in pass `stop`.
+fn interrupt_copy(site: &mut Site, stop: usize, most: usize) -> Option<()> {
     let mut source = site.store.copy_source(false).unwrap();
     let mut import = begin(&site.target(), &source).unwrap();
     for pass in 0..2 {
@@ -200,9 +199,9 @@ fn interrupted_copy_leaves_source_intact_and_retry_succeeds() {
     let mut site = Site::new(&[1_500_000]);
     for stop in 0..2 {
         for most in [0, 1, 2] {
-            assert!(broken_off(&mut site, stop, most).is_some(), "pass {stop} has more than {most} pieces");
+            assert!(interrupt_copy(&mut site, stop, most).is_some(), "pass {stop} has more than {most} pieces");
             assert!(!site.target().exists());
-            // Frozen no longer, and nothing pinned: points come and go.
+            // The source is neither frozen nor pinned any more, so retention works again.
             site.point();
             assert_eq!(listed(&site.store).len(), KEEP);
         }
@@ -215,8 +214,8 @@ fn interrupted_copy_leaves_source_intact_and_retry_succeeds() {
     drop(source);
     site.check_copy();
 
-    // What a copy left that nobody goes on with is removed by its name.
-    broken_off(&mut site, 0, 1).unwrap();
+    // Discarding removes the files of an abandoned copy.
+    interrupt_copy(&mut site, 0, 1).unwrap();
     Import::discard(&site.target(), VM).unwrap();
     Import::discard(&site.target(), VM).unwrap();
     assert_eq!(std::fs::read_dir(site.target().parent().unwrap()).unwrap().count(), 1);
@@ -232,7 +231,7 @@ fn copy_can_be_retried_after_io_error_at_any_step() {
     }
 }
 
-/// Copies again and again, each time with `error` from a later step on, until nothing fails any more.
+/// Repeats the copy, injecting `error` from a later step each time, until it succeeds.
 fn failures_of_a_copy(site: &mut Site, error: i32) -> usize {
     let mut failures = 0;
     for at in (0..).step_by(3) {
@@ -315,7 +314,7 @@ fn copy_can_be_retried_after_kill_at_any_step() {
     assert!(killed > steps / every as u64, "{killed} of {steps}");
 }
 
-/// Dies at a step of a copy: run by the test above through this one's own name.
+/// The child process of the kill test above, which runs it by name.
 #[test]
 fn child_process_copies_until_killed() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };

@@ -54,7 +54,7 @@ impl Replica {
         File::options().write(true).open(&path).unwrap().write_all_at(&[content[0] ^ 4], at as u64).unwrap();
     }
 
-    /// Reads slices until all is read or something does not match; what they gave together.
+    /// Reads slices until the end or the first mismatch, and returns their combined result.
     fn sweep(&mut self, now: UnixMillis) -> Slice {
         let mut all = Slice::default();
         while all.mismatch.is_none() && self.store.read_back_at() != Some(now) {

@@ -1,4 +1,4 @@
-//! Damage in a replica's files: found, named for each point that shows it, and repaired out of a second copy.
+//! Detecting damage in a replica's files, attributing it to points, and repairing it from a second copy.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -71,10 +71,10 @@ fn states(store: &ReplicaStore) -> Vec<(u64, PointState)> {
     store.points().iter().map(|point| (point.sequence, point.state)).collect()
 }
 
-/// Another copy that does not have what belongs there.
-struct Liar;
+/// A second copy that returns wrong data.
+struct CorruptSource;
 
-impl LeafSource for Liar {
+impl LeafSource for CorruptSource {
     fn leaf(&mut self, wanted: &WantedLeaf) -> Result<Vec<u8>, Refusal> {
         Ok(vec![7; wanted.length as usize])
     }
@@ -108,10 +108,10 @@ fn damage_found_during_slow_verification_is_not_cleared_by_its_stale_result() {
     let (begun, content) = (one.damage_of(&entry), primary.history[&1][0].1[2 * 65_536 + 100..][..64].to_vec());
     flip(&folder.path().join("one"), &base, &content);
     assert_eq!(examine(&mut one, 1), [1, 2]);
-    // A slow reading of point 2 that began before ends now, and has seen nothing.
+    // A slow verification of point 2, which started before the damage, now ends without a finding.
     assert_eq!(one.take_examined(&entry, UnixMillis(100), &[], &begun).unwrap(), [2]);
     assert_eq!(states(&one)[1], (2, PointState::Damaged));
-    // One that began since tells how it is.
+    // A verification that started after the damage finds it.
     assert_eq!(examine(&mut one, 2), [1, 2]);
 }
 
@@ -119,7 +119,7 @@ fn damage_found_during_slow_verification_is_not_cleared_by_its_stale_result() {
 fn flipped_bit_marks_only_affected_points_and_is_repaired_from_second_copy() {
     let Pair { folder, primary, mut one, mut two } = pair();
     let path = folder.path().join("one");
-    // In the base, in what point 3 covers: points 1 and 2 show it.
+    // Damage the base in a range that point 3 overwrites, so only points 1 and 2 are affected.
     let base = one.manifest().points[0].disks[0].file.clone();
     flip(&path, &base, &primary.history[&1][0].1[2 * 65_536 + 100..][..64]);
     assert_eq!(examine(&mut one, 4), Vec::<u64>::new(), "what point 4 shows is whole");
@@ -131,7 +131,7 @@ fn flipped_bit_marks_only_affected_points_and_is_repaired_from_second_copy() {
     let told = one.damage().unwrap();
     assert!(told.contains("point 2 is damaged: disk vda, bytes 131072 to 196608"), "{told}");
     assert_eq!(export_point(&one, 2).unwrap_err().code, "damaged");
-    // In the overlay of point 2, in what nothing covers: points 2, 3 and 4, the head among them.
+    // Damage the overlay of point 2 in a range that is never overwritten, so points 2, 3 and 4 are affected.
     let overlay = one.manifest().points[1].disks[0].file.clone();
     flip(&path, &overlay, &primary.history[&2][0].1[65_536 + 200..][..64]);
     assert_eq!(examine(&mut one, 3), [2, 3, 4]);
@@ -140,15 +140,15 @@ fn flipped_bit_marks_only_affected_points_and_is_repaired_from_second_copy() {
     let mut one = ReplicaStore::open(&path, VM).unwrap();
     assert_eq!(states(&one).iter().filter(|(_, state)| *state == PointState::Damaged).count(), 4);
 
-    // What does not have its hash is not believed.
+    // Data with a wrong hash is rejected.
     let known = one.known_damage();
-    assert_eq!(one.repair(&known, &mut Liar).unwrap(), 0);
+    assert_eq!(one.repair(&known, &mut CorruptSource).unwrap(), 0);
     assert!(one.damage().is_some());
 
     let pinned = one.pin(None).unwrap();
     assert_eq!(one.repair(&known, &mut Other(&mut two)).unwrap_err().code, "point_in_use");
     drop(pinned);
-    // As it is done over the network: what is wanted is asked for first, and believed by its hash alone.
+    // As over the network, request the damaged leaves first, and accept each only if its hash matches.
     let (wanted, mut fetched) = (one.wanted(&known, 10).unwrap(), Fetched::default());
     assert_eq!((wanted.len(), one.wanted(&known, 1).unwrap().len()), (2, 1));
     for leaf in &wanted {
@@ -164,7 +164,7 @@ fn flipped_bit_marks_only_affected_points_and_is_repaired_from_second_copy() {
     }
 }
 
-/// Writes `bytes` at `offset` of the file `name`, whose date stays.
+/// Writes `bytes` at `offset` of the file `name`, and preserves its modification time.
 fn overwrite(folder: &Path, name: &str, offset: u64, bytes: &[u8]) {
     let path = folder.join(name);
     durable::set_read_only(&path, false).unwrap();
@@ -186,7 +186,7 @@ fn unreadable_overlay_is_rebuilt_from_second_copy_or_left_untouched_without_one(
     assert_eq!(one.suspects(), [1, 2, 3, 4], "nothing can be built upon it: the points are read back at once");
     assert_eq!(examine(&mut one, 4), [2, 3, 4]);
     let (known, before) = (one.known_damage(), std::fs::read(path.join(&broken)).unwrap());
-    assert_eq!(one.repair(&known, &mut Liar).unwrap(), 0);
+    assert_eq!(one.repair(&known, &mut CorruptSource).unwrap(), 0);
     assert_eq!(std::fs::read(path.join(&broken)).unwrap(), before, "without another copy it stays as it is");
     // As over the network: a few leaves at a time.
     let mut rounds = 0;
@@ -257,13 +257,13 @@ fn externally_modified_file_is_detected_before_next_change_set_is_applied() {
         let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(path.join(name)).unwrap());
         assert_eq!(mode & 0o222, 0, "{name} can be written between two applications");
     }
-    // Touched, and the same: nothing follows, and it is looked at once.
+    // Only the timestamp changes: the file is verified, and replication continues.
     let head = one.manifest().points[3].disks[0].file.clone();
     File::open(path.join(&head)).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     primary.write();
     primary.replicate(&mut one).unwrap();
     assert!(!one.manifest().doubted && one.doubt().is_none());
-    // Changed, where the change set that comes does not write.
+    // The content changes in a range that the next change set does not write.
     let changed = primary.history[&5][0].1[10 * 65_536 + 9..][..64].to_vec();
     let base = one.manifest().points[0].disks[0].file.clone();
     flip(&path, &base, &changed);
@@ -281,12 +281,12 @@ fn externally_modified_file_is_detected_before_next_change_set_is_applied() {
     assert_eq!(examine(&mut one, newest), Vec::<u64>::new());
 }
 
-/// What the disks had at a point.
+/// Returns the content of the disks at a point.
 fn content(primary: &Primary, sequence: u64) -> Vec<Vec<u8>> {
     primary.history[&sequence].iter().map(|(_, disk)| disk.clone()).collect()
 }
 
-/// Copies a replica as another node does, in one pass; the points that it does not expect to be damaged.
+/// Copies a replica in one pass, and returns the import and the points that are unexpectedly damaged.
 fn fetched(from: &mut ReplicaStore, to: &Path) -> (Import, Vec<u64>) {
     let mut source = from.copy_source(true).unwrap();
     let mut import = Import::begin(to, VM, source.listing().clone()).unwrap();
@@ -303,7 +303,7 @@ fn copy_carries_known_damaged_points_along_with_intact_ones() {
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     let base = one.manifest().points[0].disks[0].file.clone();
     flip(&path, &base, &primary.history[&1][0].1[2 * 65_536 + 100..][..64]);
-    // The holder does not know yet: it is for that to look, and what was copied is of no use as it is.
+    // The source has not detected the damage yet, so the copy is refused.
     let (import, found) = fetched(&mut one, &to);
     assert_eq!(found, [1, 2]);
     let refusal = import.finish().unwrap_err();
@@ -325,7 +325,7 @@ fn copy_carries_known_damaged_points_along_with_intact_ones() {
     for sequence in [3, 4] {
         assert_eq!(export_point(&copy, sequence).unwrap(), content(&primary, sequence));
     }
-    // It goes on, and the damage goes with the points that show it.
+    // Replication continues on the copy, and the damage disappears when the affected points are pruned.
     for _ in 0..5 {
         primary.write();
         primary.replicate(&mut copy).unwrap();
@@ -373,7 +373,7 @@ fn repair_fixes_block_in_overlay_that_stores_only_part_of_its_leaf() {
         store.set_recovery_points(5).unwrap();
         store
     });
-    // Blocks of leaf 2: its first with change set 4, of which nothing is listed, its sixth with the head.
+    // Change the first block of leaf 2 in change set 4, which is not retained, and its sixth block in the newest point.
     for (set, offset) in [(1, 0), (2, 0), (3, 0), (4, 2 * 65_536), (5, 2 * 65_536 + 5 * 4096)] {
         primary.disks[0].1[offset..][..4096].copy_from_slice(&random_bytes(4096, 50 + set));
         for store in &mut stores {
@@ -392,7 +392,7 @@ fn repair_fixes_block_in_overlay_that_stores_only_part_of_its_leaf() {
     assert_eq!(one.damage(), None);
     check_points(&one, &primary.history);
     chain_tests::check_with_qemu(&one);
-    // What is damaged in the base now is not what the head shows: it was given the whole leaf.
+    // The repair wrote the whole leaf into the newest overlay, so damage in the base no longer affects that point.
     let base = one.manifest().points[0].disks[0].file.clone();
     flip(&folder.path().join("one"), &base, &primary.history[&5][0].1[2 * 65_536 + 9 * 4096..][..64]);
     assert_eq!(examine(&mut one, 3), [3]);

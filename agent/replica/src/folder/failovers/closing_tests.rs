@@ -35,7 +35,7 @@ impl Site {
         Self { _folder: folder, store, image }
     }
 
-    /// The branch that the run leaves.
+    /// Closes the run, and returns the branch that remains of it.
     fn close(&mut self, end: &End, uses: Uses) -> Option<Branch> {
         let why = self.store.close_run(RUN, end, &Host { uses, own_disks: &["machine"] }).unwrap();
         let branch = described(self.store.folder()).pop();
@@ -97,7 +97,7 @@ fn failback_deletes_images_only_if_a_recovery_point_has_their_content() {
         assert_eq!(site.close(&end, unused()).unwrap().expires_at, None);
     }
 
-    // The last release named no image.
+    // The previous release recorded no images in this marker.
     let mut site = Site::new(false, true);
     fs::write(site.store.folder().join(format!("taken-{RUN}")), "").unwrap();
     assert!(site.close(&site.store.end_by(RUN).unwrap(), unused()).is_some());

@@ -11,7 +11,7 @@ use crate::image::{ImageFormat, LEAF_BYTES};
 const LEFT_BY: PromotionId = PromotionId(7);
 const UNTIL: UnixMillis = UnixMillis(1000);
 
-/// A replica at home, and the image with which its VM left.
+/// A replica at the primary site, and the image that its VM left behind there.
 struct Home {
     folder: tempfile::TempDir,
     primary: Primary,
@@ -47,7 +47,7 @@ impl Home {
         self.store.hold_old_point(&mut self.old(), until).unwrap();
     }
 
-    /// As after a move without loss.
+    /// Sets up the state after a planned failover.
     fn leave(&mut self) {
         self.record(self.store.manifest().points[0].root);
         self.hold(UNTIL);
@@ -90,7 +90,7 @@ impl Home {
         outcome.unwrap_err()
     }
 
-    /// Another node has held the replica for a while, and this one gets a copy of that.
+    /// Replaces the replica with a copy, as if another host had held it for a while.
     fn take_copy(&mut self) {
         let (own, other) = (self.store.folder().to_owned(), self.folder.path().join("other"));
         self.store = ReplicaStore::open(&other, VM).unwrap();
@@ -120,7 +120,7 @@ fn old_image_update_resumes_after_crash_but_refuses_externally_changed_image() {
     assert_eq!((branch.id, branch.point, branch.expires_at), (LEFT_BY, Some(1), None));
     assert!(home.store.manifest().point(1).is_some() && home.content() != wanted);
 
-    // The writer ends as soon as the record says that the image holds no point.
+    // Kill the writer as soon as the record marks the image as incomplete.
     let replica = home.store.folder().to_owned();
     let is_begun = || !OldImages::read(&replica).unwrap().unfinished().is_empty();
     let mut ends = |_| if is_begun() { Err(Refusal::new(Class::Failed, "killed", "")) } else { Ok(()) };
@@ -129,7 +129,7 @@ fn old_image_update_resumes_after_crash_but_refuses_externally_changed_image() {
     home.update().unwrap();
     assert!(home.content() == wanted && !is_begun());
 
-    // As by `rsync --inplace --times`: only the `ctime` tells, once the clock of the files has moved on.
+    // As with `rsync --inplace --times`, only the `ctime` shows the change, once the file system's clock has advanced.
     let before = FileStamp::of(&home.image.path).unwrap().unwrap();
     let modified = fs::metadata(&home.image.path).unwrap().modified().unwrap();
     while FileStamp::of(&home.image.path).unwrap() == Some(before) {

@@ -70,7 +70,7 @@ impl Wants for Site {
     }
 }
 
-/// A replica to which a change set comes each second, from its primary or from its failed-over VM.
+/// A replica that receives one change set per second, from its primary or from its failed-over VM.
 struct Outage {
     root: tempfile::TempDir,
     vm: Primary,
@@ -216,7 +216,7 @@ impl Outage {
         self.fork(point, number, fails_at);
     }
 
-    /// Room is short. The VM keeps its disks as they are, and later sends what the newest point lacks.
+    /// Disk space is low. The VM keeps its disks unchanged, and later sends what the newest point lacks.
     fn give_way(&mut self, fails_at: Option<u64>) {
         let Committed { start, first_own, fork, .. } = self.committed();
         let own = OwnPoints { first: first_own.unwrap(), fork, start: self.name(start.unwrap()) };

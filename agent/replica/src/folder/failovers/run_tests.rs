@@ -1,4 +1,4 @@
-//! Runs over points: what they show, what they keep, and what a crash leaves of them.
+//! Failover images on top of recovery points: their content, the points that they pin, and crash recovery.
 
 use std::fs;
 use std::path::Path;
@@ -113,7 +113,7 @@ fn failover_images_are_recreated_after_crash_and_wrong_root_hash_is_refused() {
     assert_eq!(store.begin_run(RUN, other, false).unwrap_err().code, "other_content");
     let gone = store.begin_run(RUN, PointName { sequence: 9, ..point }, false).unwrap_err();
     assert!(gone.code == "not_found" && gone.remedy.unwrap().contains("`landfall failover cancel VM`"));
-    // Ended by its receiver, as a crash would end it.
+    // Abort from the progress callback, which leaves the same files as a crash.
     let run = store.begin_run(RUN, point, false).unwrap();
     let ended = || Err(landfall_proto::Refusal::new(landfall_proto::Class::Failed, "ended", "ended"));
     assert_eq!(run.make(&|_| true, &mut |_| ended()).unwrap_err().code, "ended");
@@ -167,7 +167,7 @@ fn relabelled_files_are_not_reverified_during_failover_but_modified_files_are() 
     cycle(&mut store);
     cycle(&mut store);
     let base = replica.join(&store.manifest().points[0].disks[0].file);
-    // As a new label does, this changes the inode's time and nothing else.
+    // Like SELinux relabelling, this changes only the inode's `ctime`.
     let relabel = || {
         let before = crate::image::FileStamp::of(&base).unwrap();
         while crate::image::FileStamp::of(&base).unwrap() == before {

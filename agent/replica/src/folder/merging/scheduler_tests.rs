@@ -1,4 +1,4 @@
-//! Merges and folds: what they cost, and that every point stays whole wherever they are interrupted.
+//! The cost of merges and folds, and the integrity of every point when they are interrupted.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -102,7 +102,7 @@ fn written_by(work: impl FnOnce()) -> u64 {
     written() - before
 }
 
-/// Merges the overlay of a disk that has grown. Whether the disk has failed in that, from the step `fails_at` on.
+/// Merges the overlay of a grown disk, with I/O failing from step `fails_at` on. Returns whether a step failed.
 fn grow_base(from: u64, to: u64, fails_at: Option<u64>) -> bool {
     let folder = tempfile::tempdir().unwrap();
     let layout = layout::Layout::new(folder.path());

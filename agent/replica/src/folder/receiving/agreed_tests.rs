@@ -1,4 +1,4 @@
-//! Two copies of one replica, at each point at which their holder may die.
+//! Keeping two copies of a replica in agreement, whenever the replica host fails.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, sta
 use crate::folder::*;
 use crate::image::change_set::ChangeSetReader;
 
-/// A holder and its second copy, alike, with some points.
-fn alike() -> (tempfile::TempDir, Primary, ReplicaStore, ReplicaStore) {
+/// Returns a replica and an identical second copy, with some points.
+fn identical_copies() -> (tempfile::TempDir, Primary, ReplicaStore, ReplicaStore) {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[200_000, 70_000], 11);
     let mut holder = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
@@ -22,7 +22,7 @@ fn alike() -> (tempfile::TempDir, Primary, ReplicaStore, ReplicaStore) {
     second.set_recovery_points(3).unwrap();
     for _ in 0..2 {
         primary.write();
-        pass_one(&mut primary, &mut holder, &mut second);
+        replicate_to_both(&mut primary, &mut holder, &mut second);
     }
     (folder, primary, holder, second)
 }
@@ -51,8 +51,8 @@ fn copy(from: &mut ReplicaStore, to: &std::path::Path, reuse: bool) -> u64 {
     received
 }
 
-/// One change set to both: the second copy applies once both have staged.
-fn pass_one(primary: &mut Primary, holder: &mut ReplicaStore, second: &mut ReplicaStore) {
+/// Stages one change set on both copies, and then applies it.
+fn replicate_to_both(primary: &mut Primary, holder: &mut ReplicaStore, second: &mut ReplicaStore) {
     let (set, extents) = primary.next_set(holder.state().newest);
     let newest = holder.state().newest.unwrap();
     assert_eq!(second.agree(&epochs(), newest, None).unwrap(), (Some(newest), None));
@@ -69,7 +69,7 @@ fn next_holder() -> Epochs {
 
 #[test]
 fn point_staged_before_replica_host_crash_is_committed_on_both_copies() {
-    let (_folder, mut primary, mut holder, mut second) = alike();
+    let (_folder, mut primary, mut holder, mut second) = identical_copies();
     let before = holder.state().newest.unwrap();
     primary.write();
     let (set, extents) = primary.next_set(Some(before));
@@ -80,7 +80,7 @@ fn point_staged_before_replica_host_crash_is_committed_on_both_copies() {
     second.take_up(&next_holder()).unwrap();
     assert_eq!(second.staged_log().unwrap().set.tip, set.tip);
     second.commit().unwrap();
-    // The old holder is back, told what is listed, and takes no older assignment any more.
+    // The former host returns, learns the newest point, and refuses older epochs from then on.
     assert_eq!(holder.agree(&next_holder(), set.tip, None).unwrap(), (Some(set.tip), None));
     assert_eq!(holder.agree(&epochs(), set.tip, None).unwrap_err().code, "stale_epoch");
     for store in [&holder, &second] {
@@ -91,13 +91,13 @@ fn point_staged_before_replica_host_crash_is_committed_on_both_copies() {
 
 #[test]
 fn change_set_staged_only_on_second_copy_is_dropped_and_only_on_holder_is_forwarded() {
-    let (_folder, mut primary, mut holder, mut second) = alike();
+    let (_folder, mut primary, mut holder, mut second) = identical_copies();
     let before = holder.state().newest.unwrap();
     primary.write();
     let (set, extents) = primary.next_set(Some(before));
     second.agree(&epochs(), before, None).unwrap();
     stage(&mut second, &set, &extents).unwrap();
-    // The holder has never got it: it goes on without, and so does the copy.
+    // The replica host never received the change set, so the second copy drops it.
     assert_eq!(second.agree(&epochs(), before, None).unwrap(), (Some(before), None));
     assert!(second.staged_log().is_none());
 
@@ -122,7 +122,7 @@ fn change_set_staged_only_on_second_copy_is_dropped_and_only_on_holder_is_forwar
 
 #[test]
 fn outdated_second_copy_receives_only_missing_data() {
-    let (folder, mut primary, mut holder, second) = alike();
+    let (folder, mut primary, mut holder, second) = identical_copies();
     drop(second);
     primary.write();
     primary.replicate(&mut holder).unwrap();
@@ -138,8 +138,8 @@ fn outdated_second_copy_receives_only_missing_data() {
 
 #[test]
 fn diverged_or_damaged_second_copy_is_rebuilt_to_match_the_replica() {
-    let (folder, mut primary, mut holder, mut second) = alike();
-    // It took a point that was never acknowledged, as a holder that was cut off.
+    let (folder, mut primary, mut holder, mut second) = identical_copies();
+    // The copy commits a point that was never acknowledged, as a partitioned replica host would.
     let before = primary.disks.clone();
     primary.write();
     primary.replicate(&mut second).unwrap();

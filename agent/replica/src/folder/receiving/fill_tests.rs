@@ -1,4 +1,4 @@
-//! A first copy: it is no point until it is verified, and it goes on where it was cut off.
+//! Initial replication creates no point until it is verified, and resumes after an interruption.
 
 use landfall_proto::message::data::Extent;
 
@@ -29,7 +29,7 @@ fn initial_replication_resumes_by_resync_and_lists_no_point_until_verified() {
     for extent in &rest {
         store.fill(&epochs(), extent).unwrap();
     }
-    // The guest went on: what is left goes with the set.
+    // The guest writes again. The remaining difference is sent with the change set.
     primary.disks[0].1[77_777] ^= 1;
     let extents = primary.resync_extents(&mut store);
     assert_eq!(extents.len(), 1);

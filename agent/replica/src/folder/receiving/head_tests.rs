@@ -1,5 +1,4 @@
-//! Points with change sets between them that are no points: what is listed, what it restores to, and how many files it
-//! takes.
+//! Change sets that are not retained as points: the listed points, their content, and the number of files.
 
 use std::sync::Arc;
 
@@ -112,7 +111,7 @@ fn overlays_fold_correctly_when_disk_grows_between_points() {
     chain_tests::check_with_qemu(&store);
 }
 
-/// Somebody who has said which point is to be read, and has not begun.
+/// A reservation of a point by a reader that has not started yet.
 #[derive(Debug)]
 struct Wanted(u64);
 

@@ -1,4 +1,4 @@
-//! Content that is here already: a seed, and the disks of a VM that ran here.
+//! Importing local data: a seed, and the disks of a VM that ran on this host.
 
 use super::*;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_point, listed};
@@ -30,7 +30,7 @@ fn replication_after_seed_import_sends_only_blocks_changed_since_the_seed() {
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
     let seed = disks(&primary);
     store.take_seed(&rooted(&seed), &StepClock::default(), &mut |_| Ok(())).unwrap();
-    // Whoever was sending meanwhile has to look anew.
+    // A sender that was connected in the meantime has to start a new session.
     let (set, _) = primary.next_set(None);
     assert_eq!(store.begin(&epochs(), &set).unwrap_err().code, "not_admitted");
     assert!(store.manifest().points.is_empty(), "nothing of a seed is a point");

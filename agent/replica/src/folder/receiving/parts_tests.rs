@@ -56,7 +56,7 @@ impl Sender {
         }
     }
 
-    /// The next part if it has only so much `room`, or else the next point.
+    /// Returns the next batch if `room` limits its size, and otherwise the next point.
     fn next(&mut self, primary: &mut Primary, store: &mut ReplicaStore, room: Option<u64>) -> (ChangeSet, Vec<Extent>) {
         if store.state().staged_whole {
             store.commit().unwrap();

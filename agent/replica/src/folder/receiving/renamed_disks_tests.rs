@@ -1,4 +1,4 @@
-//! Disks that change their names: what is there is not sent again, and every point keeps what it had.
+//! Renamed disks are not sent again, and every point keeps its content.
 
 use landfall_proto::message::control::Point;
 
@@ -7,7 +7,7 @@ use crate::folder::test_primary::{Primary, VM, check_points, epochs, export_poin
 use crate::folder::*;
 use crate::image::extent;
 
-/// Makes a point after a comparison, as a sender does whose disks have changed; and the bytes that were sent.
+/// Creates a point by a resync, as a sender does after a layout change. Also returns the number of bytes sent.
 fn compared(primary: &mut Primary, store: &mut ReplicaStore) -> (Point, u64) {
     let newest = store.admit(&epochs(), &primary.specs(), &[]).unwrap().newest;
     let extents = primary.resync_extents(store);
@@ -67,7 +67,7 @@ fn new_disk_with_size_of_removed_disk_does_not_inherit_its_content() {
     compared(&mut primary, &mut store);
     assert_eq!(export_point(&store, 1).unwrap()[1], old);
     check_points(&store, &primary.history);
-    // A name that was given back before anything came under the new one.
+    // The disk gets its former name back before any data arrives under the new one.
     store.admit(&epochs(), &specs, &[]).unwrap();
     primary.replicate(&mut store).unwrap();
     check_points(&store, &primary.history);

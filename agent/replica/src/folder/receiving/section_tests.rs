@@ -62,7 +62,7 @@ impl Pair {
         self.written.insert(range);
     }
 
-    /// Makes a point, and returns the bytes of data that have travelled.
+    /// Creates a point, and returns the number of data bytes sent.
     fn cycle(&mut self, stays: bool) -> Result<u64, Refusal> {
         let base = self.store.admit(&epochs(), std::slice::from_ref(&self.spec), &[])?.newest;
         let index = self.index();
@@ -100,7 +100,7 @@ impl Pair {
         self.store.commit().map(|_| extents.iter().map(extent::data_length).sum())
     }
 
-    /// Forgets the index, and finds the differences by a comparison.
+    /// Discards the index, and finds the differences by a resync.
     fn compare(&mut self, distrusts_prints: bool) {
         let writer = self.indexes.begin(&self.spec.target, self.spec.bytes).unwrap();
         self.root = scan(&self.disk(), 0, Baseline::None, writer, &StepClock::default(), &mut |_| Ok(())).unwrap().root;
@@ -133,7 +133,7 @@ impl Pair {
         self.indexes.convert(&self.spec.target, &self.index()).unwrap();
     }
 
-    /// The root is held against a reading that knows no index, and each point against its files.
+    /// Checks the root against a full read without an index, and each point against its files.
     fn check(&self) {
         assert_eq!(read_back::compute_root(&self.disk(), &mut |_, _| Ok(())).unwrap(), Some(self.root.0));
         assert_eq!(self.index().compute_root().unwrap(), Some(self.root));
@@ -203,7 +203,7 @@ fn a_converted_index_takes_under_2_gib_for_a_tib_and_still_finds_single_blocks()
 
 #[test]
 fn block_fingerprint_collision_never_produces_an_incorrect_point() {
-    // The print of block 1 is made that of its new content.
+    // Forge a collision: set the stored fingerprint of block 1 to that of its new content.
     let mislead = |pair: &Pair| {
         let mut block = [0; 4096];
         pair.disk().read_at(4096, &mut block).unwrap();

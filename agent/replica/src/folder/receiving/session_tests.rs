@@ -10,8 +10,8 @@ use crate::folder::*;
 use crate::image::durable::faults;
 use crate::image::extent;
 
-/// Whether a refusal of an old epoch says which one, both values and what to do.
-fn is_told(refusal: &Refusal, (code, field): (&str, &str), (found, seen): (&str, &str), remedy: &str) {
+/// Asserts that the refusal of a stale epoch names the field, both values and the remedy.
+fn assert_stale_refusal(refusal: &Refusal, (code, field): (&str, &str), (found, seen): (&str, &str), remedy: &str) {
     assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), (code, Some(field)), "{refusal}");
     assert!(refusal.message.contains(&format!(" {found} is older than {seen}")), "{refusal}");
     assert_eq!(refusal.remedy.as_deref(), Some(remedy));
@@ -36,7 +36,7 @@ fn stale_epochs_are_refused_across_restart_and_new_session_ends_older_one() {
         if let Err(refusal) = refused {
             let (found, seen) = (epochs().assignment.to_string(), newer.assignment.to_string());
             let remedy = "run `landfall vm locate` at the replica site to see which host now receives the replica";
-            is_told(&refusal, ("stale_epoch", "epoch"), (&found, &seen), remedy);
+            assert_stale_refusal(&refusal, ("stale_epoch", "epoch"), (&found, &seen), remedy);
         } else {
             assert!(extents.is_empty());
         }
@@ -47,7 +47,7 @@ fn stale_epochs_are_refused_across_restart_and_new_session_ends_older_one() {
     let (found, seen) = (stale.sender.to_string(), newer.sender.to_string());
     let remedy = "run `landfall vm show` at the primary site to see which host now replicates the VM";
     let refusal = store.admit(&stale, &specs, &[]).unwrap_err();
-    is_told(&refusal, ("stale_sender", "sender_epoch"), (&found, &seen), remedy);
+    assert_stale_refusal(&refusal, ("stale_sender", "sender_epoch"), (&found, &seen), remedy);
     assert_eq!(
         store.begin(&Epochs { sender: SenderEpoch::from_number(9), ..newer }, &set).unwrap_err().code,
         "not_admitted"
@@ -70,7 +70,7 @@ fn sender_epochs_of_different_primary_clusters_are_not_compared() {
         ..epochs()
     };
     store.admit(&of(0xa1, 900), &specs, &[]).unwrap();
-    // The primary's cluster is made anew: its log begins again.
+    // The primary's cluster is recreated, so its epochs start again.
     let anew = of(0xb2, 5);
     store.admit(&anew, &specs, &[]).unwrap();
     let (set, extents) = primary.next_set(store.state().newest);
@@ -126,7 +126,7 @@ fn invalid_change_set_is_refused_and_changes_nothing() {
     for bad in [beyond, foreign, extent::data(0, 1, vec![0; 4096])] {
         assert_eq!(store.append(&epochs(), &bad).unwrap_err().code, "bad_extent");
     }
-    // One extent left out: the root does not come out, the set is dropped, the points stay.
+    // With one extent missing, the root does not match. The change set is dropped, and the points remain.
     for extent in &extents[1..] {
         store.append(&epochs(), extent).unwrap();
     }
@@ -173,7 +173,7 @@ fn staging_resumes_where_interrupted_session_stopped() {
     store.finish(&epochs(), extents.len() as u64).unwrap();
     drop(store);
 
-    // Staged whole: still there after a restart, not listed, neither lost nor replaced.
+    // A fully staged change set survives a restart. It is not listed yet, and cannot be replaced.
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     assert!(store.state().staged_whole);
     assert_eq!(listed(&store), [1]);
@@ -254,7 +254,7 @@ fn new_replica_host_lists_points_of_previous_sender_as_unreachable() {
     let mut known = store.points();
     primary.write();
     known.push(primary.replicate(&mut store).unwrap());
-    // The holder dies, and another node is filled.
+    // The replica host fails, and initial replication to another host starts.
     let other = tempfile::tempdir().unwrap();
     let mut seeding = ReplicaStore::open(&other.path().join("r"), VM).unwrap();
     seeding.set_recovery_points(3).unwrap();

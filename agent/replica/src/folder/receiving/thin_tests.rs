@@ -1,4 +1,4 @@
-//! A thin disk costs what is on it: in a replica's folder, when it is read back, and when it is copied.
+//! Storing, verifying and copying a thin disk cost only as much as its data.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -24,7 +24,7 @@ fn take_in(store: &mut ReplicaStore, path: &Path) -> u64 {
     store.take_in(&epochs(), &[(spec, &source)], (0, UnixMillis(1)), &StepClock::default()).unwrap().sequence
 }
 
-fn room(folder: &Path) -> u64 {
+fn used_bytes(folder: &Path) -> u64 {
     std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().metadata().unwrap().blocks() * 512).sum()
 }
 
@@ -38,7 +38,7 @@ fn read_back(store: &ReplicaStore) -> (u64, Vec<proofs::Damage>) {
     (read, damage.unwrap())
 }
 
-/// Copies a replica as another node does; returns the pieces that it asked for.
+/// Copies a replica as another host does, and returns the number of requested pieces.
 fn copy(store: &mut ReplicaStore, to: &Path) -> usize {
     let mut source = store.copy_source(true).unwrap();
     let mut import = Import::begin(to, VM, source.listing().clone()).unwrap();
@@ -75,12 +75,16 @@ fn thin_disk_uses_space_and_reads_in_proportion_to_its_data() {
     let root = blake3::Hasher::new().update_reader(File::open(&path).unwrap()).unwrap().finalize();
     assert_eq!(store.manifest().newest().unwrap().disks[0].root.0, *root.as_bytes());
     let (read, damage) = read_back(&store);
-    assert!(room(&replica) < 4 << 20 && read < 2 << 20 && damage.is_empty(), "{} {read} {damage:?}", room(&replica));
+    assert!(
+        used_bytes(&replica) < 4 << 20 && read < 2 << 20 && damage.is_empty(),
+        "{} {read} {damage:?}",
+        used_bytes(&replica)
+    );
     let changed = diff::difference(&store.pin(Some(5)).unwrap(), &store.pin(Some(6)).unwrap(), 9).unwrap();
     assert_eq!(changed[0].ranges, [(4 << 29, 8192), (5 << 29, 8192)]);
 
     let other = folder.path().join("copy");
-    assert!(copy(&mut store, &other) < 100 && room(&other) < 8 << 20);
+    assert!(copy(&mut store, &other) < 100 && used_bytes(&other) < 8 << 20);
     assert_eq!(read_back(&ReplicaStore::open(&other, VM).unwrap()).1, []);
 
     // Holes are taken from the images: data that appears in one is damage.

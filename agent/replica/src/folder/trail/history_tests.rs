@@ -1,4 +1,5 @@
-//! Random histories of a replica with a trail, and restores into real images. Every tick and point is what was sent.
+//! Random histories of a replica with a rewind journal, and restores into real images. Every rewind point and recovery
+//! point must match the data that was sent.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -43,7 +44,7 @@ fn write_sparse(path: &std::path::Path, content: &[u8]) {
 }
 
 impl Holder {
-    /// Gives the first two disks what they held at `tick`, through images. The differences pass `line`.
+    /// Restores the first two disks to `tick`, through images. The differing extents pass through `line`.
     fn restore(&mut self, tick: u64, line: fn(Extent) -> Extent) -> Result<(), Refusal> {
         self.make(tick)?;
         let (from, to) = (self.store.pin(None)?, self.store.pin(Some(tick))?);

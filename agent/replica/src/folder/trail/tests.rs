@@ -23,7 +23,7 @@ impl Wants for Rewind {
     }
 }
 
-/// A holder to which a change set comes each second.
+/// A replica host that receives one change set per second.
 pub(super) struct Holder {
     pub(super) root: tempfile::TempDir,
     pub(super) primary: Primary,
@@ -86,7 +86,7 @@ impl Holder {
         self.store.list_replayed(replay.run()?)
     }
 
-    /// Makes each of `ticks`, and holds it and all other points against what was sent.
+    /// Replays each of `ticks`, and compares it and all other points with the data that was sent.
     pub(super) fn check(&mut self, ticks: impl IntoIterator<Item = u64>) {
         for tick in ticks {
             self.make(tick).unwrap();
@@ -328,12 +328,12 @@ fn journal_segment_without_logs_becomes_prunable_once_closed() {
     holder.cycles(1);
     holder.send().unwrap();
     assert!(holder.store.trail().legs_that_take_room().is_empty());
-    // A long pause ends the leg.
+    // A long pause closes the journal segment.
     holder.now += 7_200_000;
     holder.cycles(1);
     assert_eq!(listed(&holder.store), [1, 3]);
     holder.store.trail().legs_that_take_room().iter().for_each(|leg| leg.give_way(UnixMillis(holder.now)).unwrap());
-    // Each session begins with this, also one that is then refused for lack of room.
+    // Each session starts with this call, even if it is then refused for lack of disk space.
     holder.store.set_recovery_points(0).unwrap();
     assert_eq!(listed(&holder.store), [3]);
     assert_eq!(holder.ticks(), [3]);

@@ -264,7 +264,7 @@ mod tests {
     const DISK: Duration = Duration::from_micros(100);
     const RATE: u64 = 10 << 20;
 
-    /// Time that goes by only where somebody waits for something.
+    /// A clock that advances only during waits.
     #[derive(Default)]
     struct Virtual(Cell<Duration>);
 
@@ -307,7 +307,7 @@ mod tests {
         let busy = |now| if (from..until).contains(&now) { Proceed::Later } else { Proceed::Now };
         let took = read(Pace::Slow(RATE), 20, busy).unwrap();
         assert!(close(took, 25), "{took:?}");
-        // Somebody waits for this one: the disk alone says how long it takes.
+        // At full pace, only the disk's speed limits the read.
         assert_eq!(read(Pace::Full, 20, always).unwrap(), DISK * (20 * RATE / PIECE) as u32);
         let moved = |now| if now < from { Proceed::Now } else { Proceed::Never };
         assert_eq!(read(Pace::Slow(RATE), 20, moved).unwrap_err().code, "moved");
