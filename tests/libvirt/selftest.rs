@@ -88,10 +88,8 @@ impl<'a> Pair<'a> {
     /// Lists the domains and images of both hosts, and everything that their agents keep about a self-test.
     fn inventory(&self) -> Vec<String> {
         let mut items = Vec::new();
-        let blocks = Self::vm_service_folder(self.away).join(".landfall/replicas/locked");
-        for (host, cluster, service) in
-            [(self.home, &self.p, Self::vm_service_folder(self.home)), (self.away, &self.r, blocks)]
-        {
+        for (host, cluster) in [(self.home, &self.p), (self.away, &self.r)] {
+            let service = Self::vm_service_folder(host);
             let node = cluster.first();
             let search = format!(
                 "find {POOL} -type f; find {} {} -name '*{UUID_PREFIX}*' -o -path '*/selftest/*'; true",

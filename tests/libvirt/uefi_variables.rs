@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_kit::process::eventually;
+use landfall_vm::libvirt::replicas::machine_disk;
 use serde_json::json;
 
 use crate::machine::{Disk, Machine, image, path, xml};
@@ -215,4 +216,30 @@ fn boot_entries_and_snapshots_in_qcow2_variables_survive_a_failover_to_raw_firmw
 #[test]
 fn boot_entries_in_raw_variables_survive_a_failover_to_qcow2_firmware() {
     fail_over_and_back("raw", "qcow2");
+}
+
+#[test]
+fn qcow2_variables_written_after_an_internal_snapshot_reach_the_recovery_point() {
+    let test = "qcow2 UEFI variables are flushed before they are read";
+    let Some(site) = crate::site(test, &["p1", "r1"]) else { return };
+    let [home, _] = site.hosts() else { panic!("two hosts") };
+    let Ok(template) = fs::read(TEMPLATE) else { return landfall_kit::say_skipped(test, "it needs Debian's ovmf") };
+    let machine = Machine::at(&site, home, MAIL);
+    let store =
+        |name| Store { file: machine.folder.join(name), format: "qcow2", scratch: machine.folder.join("scratch") };
+    let original = store("variables");
+    let mut flash = Flash(template);
+    start_with_variables(&machine, &original, &flash);
+    // The snapshot shares this cluster, so QEMU allocates a new one and changes only its cached table.
+    home.virsh(&["qemu-monitor-command", MAIL, "--hmp", "qemu-io libvirt-pflash1-format \"write -P 90 4096 512\""]);
+    assert!(original.read(&[]) == flash, "QEMU has already flushed the write");
+    flash.0[4096..4608].fill(90);
+
+    let (r, p) = clusters(&site);
+    enable_replication(&r, &p);
+    let folder = r.folder().join("exported");
+    r.first().cli(["point", "export", MAIL, path(&folder)]);
+    let replicated = store("replicated");
+    fs::write(&replicated.file, machine_disk::read(&folder.join("machine.raw")).unwrap().variables.unwrap()).unwrap();
+    assert!(replicated.read(&[]) == flash, "the recovery point has stale variables");
 }

@@ -300,7 +300,9 @@ mod tests {
         let path = folder.path().join("machine.raw");
         write(&path, &sample()).unwrap();
         let large = Machine { variables: Some(vec![0; BYTES as usize]), ..sample() };
-        assert_eq!(write(&path, &large).unwrap_err().code, "machine_too_large");
+        let refusal = write(&path, &large).unwrap_err();
+        assert_eq!(refusal.code, "machine_too_large");
+        assert!(refusal.remedy.unwrap().contains("UEFI variables"));
         assert_eq!(read(&path).unwrap(), sample());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }

@@ -200,6 +200,28 @@ mod tests {
     }
 
     #[test]
+    fn qcow2_that_internal_snapshots_have_enlarged_is_gathered_without_them() {
+        with_qemu_img("UEFI variables with many snapshots", |_| {
+            let root = tempfile::tempdir().unwrap();
+            let file = root.path().join("own");
+            fs::write(&file, encode(&flash(), ImageFormat::Qcow2).unwrap()).unwrap();
+            let mut current = flash();
+            for number in 1..=16 {
+                let mut snapshot = std::process::Command::new("qemu-img");
+                assert!(
+                    snapshot.args(["snapshot", "-c", &format!("s{number}")]).arg(&file).status().unwrap().success()
+                );
+                current.fill(number);
+                overwrite(&file, &current, ImageFormat::Qcow2).unwrap();
+            }
+            assert!(fs::metadata(&file).unwrap().len() > machine_disk::BYTES);
+            let machine = machine_disk::gather(root.path(), &domain(ImageFormat::Qcow2), false).unwrap();
+            machine_disk::write(&root.path().join("machine"), &machine).unwrap();
+            assert!(point_flash(&machine).unwrap() == Some(current));
+        });
+    }
+
+    #[test]
     fn raw_flash_that_looks_like_qcow2_is_not_probed() {
         with_qemu_img("forged UEFI variables", |_| {
             let forged = encode(&flash(), ImageFormat::Qcow2).unwrap();
