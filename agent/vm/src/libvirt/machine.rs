@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use serde_json::json;
 
+use super::daemon::monitor;
 use super::daemon::virsh::ASK;
 use super::host::{Host, output_field};
 use super::replicas::cpu_features;
@@ -19,7 +21,7 @@ use super::replicas::machine_disk::Machine;
 use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
 use super::replicas::role::Role;
-use super::replicas::{boot_disk, machine_disk};
+use super::replicas::{boot_disk, machine_disk, uefi_variables};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
@@ -112,6 +114,24 @@ impl Host {
         let stored = self.virsh.run(ASK, &Definitions::dump_command(&id)).await?;
         let information = self.virsh.run(ASK, &["dominfo", &id]).await?;
         Ok(Definitions::new(&running, &stored, &information))
+    }
+
+    /// Makes the QEMU of the running `vm` flush its UEFI variables, if they are in qcow2. The flash device never does,
+    /// so a write to a new cluster, as after an internal snapshot, is otherwise invisible to readers of the file.
+    pub(super) async fn flush_variables(&self, vm: VmId, description: &Definitions) {
+        let is_qcow2 = |domain: Element| uefi_variables::declared_format(&domain) == ImageFormat::Qcow2;
+        if !self.uses_monitor || !Element::domain(&description.running).is_ok_and(is_qcow2) {
+            return;
+        }
+        // QMP has no flush command. A human monitor command returns its error as text.
+        let command = json!({ "command-line": "qemu-io libvirt-pflash1-format flush" });
+        let error = match monitor::run(&self.virsh, vm, "human-monitor-command", command).await {
+            Ok(output) => output.as_str().unwrap_or_default().trim().to_owned(),
+            Err(failure) => failure.said,
+        };
+        if !error.is_empty() {
+            tracing::warn!(%vm, %error, "cannot flush the UEFI variables, so the recovery point may have older ones");
+        }
     }
 
     /// Writes the `machine` and `boot` disks of `vm`, and returns them.

@@ -37,7 +37,7 @@ mod snapshots;
 #[cfg(test)]
 mod test_node;
 pub(super) mod trial;
-mod uefi_variables;
+pub(super) mod uefi_variables;
 
 use std::collections::BTreeMap;
 use std::fs;

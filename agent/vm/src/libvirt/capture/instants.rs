@@ -215,6 +215,9 @@ impl Instants {
             disk_images = host.readable_disks(&vm_state.domain).await?;
         }
         let frozen = |images, method, consistency| Frozen { freeze: id, method, consistency, images, run: entry.run };
+        if vm_state.domain.run.is_some() {
+            host.flush_variables(vm, &vm_state.description).await;
+        }
         // Copy the definition before the view opens. A change in between is rare, and reaches the next recovery point.
         let machine = host.write_machine(vm, vm_state.description.clone()).await?;
         let running = vm_state.domain.run.map(|_| vm_state.domain.clone());

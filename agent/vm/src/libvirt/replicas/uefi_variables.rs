@@ -45,7 +45,7 @@ impl MemoryFile {
 }
 
 /// Returns the format that `domain` gives its variables file.
-pub(super) fn declared_format(domain: &Element) -> ImageFormat {
+pub(in crate::libvirt) fn declared_format(domain: &Element) -> ImageFormat {
     let format = domain.child("os").and_then(|os| os.of_child("nvram", "format"));
     if format == Some("qcow2") { ImageFormat::Qcow2 } else { ImageFormat::Raw }
 }
