@@ -145,7 +145,8 @@ impl Host {
             let folder = path.parent().unwrap_or(Path::new("/"));
             durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
             // Use the local domain's paths: those in the original definition may come from an untrusted site.
-            let mut machine = machine_disk::gather(Path::new("/"), &domain.to_string(), description.autostart)?;
+            let mut machine =
+                machine_disk::gather_since(Path::new("/"), &domain.to_string(), description.autostart, Some(&path))?;
             let zone = clock::guest_time_zone(&domain, time_zone(Path::new("/")));
             let features = cpu_features::guest_features(Path::new("/"), &domain);
             let labels = write_boot_disk(&boot, domain, &machine)?;

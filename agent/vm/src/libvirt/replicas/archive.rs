@@ -12,12 +12,15 @@ use landfall_replica::image::source::{Readable, Source};
 use landfall_replica::image::{Image, ImageFormat, qcow2};
 use tar::{Builder, Entry, EntryType, Header};
 
+use super::machine_disk::{TPM_PREFIX, VARIABLES_ENTRY, XML_ENTRY};
 use crate::codes;
 
 /// Writes an archive disk. The output is deterministic, so unchanged files are not replicated again.
 pub(super) struct ArchiveWriter {
     path: PathBuf,
     archive: Builder<BufWriter<File>>,
+    /// The size and name of the largest entry.
+    largest: (u64, String),
 }
 
 impl ArchiveWriter {
@@ -25,10 +28,13 @@ impl ArchiveWriter {
         // The archive can contain passwords and keys.
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary(path));
         let file = file.map_err(|error| fault("write", path, &error))?;
-        Ok(Self { path: path.to_owned(), archive: Builder::new(BufWriter::new(file)) })
+        Ok(Self { path: path.to_owned(), archive: Builder::new(BufWriter::new(file)), largest: (0, String::new()) })
     }
 
     pub(super) fn add(&mut self, name: &str, bytes: u64, content: impl Read) -> Result<(), Refusal> {
+        if bytes > self.largest.0 {
+            self.largest = (bytes, name.to_owned());
+        }
         let mut header = Header::new_ustar();
         header.set_size(bytes);
         header.set_mode(0o600);
@@ -48,9 +54,15 @@ impl ArchiveWriter {
                 "the VM's definition, UEFI variables and TPM state total {written} bytes, but at most {bytes} \
                  can be replicated"
             );
+            let part = match self.largest.1.as_str() {
+                XML_ENTRY => "the XML definition",
+                VARIABLES_ENTRY => "the file of UEFI variables (<nvram>)",
+                name if name.starts_with(TPM_PREFIX) => "the TPM state (<tpm>)",
+                _ => "a boot file",
+            };
             return Err(Refusal::new(Class::Refused, codes::MACHINE_TOO_LARGE, message)
                 .field("vm")
-                .remedy("shorten the VM's XML definition; check its size with `virsh dumpxml VM | wc -c`"));
+                .remedy(format!("reduce the largest part, which is {part}; see `virsh dumpxml VM`")));
         }
         file.set_len(bytes).map_err(failed)?;
         if durably {

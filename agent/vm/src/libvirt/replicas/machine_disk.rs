@@ -19,12 +19,14 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::ImageFormat;
 use landfall_replica::image::durable::fault;
 use tar::Archive;
 
 use super::archive::{ArchiveWriter, DiskReader, damaged_error, entry_name};
 use super::definition::files::{self, BootFileKind, is_medium};
 use super::definition::tree::Element;
+use super::uefi_variables::{compact_copy, declared_format};
 use crate::codes;
 #[doc(hidden)]
 pub use crate::launching::is_disk_of_guest;
@@ -42,9 +44,9 @@ const RESERVED_BYTES: u64 = MAX_XML_BYTES + (64 << 10);
 /// How often the state files are reread until two reads agree. Guests rarely write them after booting.
 const MAX_REREADS: usize = 10;
 
-const XML_ENTRY: &str = "domain.xml";
-const VARIABLES_ENTRY: &str = "nvram";
-const TPM_PREFIX: &str = "tpm/";
+pub(super) const XML_ENTRY: &str = "domain.xml";
+pub(super) const VARIABLES_ENTRY: &str = "nvram";
+pub(super) const TPM_PREFIX: &str = "tpm/";
 const FILES_PREFIX: &str = "files/";
 const ORIGINAL_ENTRY: &str = "original";
 const AUTOSTART_ENTRY: &str = "autostart";
@@ -137,19 +139,35 @@ fn is_plain_name(name: &str) -> bool {
 /// Collects the UEFI variables, TPM state and small boot files of the local domain `xml`. `root` is the libvirt
 /// daemon's root, normally `/`. Performs blocking I/O.
 pub fn gather(root: &Path, xml: &str, autostart: bool) -> Result<Machine, Refusal> {
+    gather_since(root, xml, autostart, None)
+}
+
+/// Like [`gather`], but reuses the qcow2 variables in the `previous` disk if their content has not changed.
+pub(in crate::libvirt) fn gather_since(
+    root: &Path,
+    xml: &str,
+    autostart: bool,
+    previous: Option<&Path>,
+) -> Result<Machine, Refusal> {
     let domain = Element::domain(xml)?;
     let variables = variables_file(&domain).map(|file| under_root(root, &file));
     let tpm = tpm_folder(&domain).map(|folder| under_root(root, &folder));
-    let state = || -> Result<_, Refusal> {
-        let variables = variables.as_deref().map(read_if_exists).transpose()?.flatten();
+    let qcow2 = variables.as_deref().filter(|_| declared_format(&domain) == ImageFormat::Qcow2);
+    let state = |previous: Option<&[u8]>| -> Result<_, Refusal> {
+        let variables = match qcow2.and_then(|file| compact_copy(file, previous)) {
+            Some(copy) => Some(copy),
+            // An unusable qcow2 file must not stop the replication. The other site reports it.
+            None => variables.as_deref().map(read_if_exists).transpose()?.flatten(),
+        };
         let tpm = tpm.as_deref().map(read_folder).transpose()?.unwrap_or_default();
         let used_bytes: u64 = tpm.values().chain(&variables).map(|bytes| bytes.len() as u64).sum();
         let files = read_small_files(root, domain.clone(), BYTES.saturating_sub(RESERVED_BYTES + used_bytes));
         Ok(Machine { xml: xml.to_owned(), variables, tpm, autostart, files, is_original: false })
     };
-    let mut last = state()?;
+    let previous = qcow2.and(previous).and_then(|disk| read(disk).ok()?.variables);
+    let mut last = state(previous.as_deref())?;
     for _ in 0..MAX_REREADS {
-        let next = state()?;
+        let next = state(last.variables.as_deref())?;
         if next == last {
             return Ok(next);
         }

@@ -62,8 +62,22 @@ pub(super) fn decode(file: &[u8], format: ImageFormat) -> Result<Vec<u8>, Refusa
         return Ok(file.to_vec());
     }
     let image = MemoryFile::new(file)?;
+    read_qcow2(&image.file, &image.path)
+}
+
+/// Returns a copy of the local qcow2 file at `path` without its internal snapshots, or `None` if that fails. Reuses
+/// the `previous` copy if it has the same content, which saves a run of `qemu-img`.
+pub(super) fn compact_copy(path: &Path, previous: Option<&[u8]>) -> Option<Vec<u8>> {
+    let flash = read_qcow2(&File::open(path).ok()?, path).ok()?;
+    match previous.filter(|file| decode(file, ImageFormat::Qcow2).is_ok_and(|content| content == flash)) {
+        Some(file) => Some(file.to_vec()),
+        None => encode(&flash, ImageFormat::Qcow2).ok(),
+    }
+}
+
+fn read_qcow2(file: &File, path: &Path) -> Result<Vec<u8>, Refusal> {
     let damaged = |_: Refusal| unusable_error("is damaged, encrypted or has an external data file");
-    let header = qcow2::header(&image.file, &image.path).map_err(damaged)?;
+    let header = qcow2::header(file, path).map_err(damaged)?;
     if header.backing.is_some() {
         return Err(unusable_error("has a backing file"));
     }
@@ -72,7 +86,7 @@ pub(super) fn decode(file: &[u8], format: ImageFormat) -> Result<Vec<u8>, Refusa
         return Err(unusable_error(&why));
     }
     let mut flash = vec![0; header.bytes as usize];
-    Layers::open(&image.path).and_then(|layers| layers.read_at(0, &mut flash)).map_err(damaged)?;
+    Layers::open(path).and_then(|layers| layers.read_at(0, &mut flash)).map_err(damaged)?;
     Ok(flash)
 }
 
