@@ -116,6 +116,7 @@ impl Catalog {
         destroy_orphaned_helpers(host, &running);
         let mut defined_vms = ids(lists.first());
         defined_vms.retain(|vm| *vm != hook::PROBE_VM && !hook::is_helper(*vm));
+        host.prune_selftest_files(defined_vms.clone()).await;
         let invalid = std::mem::take(&mut *self.invalid.lock());
         let old_entries = self.vms.lock().clone();
         let rereads_all = self.polls.borrow().is_multiple_of(POLLS_PER_REREAD);

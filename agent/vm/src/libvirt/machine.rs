@@ -1,12 +1,13 @@
 //! Builds the synthetic `machine` and `boot` disks, which replicate a VM's definition, firmware state and boot files.
 //! They are refreshed for each point-in-time view.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::internal::is_selftest;
 use serde_json::json;
 
 use super::daemon::monitor;
@@ -22,7 +23,8 @@ use super::replicas::offers::time_zone;
 use super::replicas::origin::Origin;
 use super::replicas::role::Role;
 use super::replicas::{boot_disk, machine_disk, uefi_variables};
-use crate::aside::blocking;
+use super::tracking::offline_marks::RANGES_DIR;
+use crate::aside::{aside, blocking};
 use crate::codes;
 use crate::instant::Note;
 use crate::retired::REPLICAS_FOLDER;
@@ -94,6 +96,22 @@ impl Host {
         disks
             .map(|(target, path, bytes)| Ok(Image { target: target.parse()?, path, format: ImageFormat::Raw, bytes }))
             .collect()
+    }
+
+    /// Deletes the synthetic disks and saved ranges of self-test VMs that are not `defined`. Each self-test has a new
+    /// UUID, so they would pile up. The next call retries what fails.
+    pub(super) async fn prune_selftest_files(&self, defined: BTreeSet<VmId>) {
+        let folders = [MACHINES_DIR, RANGES_DIR].map(|name| self.private_dir.join(name));
+        let prune = move || {
+            for file in folders.iter().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten() {
+                let name = file.file_name();
+                let vm = name.to_str().and_then(|name| name.split('.').next()?.parse::<VmId>().ok());
+                if vm.is_some_and(|vm| is_selftest(vm) && !defined.contains(&vm)) {
+                    _ = fs::remove_file(file.path());
+                }
+            }
+        };
+        _ = aside(prune).await;
     }
 
     /// Returns a note that lists the host files last replicated with `vm`.

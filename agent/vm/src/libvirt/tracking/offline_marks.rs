@@ -21,12 +21,14 @@ use crate::libvirt::host::Host;
 
 /// The maximum number of ranges saved per disk, about 6 MB of JSON.
 const MAX_RANGES: usize = 1 << 18;
+/// The directory of the saved ranges, within the service's private directory.
+pub(in crate::libvirt) const RANGES_DIR: &str = "covered";
 
 /// The dirty byte ranges of each disk.
 pub(in crate::libvirt) type DirtyRanges = BTreeMap<String, Vec<Range<u64>>>;
 
 fn ranges_file(host: &Host, vm: VmId) -> PathBuf {
-    host.private_dir.join("covered").join(format!("{vm}.json"))
+    host.private_dir.join(RANGES_DIR).join(format!("{vm}.json"))
 }
 
 fn mark_key(mark: &MarkRecord) -> String {
