@@ -110,12 +110,7 @@ pub async fn request_welcome(node: &Node) -> Result<Welcome, Refusal> {
         witness: node.config.witness,
     };
     let ca = ca_fingerprint(node.ca_chain().newest());
-    let mut last_error =
-        Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can issue certificates is reachable")
-            .remedy(
-                "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
-             certificate again automatically",
-            );
+    let mut last_error = renewal::no_issuer_error();
     for member in own_cluster.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
         let address = address_change::with_current_addresses(node, member).control;
         let invitation = Invitation::by_key(own_cluster.cap.clone(), ca, address);

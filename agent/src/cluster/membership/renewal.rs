@@ -258,15 +258,17 @@ pub fn issue_certificate(
     authority.issue(fqdn, member, public_key, node.outside.random.as_ref(), &clock)
 }
 
+pub(super) fn no_issuer_error() -> Refusal {
+    Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can issue certificates is reachable").remedy(
+        "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
+         certificate again automatically",
+    )
+}
+
 /// Requests a certificate from each member that may have the CA key, until one succeeds.
 async fn request_certificate(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, Refusal> {
     let state = node.state();
-    let mut last_error =
-        Refusal::new(Class::Unreachable, codes::NOBODY_ISSUES, "no host that can issue certificates is reachable")
-            .remedy(
-                "start a host that is not a witness (see `landfall node list`); Landfall then requests the \
-             certificate again automatically",
-            );
+    let mut last_error = no_issuer_error();
     for member in issuers(&state, node.me) {
         let Some(target) = control_target(&state, member.id) else { continue };
         match rpc::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {

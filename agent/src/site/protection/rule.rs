@@ -31,7 +31,7 @@ use crate::site::names::pick_peer;
 use crate::site::{commit, minutes};
 use crate::vms::actions::{initial_placement, port_check, relationships};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory};
+use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory, not_on_any_host_error};
 
 /// Default number of hourly recovery points.
 const DEFAULT_POINTS: u8 = 12;
@@ -242,9 +242,7 @@ async fn enable_with_retries(
 }
 
 fn not_listed_error(vm: VmId) -> Refusal {
-    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("VM {vm} was not found on any reachable host of this site"))
-        .field("vm")
-        .remedy("check the VM's host with `landfall node list`, then repeat the command")
+    not_on_any_host_error(vm).remedy("check the VM's host with `landfall node list`, then repeat the command")
 }
 
 /// Returns true if the host of `vm` has not yet listed or measured the VM.

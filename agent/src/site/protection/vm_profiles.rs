@@ -10,7 +10,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{Attachment, Boot, Profile, SiteChange};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_vm::service::{PACEMAKER, VmReport, VmRole, VmState};
 use landfall_vm::site::{GuestQuestion, VmResources};
@@ -26,7 +26,7 @@ use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
 use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::resolve;
+use crate::vms::status::census::{not_replicated_error, resolve};
 
 /// How often to check this host's VMs for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,11 +38,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let (node, state) = (&context.node, context.node.state());
     require_level(node, "a boot order", feature::RUNS)?;
     let record = state.vm(resolve(node, vm).await?);
-    let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| {
-        let refusal =
-            Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated")).field("vm");
-        refusal.remedy("run `landfall vm enable VM --to SITE` to enable replication first")
-    })?;
+    let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| not_replicated_error(vm))?;
     let before = state.site.boot(spec.id);
     let port = request.port.map_or(before.port, |port| Some(port).filter(|port| *port > 0));
     let boot = Boot { order: request.order.unwrap_or(before.order), port };

@@ -29,7 +29,9 @@ use crate::decide::send::disk_size::needs_operator;
 use crate::node::members::levels::check_frequency;
 use crate::node::{Node, members::member_view, network::peers, quorum::confirm, replication::assignment};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{collect_inventory, committed_names, resolve, resolve_unprotected};
+use crate::vms::status::census::{
+    collect_inventory, committed_names, not_on_any_host_error, not_replicated_error, resolve, resolve_unprotected,
+};
 use crate::vms::status::{file_locations, primary_status, show};
 
 /// How long `vm enable` waits for a node to claim the VM and start sending before it returns anyway.
@@ -49,11 +51,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
     let location = match (state.replicas.get(&id), state.primaries.get(&id)) {
         (Some(replica), _) => assignment::receiver_location(&state, replica)?,
         (None, Some(primary)) => context.senders.locate(&primary.to, primary.vm.id).await?,
-        (None, None) => {
-            return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
-                .field("vm")
-                .remedy("run `landfall vm enable VM --to SITE` to enable replication first"));
-        }
+        (None, None) => return Err(not_replicated_error(vm)),
     };
     Ok(VmLocation { uuid: id, node: location.node, address: location.data, epoch: location.epoch })
 }
@@ -190,13 +188,9 @@ pub(crate) async fn inspected_vm(
     loop {
         let mut inventory = collect_inventory(node).await;
         let (host, report) = inventory.vms.remove(&id).ok_or_else(|| {
-            Refusal::new(
-                Class::NotFound,
-                codes::NOT_FOUND,
-                format!("VM {vm} was not found on any reachable host of this site"),
+            not_on_any_host_error(vm).remedy(
+                "check the name with `landfall vm list`, and that the VM's host is up with `landfall node list`",
             )
-            .remedy("check the name with `landfall vm list`, and that the VM's host is up with `landfall node list`")
-            .field("vm")
         })?;
         let error =
             fault_beside_encrypted(report.fault.clone(), &request.exclude, request.decrypted.then_some(&report.vm));
@@ -304,9 +298,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
         node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
         vm_name = vm.to_string();
     } else {
-        return Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
-            .field("vm")
-            .remedy("no action is needed"));
+        return Err(not_replicated_error(vm).remedy("no action is needed"));
     }
     node.events.record(Happening::info("replication_disabled", format!("{vm_name} is no longer replicated")).vm(id));
     Ok(VmDisabled { uuid: id, name: vm_name, replica_left, ends_by_itself })

@@ -14,7 +14,7 @@ use crate::node::network::peers;
 use crate::node::network::rpc;
 use crate::node::network::targets::control_target;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{committed_names, member_name, resolve};
+use crate::vms::status::census::{committed_names, member_name, not_replicated_error, resolve};
 use crate::vms::status::show;
 use landfall_api::events::Happening;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
@@ -78,9 +78,7 @@ pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) 
     if state.primaries.contains(&id) || state.replicas.contains(&id) {
         return Ok(id);
     }
-    Err(Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
-        .field("vm")
-        .remedy("run `landfall vm enable VM --to SITE` to enable replication first"))
+    Err(not_replicated_error(vm))
 }
 
 /// Returns the committed record of how this site replicates `vm`, which may be failed over to this site. Fails if this

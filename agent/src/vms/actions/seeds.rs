@@ -8,7 +8,7 @@ use crate::codes;
 use crate::node::network::rpc;
 use crate::send::seed;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{collect_inventory, member_name, resolve};
+use crate::vms::status::census::{collect_inventory, member_name, not_on_any_host_error, resolve};
 use landfall_api::shapes::point::ExportedFile;
 use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
@@ -71,13 +71,7 @@ async fn source_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Resul
     let host = inventory.vms.get(&id).and_then(|(node, _)| state.member_named(node));
     // If the VM has moved to another site, only an outdated copy remains here.
     let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
-    host.filter(|_| !has_left).map(|member| member.id).ok_or_else(|| {
-        Refusal::new(
-            Class::NotFound,
-            codes::NOT_FOUND,
-            format!("VM {vm} was not found on any reachable host of this site"),
-        )
-        .field("vm")
-        .remedy("run the command at the primary site")
-    })
+    host.filter(|_| !has_left)
+        .map(|member| member.id)
+        .ok_or_else(|| not_on_any_host_error(vm).remedy("run the command at the primary site"))
 }

@@ -1,6 +1,7 @@
 //! Queries the cluster's nodes for their VMs and per-VM statistics, and resolves VM names to IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,6 +14,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
+use crate::codes;
 use crate::gossip::member_versions;
 use crate::latest::Latest;
 use crate::node::network::rpc::Question;
@@ -176,6 +178,18 @@ pub(crate) async fn collect_full_inventory(node: &Node) -> VmInventory {
         }
         sleep(RETRY_PAUSE).await;
     }
+}
+
+/// Returns the error for a VM that is missing from the inventory. The caller adds the remedy.
+pub(crate) fn not_on_any_host_error(vm: impl Display) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("VM {vm} was not found on any reachable host of this site"))
+        .field("vm")
+}
+
+pub(crate) fn not_replicated_error(vm: &VmSelector) -> Refusal {
+    Refusal::new(Class::NotFound, codes::NOT_REPLICATED, format!("{vm} is not replicated"))
+        .field("vm")
+        .remedy("run `landfall vm enable VM --to SITE` to enable replication first")
 }
 
 /// The maximum number of VMs listed in the error for an ambiguous name. `vm list` shows all of them.

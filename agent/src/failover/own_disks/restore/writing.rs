@@ -49,7 +49,7 @@ fn is_restore_needed(state: &State, vm: VmId, token: PromotionId) -> bool {
     state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.site.half_restored.contains(&vm)
 }
 
-fn disks_changed_error() -> Refusal {
+pub(super) fn disks_changed_error() -> Refusal {
     Refusal::new(Class::Refused, codes::DISKS_CHANGED, "the VM's disk images have changed since it was stopped")
         .remedy("repeat the restore")
 }

@@ -1,7 +1,7 @@
 //! Checks and writes the images of a legacy restore.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::image::durable;
 use landfall_replica::image::unchanged::Volumes;
@@ -10,10 +10,10 @@ use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 
 use super::record::{LegacyPlan, images_of};
-use crate::codes;
 use crate::decide::failover::own_disks::{Change, Disk, TargetContent, check_measured};
 use crate::failover::own_disks::growth::ReservedGrowth;
 use crate::failover::own_disks::restore::planning::restore_request;
+use crate::failover::own_disks::restore::writing::disks_changed_error;
 use crate::failover::own_disks::restore::{Restore, Restores};
 use crate::node::replication::half_written::{WRITING_MARKER, restore_dir};
 use crate::node::workers::blocking::blocking;
@@ -39,12 +39,7 @@ impl Restores {
         let report = self.local.wait_until_stopped(vm).await?;
         check_measured(&report)?;
         if legacy_plan.disks.iter().any(|disk| !report.images.contains(&disk.image)) {
-            return Err(Refusal::new(
-                Class::Refused,
-                codes::DISKS_CHANGED,
-                "the VM's disk images have changed since it was stopped",
-            )
-            .remedy("repeat the restore"));
+            return Err(disks_changed_error());
         }
         let (_, volumes) = self.hold_legacy_images(vm, legacy_plan).await?;
         // The VM may have been saved instead of shut down, and would resume its memory on the restored disks.
