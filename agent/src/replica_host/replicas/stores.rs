@@ -356,7 +356,7 @@ impl Stores {
     }
 }
 
-fn has_point(manifest: &Manifest, point: &PointName) -> bool {
+pub(crate) fn has_point(manifest: &Manifest, point: &PointName) -> bool {
     manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
 }
 

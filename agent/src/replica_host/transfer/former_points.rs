@@ -14,7 +14,7 @@ use super::destination::CopyClient;
 use crate::codes;
 use crate::node::Node;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::{Replicas, has_point};
 
 /// How many minutes to retry before giving up on the old points. The VM is unprotected meanwhile, which matters more.
 const RETRY_MINUTES: u64 = 3;
@@ -28,10 +28,6 @@ fn retained_points(node: &Node, vm: VmId) -> Vec<PointName> {
     kept.chain(state.site.labels_of(vm, now).map(|label| label.point)).chain(held).collect()
 }
 
-fn contains_point(manifest: &Manifest, point: &PointName) -> bool {
-    manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
-}
-
 /// Replaces this host's folder of `replica` with that of another host that has more of the retained points.
 pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) -> Result<(), Refusal> {
     let node = replicas.node();
@@ -43,16 +39,15 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
         let local = blocking(move || Ok(manifest_of(&folder, vm))).await?;
         let (present, missing): (Vec<_>, Vec<_>) = retained_points(node, vm)
             .into_iter()
-            .partition(|point| local.as_ref().is_some_and(|local| contains_point(local, point)));
+            .partition(|point| local.as_ref().is_some_and(|local| has_point(local, point)));
         if missing.is_empty() {
             return Ok(());
         }
         let is_better = |remote: &Manifest| {
-            present.iter().all(|point| contains_point(remote, point))
-                && missing.iter().any(|point| contains_point(remote, point))
+            present.iter().all(|point| has_point(remote, point)) && missing.iter().any(|point| has_point(remote, point))
         };
         match copy_from(replicas, replica, host.id, is_better).await {
-            Ok(Some(copied)) if missing.iter().all(|point| contains_point(&copied, point)) => return Ok(()),
+            Ok(Some(copied)) if missing.iter().all(|point| has_point(&copied, point)) => return Ok(()),
             Err(why) if why.code != codes::NO_POINT && state.level >= feature::FORMER_POINTS => {
                 failure = Some((&host.node, why))
             }

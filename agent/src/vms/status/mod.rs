@@ -301,7 +301,7 @@ async fn collect_detail(context: &AgentContext, vm: &VmSelector) -> Result<VmDet
             tested_at: replica.tested_at.map(Into::into),
 
             durable_point: holder.as_ref().and_then(|holder| newest_reachable(&holder.points)).map(Into::into),
-            verified_point: holder.as_ref().and_then(|holder| verified_point(&holder.points)),
+            verified_point: holder.as_ref().and_then(|holder| newest_recoverable(&holder.points)).map(Into::into),
             moving_to: replica.handover.as_ref().map(|handover| member_name(&state, handover.to)),
             copies_wanted: Some(state.resolved_settings().copies),
             copying_to: replica.joiner.map(|joiner| member_name(&state, joiner.member)),
@@ -359,11 +359,6 @@ fn possible_copies(state: &State) -> usize {
 fn sent_point(sender: &SenderFigures) -> Option<PointMark> {
     let flight = sender.in_flight.map(|flight| PointMark { point: flight.sequence, taken_at: flight.taken_at.into() });
     flight.or_else(|| sender.acknowledged.as_ref().map(Into::into))
-}
-
-/// Returns the newest of `points` that was verified by a replica host whose role was confirmed.
-fn verified_point(points: &[Point]) -> Option<PointMark> {
-    points.iter().rev().find(|point| point.state == PointState::Listed).map(Into::into)
 }
 
 fn base_detail(vm: &VmSpec, status: VmStatus) -> VmDetail {
