@@ -102,7 +102,7 @@ async fn record_run_findings(context: &AgentContext, run: u64) -> Result<Vec<(St
         .map(|finding| (truncate(format!("{} ({})", finding.about, finding.code)), truncate(finding.message)))
         .collect();
     // Ignore a failed commit, so that the report is available even without a quorum.
-    drop(site::commit(&context.node, SiteChange::Findings(run, findings.clone())).await);
+    drop(context.node.proposer.commit_change(SiteChange::Findings(run, findings.clone())).await);
     Ok(findings)
 }
 
@@ -165,7 +165,7 @@ impl SiteOperations for Agent {
     }
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
-        site::commit(&self.context()?.node, SiteChange::Protect(None)).await?;
+        self.context()?.node.proposer.commit_change(SiteChange::Protect(None)).await?;
         self.site_status().await
     }
 

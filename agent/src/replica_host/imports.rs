@@ -13,7 +13,7 @@ use landfall_proto::internal::{FoundFolder, ImportReport, ImportRequest, ImportS
 use landfall_proto::level::Form;
 use landfall_proto::message::broker::Place;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Command, Member, SiteChange};
+use landfall_proto::model::{Member, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
@@ -88,7 +88,7 @@ pub(crate) async fn import_on(node: &Node, host: MemberId, request: ImportReques
 
 /// Commits a change to the import of `vm`.
 pub(crate) async fn amend(node: &Node, vm: VmId, step: ImportStep) -> Result<(), Refusal> {
-    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Import(Form, vm, step)))).await.map(drop)
+    node.proposer.commit_change(SiteChange::Import(Form, vm, step)).await
 }
 
 /// Returns true if the replica of `vm` was imported without its lineage, which the site `home` may supply.

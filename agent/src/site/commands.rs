@@ -16,6 +16,7 @@ use landfall_store::internal::{is_selftest_run, known_sites, refuse_mixed_selfte
 use landfall_store::state::check_start;
 use tokio::time::timeout;
 
+use super::ask_peer;
 use super::names::{confirm_site, find_site, names_site, pick_peer, unknown_site_error};
 use super::plan::failback::FailbackScope;
 use super::plan::failover::Selection;
@@ -24,7 +25,6 @@ use super::plan::second_versions::overrules_suspect_site;
 use super::plan::{failback, failover, planned_move};
 use super::report::overview;
 use super::run::batching;
-use super::{ask_peer, commit};
 use crate::codes;
 use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
@@ -349,7 +349,7 @@ pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Ref
 pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
     require_level(&context.node, "--in-place", feature::ROUNDS)?;
     let (number, _) = find_run(&context.node.state(), run, |_| true)?;
-    commit(&context.node, SiteChange::InPlace(Form, number)).await?;
+    context.node.proposer.commit_change(SiteChange::InPlace(Form, number)).await?;
     status(context, run)
 }
 
@@ -387,6 +387,6 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
         let answer = ask_peer(node, &run.peer, &rpc::site_done(SiteRequest::Cancel(run.token)), SYNC_TIMEOUT).await;
         answer.or_else(|refusal| if refusal.class == Class::Unreachable { Ok(()) } else { Err(refusal) })?;
     }
-    commit(node, SiteChange::Cancel(number, None)).await?;
+    node.proposer.commit_change(SiteChange::Cancel(number, None)).await?;
     status(context, selector)
 }

@@ -8,7 +8,6 @@ use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
 use landfall_proto::{Refusal, feature};
 
-use super::commit;
 use crate::node::Node;
 use crate::node::members::levels::require_level;
 use crate::vms::actions::failover::confirm_name;
@@ -26,7 +25,7 @@ pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Resu
     ];
     let mut allowed = Vec::new();
     for (_, consent, text) in options.into_iter().filter(|(is_given, ..)| *is_given) {
-        commit(node, SiteChange::Allow(Form, id, consent)).await?;
+        node.proposer.commit_change(SiteChange::Allow(Form, id, consent)).await?;
         allowed.push(text);
     }
     if allowed.is_empty() {

@@ -29,9 +29,7 @@ pub mod run;
 use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, MemberId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Refusal, feature};
 
 use crate::codes;
@@ -61,11 +59,6 @@ pub async fn start_workers(context: AgentContext) {
     points::retention::start_retention_worker(&context);
     points::retention::start_arrival_worker(&context);
     report::charts::start(&context);
-}
-
-/// Commits a change to the site-wide state.
-pub(crate) async fn commit(node: &Node, change: SiteChange) -> Result<(), Refusal> {
-    node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
 }
 
 /// Returns a duration of `count` minutes. Tests can shorten a minute in the configuration file.

@@ -12,7 +12,6 @@ use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
-use super::commit;
 use super::plan::{arrival, planned_move, space_check};
 use super::points::removal;
 use super::protection::{estimate, pauses};
@@ -228,7 +227,7 @@ pub async fn handle_peer(
         report => change_from_report(&state, from, report)?,
     };
     let Some(change) = change else { return Ok(None) };
-    commit(node, change).await.map(|()| None)
+    node.proposer.commit_change(change).await.map(|()| None)
 }
 
 /// Returns the change to commit for a `report` from the site `from`, or `None` if, as in an hourly resend, nothing is
@@ -279,7 +278,7 @@ fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result
 async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
     for vm in vms_received_from(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
-        commit(&context.node, SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
+        context.node.proposer.commit_change(SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
     }
     Ok(())
 }

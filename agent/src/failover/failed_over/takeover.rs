@@ -4,7 +4,7 @@
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
-use landfall_proto::model::{Command, SiteChange};
+use landfall_proto::model::SiteChange;
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_here};
@@ -33,7 +33,7 @@ pub(crate) async fn commit_takeover(
     at: Option<UnixMillis>,
 ) -> Result<(), Refusal> {
     let Some(run) = state.running(vm) else { return Ok(()) };
-    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::TakenOver(Form, vm, run.id, at)))).await.map(drop)
+    node.proposer.commit_change(SiteChange::TakenOver(Form, vm, run.id, at)).await
 }
 
 /// Handles a takeover query from the site `from`. If that site has recorded a takeover (`is_known`), a denial makes it

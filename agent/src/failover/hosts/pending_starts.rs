@@ -44,7 +44,7 @@ pub(crate) fn now(node: &Node) -> DeadlineClock {
 /// Clears the pending start of `vm`, if it has one.
 pub(crate) async fn clear_pending_start(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let Some(operation) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
-    node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Settle(Form, vm, operation)))).await.map(drop)
+    node.proposer.commit_change(SiteChange::Settle(Form, vm, operation)).await
 }
 
 impl LocalVms {
@@ -68,7 +68,7 @@ impl LocalVms {
         }
         if recorded != Some(operation) && (running.is_some() || recorded.is_some()) {
             let change = SiteChange::Owe(Form, self.node.me, vm, operation);
-            self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+            self.node.proposer.commit_change(change).await?;
         }
         Ok(true)
     }

@@ -14,7 +14,7 @@ use landfall_proto::id::{DiskTarget, Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::{Signs, SiteAnswer};
-use landfall_proto::model::{Command, DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
+use landfall_proto::model::{DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
 use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::OwnDisks;
@@ -233,7 +233,7 @@ impl Failbacks {
         }
         if !own_disks.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
             let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own_disks.excluded.clone());
-            self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+            self.node.proposer.commit_change(change).await?;
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ impl OwnImages {
         let (path, raw) = (image.path.to_string_lossy().into_owned(), image.format == ImageFormat::Raw);
         let image = LaunchImage { target: image.target.clone(), path, raw };
         let change = SiteChange::ImageReplaced(Form, self.node.me, vm, image);
-        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+        self.node.proposer.commit_change(change).await
     }
 
     /// Returns a plan note if `plan` gives `vm` a new image, and other hosts define the VM or may do so.
@@ -93,7 +93,7 @@ impl OwnImages {
                 continue;
             }
             let change = SiteChange::ImageFollowed(Form, self.node.me, vm, new);
-            self.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+            self.node.proposer.commit_change(change).await?;
         }
         Ok(())
     }

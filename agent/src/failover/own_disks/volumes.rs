@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, DiskSpec, LaunchImage, Member, PromotionId, SiteChange};
+use landfall_proto::model::{DiskSpec, LaunchImage, Member, PromotionId, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::evidence::Uses;
@@ -122,7 +122,7 @@ impl OwnImages {
         let images = volumes.to_vec();
         let volumes = blocking(move || links::with_data_files(&images)).await?;
         let change = SiteChange::Bar(Form, self.node.me, vm, left_by, volumes.iter().map(to_launch_image).collect());
-        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+        self.node.proposer.commit_change(change).await
     }
 
     /// Lifts the other hosts' block on the volumes of `vm`, if there is one.
@@ -174,7 +174,7 @@ impl OwnImages {
         let reservation = Reservation { images: volumes.iter().map(image).collect(), terms };
         let objection = self.node.vms.service()?.reserve_images(vm, &reservation).await.err();
         let change = SiteChange::Barred(Form, self.node.me, vm, volumes, objection);
-        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+        self.node.proposer.commit_change(change).await
     }
 
     /// Asks the VM service to export a network or encrypted disk of `vm`. With `terms`, the export is writable.

@@ -10,7 +10,8 @@ use std::time::Duration;
 use landfall_proto::calls::{CallError, Calls};
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{MemberId, Position, RequestId, Term};
-use landfall_proto::model::{Answer, Command, Outcome, Proposal, TicketKind};
+use landfall_proto::level::Form;
+use landfall_proto::model::{Answer, Command, Outcome, Proposal, SiteChange, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Outside, Random};
 use landfall_proto::{Class, Code, Refusal};
@@ -86,6 +87,11 @@ impl Proposer {
             }
             other => other,
         }
+    }
+
+    /// Commits a change to the site-wide state.
+    pub async fn commit_change(&self, change: SiteChange) -> Result<(), Refusal> {
+        self.commit(Command::Site(Form, Box::new(change))).await.map(drop)
     }
 
     /// Commits `command` under a client's `request` ID, so that it is applied at most once.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Command, DiskSpec, Primary, SiteChange};
+use landfall_proto::model::{DiskSpec, Primary, SiteChange};
 use landfall_proto::seam::Time;
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
@@ -83,7 +83,7 @@ impl Senders {
             return Ok(());
         }
         let change = SiteChange::FollowExclusions(Form, vm, primary.excluded.clone(), after.clone());
-        node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+        node.proposer.commit_change(change).await?;
         for name in after.reused.iter().filter(|name| !before.reused.contains(name)) {
             let message = format!("{name} of {} is no longer the excluded disk, so it is replicated", primary.vm.name);
             node.events.record(Happening::warning("excluded_name_reused", message).vm(vm).node(&node.name));

@@ -315,7 +315,7 @@ async fn execute_plan(context: &AgentContext, state: &State, mut plan: RunPlan) 
     plan.blockers.pop().map_or(Ok(()), Err)?;
     let peer = plan.run.peer.clone();
     if let Some(failback) = plan.run.taking_part().find_map(|row| state.failback_of(row.vm)) {
-        crate::site::commit(&context.node, SiteChange::Cancel(failback, None)).await?;
+        context.node.proposer.commit_change(SiteChange::Cancel(failback, None)).await?;
     }
     let state = &context.node.state();
     let active = active_real_runs(state).find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);

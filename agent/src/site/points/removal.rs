@@ -22,7 +22,7 @@ use crate::decide::replica_host::holds::points_in_use;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
-use crate::site::{ask_node, commit};
+use crate::site::ask_node;
 use crate::vms::actions::points::resolve_including_former;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
@@ -126,10 +126,10 @@ pub(in crate::site) async fn remove_local(
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
     if state.site.labels_of(vm, node.outside.clock.wall()).any(|label| points.contains(&label.point)) {
-        commit(node, SiteChange::Unlabel(Form, vm, points.clone())).await?;
+        node.proposer.commit_change(SiteChange::Unlabel(Form, vm, points.clone())).await?;
     }
     if change_holds(&state, vm, node.outside.clock.wall()).iter().any(|hold| points.contains(&hold.point)) {
-        commit(node, SiteChange::Changes(Form, vm, ChangeStep::Release(points.clone()))).await?;
+        node.proposer.commit_change(SiteChange::Changes(Form, vm, ChangeStep::Release(points.clone()))).await?;
     }
     let dropped_numbers: Vec<u64> =
         points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();
@@ -143,7 +143,7 @@ pub(in crate::site) async fn remove_local(
             keep: false,
             drop: dropped_numbers,
         };
-        commit(node, change).await.map_err(|why| {
+        node.proposer.commit_change(change).await.map_err(|why| {
             Refusal::new(
                 Class::Failed,
                 codes::STILL_COUNTED,

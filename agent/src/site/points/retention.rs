@@ -12,7 +12,6 @@ use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::kept_points::RetentionPolicy;
 use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
-use crate::site::commit;
 use crate::vms::context::AgentContext;
 
 /// How often each replica's newest point is considered for retention.
@@ -41,7 +40,7 @@ async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
         hosted_replicas.filter(|replica| replica.seeding.is_none()).filter_map(due_dates).collect();
     while !datings.is_empty() {
         let rest = datings.split_off(count_fitting(&datings).max(1));
-        commit(node, SiteChange::Dated(Form, node.me, datings)).await?;
+        node.proposer.commit_change(SiteChange::Dated(Form, node.me, datings)).await?;
         datings = rest;
     }
     Ok(())
@@ -84,5 +83,6 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
         }
     }
     let point = PointName { sequence: newest.sequence, root: newest.root };
-    commit(node, SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: change.keep, drop: change.drop }).await
+    let arrived = SiteChange::Arrived { vm, epoch: replica.epoch, point, keep: change.keep, drop: change.drop };
+    node.proposer.commit_change(arrived).await
 }

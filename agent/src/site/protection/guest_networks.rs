@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::decide::failover::guest_answers::{GuestNetworkReports, ReportAction};
 use crate::node::Node;
 use crate::node::workers::Wake;
-use crate::site::{commit, minutes};
+use crate::site::minutes;
 
 /// How often to check whether a guest is due to be queried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -69,5 +69,5 @@ async fn query_guest(node: &Node, vm: VmId, poll: &mut GuestPoll) -> Option<()> 
         poll.unchanged_count = 0;
     }
     let ReportAction::Record(network) = action else { return None };
-    commit(node, SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, network)])).await.ok()
+    node.proposer.commit_change(SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, network)])).await.ok()
 }

@@ -19,7 +19,7 @@ use crate::codes;
 use crate::node::members::levels::require_level;
 use crate::node::members::member_view;
 use crate::node::workers::Wake;
-use crate::site::{ask_node, commit};
+use crate::site::ask_node;
 use crate::vms::actions::relationships;
 use crate::vms::actions::replication_control::{self, record_event};
 use crate::vms::context::AgentContext;
@@ -174,7 +174,7 @@ async fn end_expired_pauses(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
     for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {
-        commit(node, SiteChange::EndPause(Form, vm)).await?;
+        node.proposer.commit_change(SiteChange::EndPause(Form, vm)).await?;
         if state.paused_until(vm).is_some() && node.state().paused_since(vm).is_none() {
             record_event(context, vm, "replication_resumed", "resumed replication because the timed pause expired");
         }

@@ -17,7 +17,7 @@ use super::rule;
 use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::node::{Node, network::rpc};
-use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
+use crate::site::{ask_peer, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;
 
@@ -53,7 +53,7 @@ async fn record_deleted_vms(node: &Node, state: &State) {
         && let Some(mut gone) = missing_vms(node, &candidates).await.filter(|gone| gone.iter().any(is_unrecorded))
     {
         gone.truncate(count_fitting(&gone));
-        drop(commit(node, SiteChange::Gone(Form, site.clone(), gone)).await);
+        drop(node.proposer.commit_change(SiteChange::Gone(Form, site.clone(), gone)).await);
     }
 }
 

@@ -27,8 +27,8 @@ use crate::node::Node;
 use crate::node::members::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
 use crate::site::commands::resolve_all;
+use crate::site::minutes;
 use crate::site::names::pick_peer;
-use crate::site::{commit, minutes};
 use crate::vms::actions::{initial_placement, port_check, relationships};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory, not_on_any_host_error};
@@ -111,9 +111,9 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     reject_over_limit(&state, &to, &mut vms);
     if !request.dry_run {
         for vm in except {
-            commit(node, SiteChange::Exempt(vm)).await?;
+            node.proposer.commit_change(SiteChange::Exempt(vm)).await?;
         }
-        commit(node, SiteChange::Protect(Some(rule.clone()))).await?;
+        node.proposer.commit_change(SiteChange::Protect(Some(rule.clone()))).await?;
         enable_with_retries(context, &rule, inventory, &mut vms).await;
     }
     let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_eligible);

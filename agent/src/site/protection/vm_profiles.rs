@@ -24,7 +24,7 @@ use crate::node::members::levels::require_level;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
-use crate::site::{ask_peer, commit, minutes, peer_supports_runs};
+use crate::site::{ask_peer, minutes, peer_supports_runs};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{not_replicated_error, resolve};
 
@@ -47,7 +47,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     if peer_supports_runs(node, peer) && !context.monitor.is_cut_off(peer) {
         ask_peer(node, peer, &rpc::site_done(SiteRequest::Boot(spec.id, boot)), PEER_TIMEOUT).await?;
     }
-    commit(node, SiteChange::Boot(spec.id, boot)).await?;
+    node.proposer.commit_change(SiteChange::Boot(spec.id, boot)).await?;
     Ok(VmBoot { uuid: spec.id, name: spec.name.to_string(), order: boot.order, port })
 }
 
@@ -113,7 +113,7 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
             look_up_addresses(node, vm, &mut profile, address_polls.entry(vm).or_insert((Instant::now(), 0))).await;
         }
         if old_profile.map_or(profile != Profile::default(), |old_profile| *old_profile != profile) {
-            drop(commit(node, SiteChange::Profile(vm, profile)).await);
+            drop(node.proposer.commit_change(SiteChange::Profile(vm, profile)).await);
         }
     }
     if state.level >= feature::HISTORY {
@@ -137,7 +137,7 @@ async fn record_flags(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_t
         .filter(|flag| *flag != state.site.transient.contains(&vm))
         .map(|flag| SiteChange::Transient(Form, vm, flag));
     for change in stuck.into_iter().chain(transient) {
-        drop(commit(node, change).await);
+        drop(node.proposer.commit_change(change).await);
     }
 }
 

@@ -12,7 +12,6 @@ use landfall_store::internal::with_force;
 
 use crate::node::Node;
 use crate::node::network::answers::count_fitting;
-use crate::site::commit;
 
 /// Maximum number of VMs processed concurrently. With more, requests would time out while queued.
 pub(in crate::site) const VM_CONCURRENCY: usize = 64;
@@ -49,7 +48,7 @@ pub(in crate::site) async fn commit_run(node: &Node, run: SiteRun, choices: &Run
         None => SiteChange::BeginPart(Form, Box::new(part), offset as u32, total as u32),
     };
     if total <= SiteRun::VMS_MAX {
-        return commit(node, change(run, 0)).await;
+        return node.proposer.commit_change(change(run, 0)).await;
     }
     let mut run = run.bounded();
     let rows = std::mem::take(&mut run.vms);
@@ -57,7 +56,7 @@ pub(in crate::site) async fn commit_run(node: &Node, run: SiteRun, choices: &Run
     while offset < total {
         let part = SiteRun { vms: rows[offset..][..count_fitting(&rows[offset..]).max(1)].to_vec(), ..run.clone() };
         let count = part.vms.len();
-        commit(node, change(part, offset)).await?;
+        node.proposer.commit_change(change(part, offset)).await?;
         offset += count;
     }
     Ok(())

@@ -36,7 +36,7 @@ use crate::decide::site::run_view;
 use crate::node::{members::member_view, network::rpc};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
-use crate::site::{ask_node, ask_peer, commit};
+use crate::site::{ask_node, ask_peer};
 use crate::vms::actions::{split_brain, verification};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
@@ -265,9 +265,9 @@ impl<'p> RunExecutor<'p> {
         let (node, number) = (&self.context.node, self.number);
         let (row, (progress, step)) = match (order, row) {
             (RunAction::Steps(moment), _) => return Box::pin(hook_scripts::run_all(node, number, moment)).await,
-            (RunAction::Release, _) => return commit(node, SiteChange::Release(number)).await,
-            (RunAction::Cancel(why), _) => return commit(node, SiteChange::Cancel(number, why)).await,
-            (RunAction::End, _) | (_, None) => return commit(node, SiteChange::End(number)).await,
+            (RunAction::Release, _) => return node.proposer.commit_change(SiteChange::Release(number)).await,
+            (RunAction::Cancel(why), _) => return node.proposer.commit_change(SiteChange::Cancel(number, why)).await,
+            (RunAction::End, _) | (_, None) => return node.proposer.commit_change(SiteChange::End(number)).await,
             (RunAction::HandOver(vm, to), _) => {
                 let epoch = state.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
                 return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
@@ -278,7 +278,7 @@ impl<'p> RunExecutor<'p> {
             (RunAction::Advance(_, progress, step), Some(row)) => (row, (*progress, step)),
             (RunAction::Start(_), Some(row)) if run.goal == Goal::Rewind => return Box::pin(self.rewind_vm(row)).await,
             (RunAction::Start(_), Some(row)) => {
-                return commit(node, Box::pin(self.prepare_start(state, run, row)).await?).await;
+                return node.proposer.commit_change(Box::pin(self.prepare_start(state, run, row)).await?).await;
             }
             (RunAction::Verify(_), Some(row)) => (row, (self.verify_point(state, row).await?, None)),
             (RunAction::Reroute(vm), Some(_)) => {
@@ -299,7 +299,7 @@ impl<'p> RunExecutor<'p> {
             }
         };
         let (vm, from, progress, step) = (row.vm, row.progress.step, Box::new(progress), step.map(Box::new));
-        commit(node, SiteChange::Advance { run: number, vm, from, progress, step }).await
+        node.proposer.commit_change(SiteChange::Advance { run: number, vm, from, progress, step }).await
     }
 
     async fn prepare_start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
@@ -359,7 +359,8 @@ impl<'p> RunExecutor<'p> {
             row.vm
         );
         let progress = Progress { note: Some(note), ..row.progress.at(RunStep::Starting, node.outside.clock.wall()) };
-        commit(node, SiteChange::GoBack(Form, self.number, row.vm, Box::new(progress), Box::new(rewind))).await
+        let change = SiteChange::GoBack(Form, self.number, row.vm, Box::new(progress), Box::new(rewind));
+        node.proposer.commit_change(change).await
     }
 
     async fn verify_point(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::decide::site::{hook_scripts, run_view};
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, members::member_view};
-use crate::site::{ask_node, commit, minutes};
+use crate::site::{ask_node, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 
@@ -55,7 +55,7 @@ pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -
         }
         outcomes.push(outcome);
     }
-    commit(node, SiteChange::Steps(Form, number, moment, outcomes)).await
+    node.proposer.commit_change(SiteChange::Steps(Form, number, moment, outcomes)).await
 }
 
 /// Runs one hook script. Retries for up to a minute while the VM service is unavailable, as during a restart.

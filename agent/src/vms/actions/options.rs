@@ -79,7 +79,7 @@ pub async fn select_disks(
         return Err(Refusal::invalid("exclude", &names, "leave at least one disk to replicate"));
     }
     let change = SiteChange::Exclude(Form, id, excluded.into_iter().collect());
-    context.node.proposer.commit(Command::Site(Form, Box::new(change))).await?;
+    context.node.proposer.commit_change(change).await?;
     record_event(context, id, "replication_changed", "has a new list of excluded disks");
     show(context, &id.into()).await
 }

@@ -9,7 +9,7 @@ use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelecto
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::internal::is_selftest;
-use landfall_proto::level::{Form, Since};
+use landfall_proto::level::Since;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
@@ -295,7 +295,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
         refuse_removal(&state, id, node.outside.clock.wall(), node.config.testing.day_ms())?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
     } else if is_replica_expected(&state) {
-        node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Exempt(id)))).await?;
+        node.proposer.commit_change(SiteChange::Exempt(id)).await?;
         vm_name = vm.to_string();
     } else {
         return Err(not_replicated_error(vm).remedy("no action is needed"));

@@ -12,7 +12,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Command, HoldReason, Label, Primary, SiteChange};
+use landfall_proto::model::{HoldReason, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{behind_report, may_have_journal};
@@ -127,21 +127,13 @@ pub(crate) async fn handle_primary_request(
         }
         RewindRequest::Disks(_, point, disks) => {
             if state.are_new_disks(vm, point, &disks) {
-                context
-                    .node
-                    .proposer
-                    .commit(Command::Site(Form, Box::new(SiteChange::Disks(Form, vm, point, disks))))
-                    .await?;
+                context.node.proposer.commit_change(SiteChange::Disks(Form, vm, point, disks)).await?;
             }
             Ok(RewindAnswer::Done)
         }
         RewindRequest::Behind(_, report) => {
             if behind_report(&state, vm) != report {
-                context
-                    .node
-                    .proposer
-                    .commit(Command::Site(Form, Box::new(SiteChange::Behind(Form, vm, report))))
-                    .await?;
+                context.node.proposer.commit_change(SiteChange::Behind(Form, vm, report)).await?;
             }
             Ok(RewindAnswer::Done)
         }
@@ -195,7 +187,7 @@ async fn label_newest_point(context: &AgentContext, vm: VmId, label: Label) -> R
     }
     let until = UnixMillis(context.node.outside.clock.wall().0.saturating_add(label.until.0));
     let change = SiteChange::Label(Form, vm, Label { until, ..label });
-    context.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+    context.node.proposer.commit_change(change).await
 }
 
 /// Returns the primary record of `vm`. Fails with advice for `command` if this is not the VM's primary site.

@@ -15,7 +15,7 @@ use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{Divergence, FailoverTime, SecondVersion, VersionActivity};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Command, Promotion, PromotionId, Side, SiteChange};
+use landfall_proto::model::{Promotion, PromotionId, Side, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{divergence, diverging_failover, second_version};
@@ -131,7 +131,7 @@ async fn assess(context: &AgentContext, vm: VmId) -> Option<(VersionActivity, Op
 /// Does nothing while a host of this site is too old. Each failback then judges the VM anew.
 async fn commit(node: &Node, vm: VmId, report: Divergence) -> Result<(), Refusal> {
     if node.state().level >= feature::SECOND_VERSIONS {
-        node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Diverged(Form, vm, report)))).await?;
+        node.proposer.commit_change(SiteChange::Diverged(Form, vm, report)).await?;
     }
     Ok(())
 }

@@ -173,7 +173,7 @@ impl Restores {
             RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
         };
         let change = SiteChange::Restored(Form, self.node.me, restore.number, progress.step, Box::new(next));
-        self.node.proposer.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+        self.node.proposer.commit_change(change).await
     }
 
     /// Runs `work`, but aborts it if the restore is cancelled or abandoned, so that the VM can restart promptly.

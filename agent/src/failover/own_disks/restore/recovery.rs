@@ -74,7 +74,7 @@ impl Restores {
             }
         }
         if state.site.half_restored.contains(&vm) {
-            self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm)))).await?;
+            self.node.proposer.commit_change(SiteChange::Unbar(Form, vm)).await?;
         }
         self.clear_restore(vm).await
     }

@@ -9,7 +9,7 @@ use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::{FetchAnswer, FetchHello, FetchPlace, FetchUse};
-use landfall_proto::model::{Command, Label, PointName, SameDisk, SiteChange};
+use landfall_proto::model::{Label, PointName, SameDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::changes::changes_from;
 use landfall_replica::image::tree::MAX_DISKS;
@@ -83,7 +83,7 @@ impl Receiver {
     async fn label_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
         let until = UnixMillis(self.node.outside.clock.wall().0 + Label::DAYS * self.node.config.testing.day_ms());
         let label = Label { point, text: Label::IN_PLACE.to_owned(), until, undoes: true };
-        self.node.proposer.commit(Command::Site(Form, Box::new(SiteChange::Label(Form, vm, label)))).await.map(drop)
+        self.node.proposer.commit_change(SiteChange::Label(Form, vm, label)).await
     }
 
     async fn read_changes(

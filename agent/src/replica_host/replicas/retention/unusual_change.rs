@@ -9,7 +9,7 @@ use landfall_proto::internal::{ChangeStep, UnusualChange};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::PointState;
 use landfall_proto::message::data::Tip;
-use landfall_proto::model::{Command, Hold, HoldReason, PointName, Replica, SiteChange};
+use landfall_proto::model::{Hold, HoldReason, PointName, Replica, SiteChange};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::internal::staged_change;
 use landfall_store::State;
@@ -158,8 +158,7 @@ impl ChangeDetector {
         loop {
             let next = self.meters.0.lock().get(&vm).and_then(|metered| metered.uncommitted.first().cloned());
             let Some(step) = next else { return true };
-            let command = Command::Site(Form, Box::new(SiteChange::Changes(Form, vm, step.clone())));
-            if let Err(refusal) = self.node.proposer.commit(command).await {
+            if let Err(refusal) = self.node.proposer.commit_change(SiteChange::Changes(Form, vm, step.clone())).await {
                 tracing::debug!(%vm, %refusal, "the amount of changed data could not be recorded yet");
                 return false;
             }
