@@ -38,13 +38,14 @@ fn empty_reply() -> MemberAnswer {
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
     let (points, inventory) = (&context.replicas.points, &context.replicas.inventory);
+    let failover = &context.failover;
     Ok(Some(match request {
         MemberRequest::Signs(vms) => observe_vms(context, vms),
         MemberRequest::Screenshot { run, vm, offset } => {
             MemberAnswer::Bytes(screenshots::read_chunk(&context.node, run, vm, offset).await?)
         }
         MemberRequest::Frames(drill, frames) => {
-            context.failover.failed_over.test_networks.deliver_frames(drill, &frames);
+            failover.failed_over.test_networks.deliver_frames(drill, &frames);
             return Ok(None);
         }
         MemberRequest::History(vm) => MemberAnswer::History(charts::local_samples(context, vm)),
@@ -52,7 +53,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Files(request) => MemberAnswer::Files(read_guest_files(context, request).await?),
         MemberRequest::Choose(vm) => MemberAnswer::Chosen(points.pin_newest(vm).await?),
         MemberRequest::OldImages(_, vm, disks) => {
-            MemberAnswer::Notes(Form, context.failover.failbacks.describe_failback(vm, disks).await?)
+            MemberAnswer::Notes(Form, failover.failbacks.describe_failback(vm, disks).await?)
         }
         MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(points.newest_arrived_by(vm, time)?),
         MemberRequest::Former(_, vm) => list_former_points(context, vm).await?,
@@ -63,7 +64,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
             context.replicas.begin_run_from_branch(vm, id, run).await.map(|()| empty_reply())?
         }
         MemberRequest::GiveUpRun(_, vm, to) => {
-            Box::pin(context.failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
+            Box::pin(failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
         }
         MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, points.list_branches(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
@@ -81,23 +82,23 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         }
         MemberRequest::Departure(_, vm, to) => measure_departure(context, vm, to).await?,
         MemberRequest::Verdict(_, vm, freshness) => {
-            MemberAnswer::Verdict(Form, Box::new(context.failover.admissions.check_local_start(vm, freshness).await))
+            MemberAnswer::Verdict(Form, Box::new(failover.admissions.check_local_start(vm, freshness).await))
         }
         MemberRequest::Arrival(_, load, from) => {
-            MemberAnswer::Arrival(Form, context.failover.disks.space_for_arrival(load, from).await?)
+            MemberAnswer::Arrival(Form, failover.disks.space_for_arrival(load, from).await?)
         }
         MemberRequest::TakesRounds(_, vm, disks) => {
-            Box::pin(context.failover.failbacks.ensure_rounds_possible(vm, disks)).await.map(|()| empty_reply())?
+            Box::pin(failover.failbacks.ensure_rounds_possible(vm, disks)).await.map(|()| empty_reply())?
         }
         MemberRequest::IsFree(_, vm) => pauses::ensure_released(context, vm).await.map(|()| empty_reply())?,
         MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| empty_reply())?,
         MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimate::local_usage(context, vm)).await?),
-        MemberRequest::CheckStorage(_, vm) => context.failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
+        MemberRequest::CheckStorage(_, vm) => failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
         MemberRequest::LastRun(_, vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
-        MemberRequest::ImageUsers(_, vm, files) => context.failover.disks.image_users(vm, files).await?,
+        MemberRequest::ImageUsers(_, vm, files) => failover.disks.image_users(vm, files).await?,
         MemberRequest::EstimateImages(_, vm) => MemberAnswer::Images(Form, inventory.estimate_images(vm).await?),
         MemberRequest::HasTestFiles(_, vm, id) => {
-            MemberAnswer::HasTestFiles(Form, context.failover.failed_over.has_test_files(vm, id).await?)
+            MemberAnswer::HasTestFiles(Form, failover.failed_over.has_test_files(vm, id).await?)
         }
         MemberRequest::Activity(_, vm, failover) => {
             MemberAnswer::Activity(Form, versions::recording::local_activity(context, vm, failover).await)

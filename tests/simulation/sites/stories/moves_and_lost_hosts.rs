@@ -164,7 +164,7 @@ fn failover_planned_while_peer_was_unreachable_still_checks_memory() {
 #[test]
 fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
     run_scenario(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.limit_memory_to_one_vm().await;
             history.hypervisors().hosts[0].holds_shutdowns = true;
             history.expect(0, "failover planned db --yes", 0).await;
@@ -183,7 +183,7 @@ fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
 #[test]
 fn later_of_two_unchecked_planned_failovers_is_cancelled_if_only_one_vm_fits() {
     run_scenario(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.limit_memory_to_one_vm().await;
             let web = history.id(WEB);
             let run = history.hypervisors().hosts[0].domains[&web].run;
@@ -202,7 +202,7 @@ fn later_of_two_unchecked_planned_failovers_is_cancelled_if_only_one_vm_fits() {
 #[test]
 fn test_and_unplanned_failover_warn_of_missing_memory_without_being_refused() {
     run_scenario(1, |seed| async move {
-        live(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             history.hypervisors().needs.insert(db, Needs { memory: 12, network: false, firmware: false });
             history.hypervisors().hosts[1].equipment.memory = Some(8);
