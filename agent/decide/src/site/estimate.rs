@@ -208,7 +208,7 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::message::site_room::{HostRoom, RoomNeed, Writes};
+    use landfall_proto::message::room::{HostRoom, RoomNeed, Writes};
 
     use super::*;
 

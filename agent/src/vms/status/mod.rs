@@ -331,7 +331,10 @@ fn sending_detail(primary: &Primary, sender: Option<SenderFigures>, status: VmSt
         missed_cycles: sender.as_ref().map(|sender| sender.missed_cycles),
         sent_point: sender.as_ref().and_then(sent_point),
         durable_point: sender.as_ref().and_then(|sender| sender.acknowledged.as_ref()).map(Into::into),
-        verified_point: sender.as_ref().and_then(|sender| verified_point(sender.acknowledged.as_slice())),
+        verified_point: sender
+            .as_ref()
+            .and_then(|sender| newest_recoverable(sender.acknowledged.as_slice()))
+            .map(Into::into),
         pending_bytes: sender.as_ref().map(pending_bytes),
         clock_skew_ms: sender.as_ref().and_then(|sender| sender.clock_skew_ms),
         route: sender.as_ref().and_then(|sender| sender.route.0),

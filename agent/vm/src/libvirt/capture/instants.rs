@@ -192,13 +192,10 @@ impl Instants {
         let host = &self.host;
         let mut entry = self.catalog.get(vm)?;
         if entry.domain.role == VmRole::Replica {
-            return Err(Refusal::new(
-                Class::Refused,
-                codes::VM_IS_REPLICA,
-                format!("VM {vm} is a replica on this host"),
-            )
-            .field("vm")
-            .remedy("use one of its recovery points instead; run `landfall point list` to see them"));
+            let message = format!("VM {vm} is a replica on this host");
+            return Err(Refusal::new(Class::Refused, codes::VM_IS_REPLICA, message)
+                .field("vm")
+                .remedy("use one of its recovery points instead; run `landfall point list` to see them"));
         }
         let watched_since = self.catalog.watch(vm, id.0);
         let mut vm_state = host.query(vm).await?;
