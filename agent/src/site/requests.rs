@@ -38,12 +38,10 @@ fn empty_reply() -> MemberAnswer {
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
     let (points, inventory) = (&context.replicas.points, &context.replicas.inventory);
-    let failover = &context.failover;
+    let (failover, replicas) = (&context.failover, &context.replicas);
     Ok(Some(match request {
         MemberRequest::Signs(vms) => observe_vms(context, vms),
-        MemberRequest::Screenshot { run, vm, offset } => {
-            MemberAnswer::Bytes(screenshots::read_chunk(&context.node, run, vm, offset).await?)
-        }
+        MemberRequest::Screenshot { run, vm, offset } => read_screenshot(context, run, vm, offset).await?,
         MemberRequest::Frames(drill, frames) => {
             failover.failed_over.test_networks.deliver_frames(drill, &frames);
             return Ok(None);
@@ -58,10 +56,10 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(points.newest_arrived_by(vm, time)?),
         MemberRequest::Former(_, vm) => list_former_points(context, vm).await?,
         MemberRequest::ExportBranch(_, vm, id, folder) => {
-            MemberAnswer::Notes(Form, context.replicas.export_branch(vm, id, folder.into()).await?)
+            MemberAnswer::Notes(Form, replicas.export_branch(vm, id, folder.into()).await?)
         }
         MemberRequest::BeginFrom(_, vm, id, run) => {
-            context.replicas.begin_run_from_branch(vm, id, run).await.map(|()| empty_reply())?
+            replicas.begin_run_from_branch(vm, id, run).await.map(|()| empty_reply())?
         }
         MemberRequest::GiveUpRun(_, vm, to) => {
             Box::pin(failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
@@ -107,6 +105,10 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Import(_, request) => Box::pin(import_folder(context, *request)).await?,
         _ => return Err(unsupported_error()),
     }))
+}
+
+async fn read_screenshot(context: &AgentContext, run: u64, vm: VmId, offset: u64) -> Result<MemberAnswer, Refusal> {
+    Ok(MemberAnswer::Bytes(screenshots::read_chunk(&context.node, run, vm, offset).await?))
 }
 
 fn observe_vms(context: &AgentContext, vms: Vec<VmId>) -> MemberAnswer {
