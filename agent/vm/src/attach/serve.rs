@@ -15,8 +15,6 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use axum::serve::Listener;
-use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -185,25 +183,15 @@ async fn register(State(service): Service, bytes: Bytes) -> Reply<()> {
 }
 
 async fn unregister(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse::<VmId>() {
-        Ok(vm) => Reply(service.unregister(vm).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.unregister(vm.parse()?).await }.await)
 }
 
 async fn start(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse() {
-        Ok(vm) => Reply(service.start(vm).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.start(vm.parse()?).await }.await)
 }
 
 async fn can_run(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<Vec<String>>(&bytes)?)));
-    match parsed {
-        Ok((vm, command)) => Reply(service.can_run(vm, &command).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.can_run(vm.parse()?, &parse_body::<Vec<String>>(&bytes)?).await }.await)
 }
 
 async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
@@ -214,25 +202,15 @@ async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: 
 }
 
 async fn admit(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<Verdict> {
-    match vm.parse().and_then(|vm| Ok((vm, parse_body(&bytes)?))) {
-        Ok((vm, candidate)) => Reply(service.admit(vm, &candidate).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.admit(vm.parse()?, &parse_body(&bytes)?).await }.await)
 }
 
 async fn retain_formats(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<Vec<KnownImage>>(&bytes)?)));
-    match parsed {
-        Ok((vm, images)) => Reply(service.retain_formats(vm, &images).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.retain_formats(vm.parse()?, &parse_body::<Vec<KnownImage>>(&bytes)?).await }.await)
 }
 
 async fn forget_marks(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse() {
-        Ok(vm) => Reply(service.forget_marks(vm).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.forget_marks(vm.parse()?).await }.await)
 }
 
 async fn shut_down(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
@@ -240,39 +218,23 @@ async fn shut_down(State(service): Service, Segment(vm): Segment<String>) -> Rep
 }
 
 async fn stop(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse() {
-        Ok(vm) => Reply(service.stop(vm).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.stop(vm.parse()?).await }.await)
 }
 
 async fn lock(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse() {
-        Ok(vm) => Reply(service.lock(vm, true).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.lock(vm.parse()?, true).await }.await)
 }
 
 async fn unlock(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse() {
-        Ok(vm) => Reply(service.lock(vm, false).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.lock(vm.parse()?, false).await }.await)
 }
 
 async fn adopt(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    match vm.parse() {
-        Ok(vm) => Reply(service.adopt(vm).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.adopt(vm.parse()?).await }.await)
 }
 
 async fn retire(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<String>(&bytes)?.parse::<PromotionId>()?)));
-    match parsed {
-        Ok((vm, id)) => Reply(service.retire(vm, id).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.retire(vm.parse()?, parse_body::<String>(&bytes)?.parse()?).await }.await)
 }
 
 async fn freeze(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
@@ -369,10 +331,7 @@ async fn thaw(State(service): Service, Segment(freeze): Segment<String>, bytes: 
 }
 
 async fn apply_settings(State(service): Service, bytes: Bytes) -> Reply<()> {
-    match parse_body(&bytes) {
-        Ok(settings) => Reply(service.apply_settings(&settings).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
+    Reply(async { service.apply_settings(&parse_body(&bytes)?).await }.await)
 }
 
 async fn storage(State(service): Service) -> Reply<StorageList> {
