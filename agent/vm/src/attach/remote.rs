@@ -8,6 +8,8 @@ use hyper::Method;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::http::SocketClient;
 use super::wire;
@@ -62,6 +64,20 @@ impl Remote {
         let runs_libvirt = matches!(service.kind, VmServiceKind::Libvirt(_));
         Self { runs_libvirt, ..Self::new(super::service_socket(&service.path)) }
     }
+
+    /// Calls `route`, or returns the default value if the service is too old to have it.
+    async fn call_or_default<T: DeserializeOwned + Default>(
+        &self,
+        method: Method,
+        route: &str,
+        body: Option<&(impl Serialize + Sync)>,
+        deadline: Duration,
+    ) -> Result<T, Refusal> {
+        match self.socket.call(method, route, body, deadline).await {
+            Err(refusal) if is_missing_route(&refusal) => Ok(T::default()),
+            answer => answer,
+        }
+    }
 }
 
 fn millis(hold: Duration) -> u64 {
@@ -113,10 +129,7 @@ impl VmService for Remote {
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::CAN_RUN, vm), Some(&command), QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(()),
-            answer => answer,
-        }
+        self.call_or_default(Method::POST, &vm_route(wire::CAN_RUN, vm), Some(&command), QUERY_TIMEOUT).await
     }
 
     async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
@@ -137,10 +150,7 @@ impl VmService for Remote {
     }
 
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {
-        match self.socket.call(Method::PUT, &vm_route(wire::FORMATS, vm), Some(&images), QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(()),
-            answer => answer,
-        }
+        self.call_or_default(Method::PUT, &vm_route(wire::FORMATS, vm), Some(&images), QUERY_TIMEOUT).await
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
@@ -178,10 +188,7 @@ impl VmService for Remote {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        let declared = match self.socket.call(Method::GET, wire::ABILITIES, NO_BODY, QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Abilities::default(),
-            answer => answer?,
-        };
+        let declared: Abilities = self.call_or_default(Method::GET, wire::ABILITIES, NO_BODY, QUERY_TIMEOUT).await?;
         Ok(if self.runs_libvirt { declared.with_libvirt_defaults() } else { declared })
     }
 
@@ -199,10 +206,7 @@ impl VmService for Remote {
     }
 
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::DELETE, &vm_route(wire::MARKS, vm), NO_BODY, FREEZE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(()),
-            answer => answer,
-        }
+        self.call_or_default(Method::DELETE, &vm_route(wire::MARKS, vm), NO_BODY, FREEZE_TIMEOUT).await
     }
 
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
@@ -219,10 +223,7 @@ impl VmService for Remote {
     }
 
     async fn disk_writes(&self, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::DISK_WRITES, vm), NO_BODY, QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(None),
-            answer => answer,
-        }
+        self.call_or_default(Method::GET, &vm_route(wire::DISK_WRITES, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
@@ -240,24 +241,15 @@ impl VmService for Remote {
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {
-        match self.socket.call(Method::GET, wire::RESOURCES, NO_BODY, QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Resources::default()),
-            answer => answer,
-        }
+        self.call_or_default(Method::GET, wire::RESOURCES, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn guest(&self, vm: VmId, query: &GuestQuestion) -> Result<Guest, Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::GUEST, vm), Some(query), CHANGE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Guest::default()),
-            answer => answer,
-        }
+        self.call_or_default(Method::POST, &vm_route(wire::GUEST, vm), Some(query), CHANGE_TIMEOUT).await
     }
 
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(None),
-            answer => answer,
-        }
+        self.call_or_default(Method::GET, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await
     }
 
     async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
@@ -285,17 +277,11 @@ impl VmService for Remote {
     }
 
     async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NO_BODY, FREEZE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(()),
-            answer => answer,
-        }
+        self.call_or_default(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NO_BODY, FREEZE_TIMEOUT).await
     }
 
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
-        match self.socket.call(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), CHANGE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(()),
-            answer => answer,
-        }
+        self.call_or_default(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), CHANGE_TIMEOUT).await
     }
 
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
@@ -303,24 +289,15 @@ impl VmService for Remote {
     }
 
     async fn disk_origins(&self, vm: VmId) -> Result<Vec<crate::disk_origin::DiskOrigin>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::DISK_ORIGINS, vm), NO_BODY, QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Vec::new()),
-            answer => answer,
-        }
+        self.call_or_default(Method::GET, &vm_route(wire::DISK_ORIGINS, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn bars(&self) -> Result<Bars, Refusal> {
-        match self.socket.call(Method::GET, wire::BARS, NO_BODY, QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Bars::default()),
-            answer => answer,
-        }
+        self.call_or_default(Method::GET, wire::BARS, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
-        match self.socket.call(Method::GET, wire::IMAGE_FOLDER, NO_BODY, CHANGE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(None),
-            answer => answer,
-        }
+        self.call_or_default(Method::GET, wire::IMAGE_FOLDER, NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
