@@ -2,7 +2,6 @@
 
 use clap::Subcommand;
 use hyper::Method;
-use landfall_api::client::route;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::disks::DiskSelection;
@@ -16,7 +15,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{Bandwidth, Frequency};
 
-use super::{rewind, vm_brief, vm_disks, vm_move, vm_pause, vm_restore, vm_resync};
+use super::rewind::{self, vm_route};
+use super::{vm_brief, vm_disks, vm_move, vm_pause, vm_restore, vm_resync};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -197,10 +197,6 @@ pub(super) fn parse_point_count(text: &str) -> Result<RecoveryPoints, Refusal> {
     RecoveryPoints::try_from(
         text.parse::<u64>().map_err(|_| Refusal::invalid("recovery_points", text, "use a number from 0 to 24"))?,
     )
-}
-
-fn vm_route(vm: &VmSelector, verb: &[&str]) -> String {
-    route(&[&["vms", &vm.to_string()], verb].concat())
 }
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {

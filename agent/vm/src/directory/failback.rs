@@ -74,11 +74,12 @@ impl Inner {
         durable::replace(&file, &paths_json).map_err(path_error(&file))
     }
 
+    fn reservation_files(&self) -> impl Iterator<Item = fs::DirEntry> {
+        fs::read_dir(self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER)).into_iter().flatten().flatten()
+    }
+
     pub(super) fn start_blocks(&self) -> Bars {
-        let lists = fs::read_dir(self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER))
-            .into_iter()
-            .flatten()
-            .flatten();
+        let lists = self.reservation_files();
         let reserved = lists.filter_map(|list| list.file_name().to_str()?.parse().ok()).collect();
         Bars { locked: self.ledger.locked_vms(), reserved, opened: Vec::new() }
     }
@@ -120,10 +121,7 @@ impl Inner {
 
     /// Fails if the VM uses a reserved image, which may be partly written.
     pub(super) fn check_not_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
-        let lists = fs::read_dir(self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER))
-            .into_iter()
-            .flatten()
-            .flatten();
+        let lists = self.reservation_files();
         let lists = lists.filter_map(|list| serde_json::from_slice::<Vec<PathBuf>>(&fs::read(list.path()).ok()?).ok());
         let Some(path) = lists.flatten().find(|path| file.disks.iter().any(|disk| canonical_path(&disk.path) == *path))
         else {
