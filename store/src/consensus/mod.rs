@@ -254,10 +254,7 @@ impl Consensus {
         let Ok(_permit) = self.inner.proposal_permits.try_acquire() else {
             return Err(ProposeError::Busy("too many changes are waiting for quorum"));
         };
-        match self.inner.raft.client_write(proposal).await {
-            Ok(written) => Ok(written.data),
-            Err(error) => Err(write_error(error)),
-        }
+        self.inner.raft.client_write(proposal).await.map(|written| written.data).map_err(write_error)
     }
 
     /// Confirms with a majority that this node still leads, and waits until it has applied everything that was

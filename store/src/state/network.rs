@@ -79,8 +79,8 @@ impl State {
         })?;
         let name = vm_adapter.name.clone();
         for (other, other_addresses) in self.addresses_of(vm).filter(|(other, _)| *other != name) {
-            let is_in_use = |address: &&_| other_addresses.addresses.iter().any(|taken| same_ip(taken, address));
-            if let Some(address) = requested.addresses.iter().find(is_in_use) {
+            let is_in_use = |ip| other_addresses.addresses.iter().any(|taken| taken.ip() == ip);
+            if let Some(address) = requested.addresses.iter().find(|address| is_in_use(address.ip())) {
                 let family = address.family().to_string();
                 let remedy = format!(
                     "the VM's adapter {other} already uses this address; choose another, or run `landfall \
@@ -275,10 +275,6 @@ impl State {
             .map(|((_, from), to)| (*from, *to))
             .collect()
     }
-}
-
-fn same_ip(left: &landfall_proto::model::HostAddress, right: &landfall_proto::model::HostAddress) -> bool {
-    left.ip() == right.ip()
 }
 
 /// Finds an adapter by name, or else by MAC address.

@@ -194,10 +194,7 @@ impl ReplicaStore {
             self.intake.trusted_indexes.insert(disk.target.clone());
             self.intake.filling.insert(disk.target.clone(), Filling { base, index });
         }
-        match self.intake.filling.get_mut(&disk.target) {
-            Some(filling) => Ok(filling),
-            None => Err(Refusal::not_found("disk", disk.target.as_str())),
-        }
+        self.intake.filling.get_mut(&disk.target).ok_or_else(|| Refusal::not_found("disk", disk.target.as_str()))
     }
 
     /// Resumes initial replication, dropping any partly staged final change set, which the sender has abandoned.
