@@ -4,17 +4,18 @@
 //! brain: a failover is abandoned, and a primary becomes a replica of its own disks. The log entry that records the
 //! stop also begins the new failover, so no other command can intervene.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{
     Answer, FailoverKind, FailoverStep, HistoryStep, Outcome, PointName, PromotionId, PromotionState, Return, Rewind,
     Side, TestRun,
 };
-use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::authorization::Permit;
 use super::promotion::NewPromotion;
 use super::replica::new_replica;
+use super::reversal::vm_error;
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
@@ -27,10 +28,6 @@ pub(super) struct PendingRewind {
     /// The failover ID (lineage) under which the other site stores the VM's replica. Set if the VM was a primary here,
     /// or was becoming one. This site keeps the right to run the VM, and the other site sees only changed data.
     under: Option<PromotionId>,
-}
-
-fn vm_error(code: &str, message: String, remedy: String) -> Refusal {
-    Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy)
 }
 
 impl State {
@@ -121,7 +118,7 @@ impl State {
             let message = format!(
                 "{name} cannot be failed over at its home site, because it would stop using its original disk images"
             );
-            return Err(vm_error(codes::AT_HOME, message, format!("fail over at {}; or {export}", primary.to)));
+            return Err(vm_error(codes::AT_HOME, message, &format!("fail over at {}; or {export}", primary.to)));
         };
         if primary.sender != Some(rewind.node) {
             let node = self.node_name(rewind.node);
@@ -129,7 +126,7 @@ impl State {
                 "recovery point {} is stored on {node}, but {name} is on a different host",
                 rewind.point.sequence
             );
-            return Err(vm_error(codes::OTHER_NODE, message, format!("migrate the VM to {node}; or {export}")));
+            return Err(vm_error(codes::OTHER_NODE, message, &format!("migrate the VM to {node}; or {export}")));
         }
         self.refuse_departing(vm)?;
         if self.rivals.get(&vm).is_some_and(|rival| rival.keep == Some(Side::There)) {
