@@ -6,7 +6,7 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::internal::{ImportRequest, RunChoices};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::SiteChange;
+use landfall_proto::model::{PromotionId, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
@@ -107,7 +107,12 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
     }))
 }
 
-async fn read_screenshot(context: &AgentContext, run: u64, vm: VmId, offset: u64) -> Result<MemberAnswer, Refusal> {
+async fn read_screenshot(
+    context: &AgentContext,
+    run: PromotionId,
+    vm: VmId,
+    offset: u64,
+) -> Result<MemberAnswer, Refusal> {
     Ok(MemberAnswer::Bytes(screenshots::read_chunk(&context.node, run, vm, offset).await?))
 }
 
