@@ -184,6 +184,20 @@ fn a_failback_from_a_full_site_succeeds_and_says_that_the_vm_is_not_protected() 
 }
 
 #[test]
+fn a_failback_advises_resolving_only_once_the_handover_has_stalled() {
+    let remedy = |goal, code: &str| {
+        let mut waiting = run(goal, vec![row(1, 5, RunStep::Waiting)]);
+        let obstacle = run_error(code, "Home has not handed vm over", "run `landfall failover resolve`");
+        waiting.vms[0].progress.obstacle = Some((obstacle, UnixMillis(0)));
+        run_status(&State::default(), Some(1), &waiting, None).vms.remove(0).obstacle.unwrap().remedy
+    };
+    assert_eq!(remedy(Goal::Failback, "not_yielded"), None);
+    assert_eq!(remedy(Goal::Failback, "not_yielded.peer"), None);
+    assert!(remedy(Goal::Failback, "not_yielded.stalled").is_some());
+    assert!(remedy(Goal::Failback, codes::DISK_FULL).is_some());
+}
+
+#[test]
 fn the_summary_of_a_failover_waits_only_for_a_site_that_is_unreachable() {
     let mut done = run(Goal::Failover, vec![row(1, 5, RunStep::Booted)]);
     done.ended_at = Some(UnixMillis(MINUTE));
