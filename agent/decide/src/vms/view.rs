@@ -218,7 +218,7 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
                     let what = describe_second(second, here);
                     format!("the VM {what} to {peer}, so it has two versions (split brain), {choice}")
                 }
-                None => format!("{peer} has run its own version of the VM since a failover (split brain), {choice}"),
+                None => format!("{peer} has run its own version of the VM since a failover, {choice}"),
             };
             reasons.critical(codes::BRANCHED, message, status);
             ReplicationState::Error
