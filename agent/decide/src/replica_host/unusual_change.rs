@@ -169,8 +169,10 @@ impl ChangeRule {
         };
         let until = change_history(state, vm).and_then(|history| self.learns_until(history));
         if self.factor.is_some() && state.replicas.contains(&vm) && until.is_none_or(|until| now < until) {
-            let end = until.map_or_else(|| "in its first week".to_owned(), |until| format!("until {}", Utc(until)));
-            notes.push(format!("this site is learning how much the VM changes, and reports no unusual change {end}"));
+            let end = until.map_or_else(|| "after its first week".to_owned(), |until| format!("at {}", Utc(until)));
+            notes.push(format!(
+                "this site is learning how much the VM changes; detection of unusual changes starts {end}"
+            ));
         }
         notes
     }
