@@ -236,7 +236,7 @@ fn node_status(node: &Node, member: &Member) -> NodeStatus {
         settings_revision: facts.as_ref().filter(|_| !member.witness).map(|facts| facts.settings_revision),
         replicas: count_replicas(&node.state(), member.id),
         free_bytes: facts
-            .filter(|_| !member.witness)
+            .filter(|facts| !member.witness && !facts.storage.is_empty())
             .map(|facts| facts.storage.iter().map(|location| location.free_bytes).sum()),
         quarantine: flapping::quarantined_nodes(node)
             .into_iter()
