@@ -10,7 +10,7 @@ use landfall_store::State;
 use landfall_store::internal::{awaits_choice, choices_of, downtime_seconds};
 use landfall_store::state::departure_in;
 
-use super::run::obstacles::{self, stalled_obstacle};
+use super::run::obstacles;
 use super::summarize_names;
 use crate::codes;
 use crate::operations::unreachable_peer::loss_if_died;
@@ -255,10 +255,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
         notes: progress.note.iter().cloned().chain(damage_error.and_then(|fault| fault.remedy.clone())).collect(),
-        obstacle: stalled_obstacle(state, run, row)
-            .or(obstacles::plain_obstacle(progress))
-            .filter(|_| !is_left_unprotected(progress))
-            .map(Into::into),
+        obstacle: obstacles::shown_obstacle(state, run, row).filter(|_| !is_left_unprotected(progress)).map(Into::into),
         fault: progress.fault.clone().map(Into::into),
     }
 }

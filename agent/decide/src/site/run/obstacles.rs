@@ -3,8 +3,8 @@
 //! Both markers are suffixes on the stored obstacle's error code, because every release stores and forwards that code.
 //! [`plain_obstacle`] removes them.
 
-use landfall_proto::Refusal;
 use landfall_proto::model::{Goal, Progress, RunVm, SiteRun};
+use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 
 use super::{NO_TIMEOUT, RunAction, RunContext, advance};
@@ -26,6 +26,18 @@ pub fn plain_obstacle(progress: &Progress) -> Option<Refusal> {
     Some(Refusal {
         code: obstacle.code.trim_end_matches(STALLED_SUFFIX).trim_end_matches(PEER_SUFFIX).to_owned(),
         ..obstacle
+    })
+}
+
+/// Returns a VM's obstacle for display. A failback itself makes the home site hand the VM over, so that wait needs no
+/// remedy unless it stalls.
+pub fn shown_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
+    stalled_obstacle(state, run, row).or_else(|| {
+        let mut obstacle = plain_obstacle(&row.progress)?;
+        if run.goal == Goal::Failback && obstacle.code == Code::NotYielded.word() {
+            obstacle.remedy = None;
+        }
+        Some(obstacle)
     })
 }
 
