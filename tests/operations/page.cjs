@@ -28,6 +28,8 @@ async function aLostHostIsAProblem(away, demo) {
   await go(away, "Overview");
   await away.locator("#sites li", { hasText: /r2.*Down/ }).waitFor();
   await away.locator("#problems", { hasText: "unreachable from the other hosts" }).waitFor();
+  assert.equal(await away.locator(".hero h2").first().innerText(), "Host r2 is down");
+  await away.locator("#tile-disk", { hasText: "On r1; unknown on 1 host" }).waitFor();
   await inspect(away, "host-lost-away-overview");
 }
 

@@ -50,7 +50,7 @@ function ownBox({ cluster, vms }) {
   const role = away > 0 && away === vms.length ? `Has the old copies of ${count(away)}` : roleText(vms.length - stores - away, stores);
   return box(
     cluster.cluster,
-    role,
+    trouble() ? "State unknown" : role,
     [...hosts, !cluster.quorate && make("li", "", status("critical", "No quorum"))],
     make("span", "tag", "This site"),
   );
@@ -69,11 +69,12 @@ function peerBox(known, peer, members) {
   });
   const flow = traffic(known, peer);
   const runs = flow.in + flow.away;
-  const role = peer.silent_since
-    ? "State unknown"
-    : runs + flow.out === 0 && peer.failed_over > 0
-      ? `Home site of ${count(peer.failed_over)}`
-      : roleText(runs, flow.out);
+  const role =
+    trouble() || peer.silent_since
+      ? "State unknown"
+      : runs + flow.out === 0 && peer.failed_over > 0
+        ? `Home site of ${count(peer.failed_over)}`
+        : roleText(runs, flow.out);
   return box(peer.cluster, role, hosts);
 }
 
@@ -82,7 +83,17 @@ function link(known, peer, isPeerFirst) {
   const flow = traffic(known, peer);
   const total = flow.in + flow.out;
   const [forward, backward] = isPeerFirst ? [flow.in, flow.out] : [flow.out, flow.in];
-  const tone = trouble() ? "unknown" : peer.silent_since ? "critical" : total > 0 ? "good" : "idle";
+  const isFlowing = known.vms.some(vm => vm.connection_point === peer.cap && ["protected", "pending", "moving"].includes(vm.protection));
+  /** @type {[Tone, string]} */
+  const [tone, words] = trouble()
+    ? ["unknown", "Unknown"]
+    : peer.silent_since
+      ? ["critical", "No contact"]
+      : total === 0
+        ? ["idle", "Connected"]
+        : isFlowing
+          ? ["good", "Replicating"]
+          : ["warning", "Behind"];
   const directions = [
     flow.out > 0 && `${count(flow.out)} to ${peer.cluster}`,
     flow.in > 0 && `${count(flow.in)} to ${known.cluster.cluster}`,
@@ -90,7 +101,7 @@ function link(known, peer, isPeerFirst) {
   return make(
     "div",
     `wire ${tone}`,
-    status(tone, peer.silent_since ? "No contact" : total > 0 ? "Replicating" : "Connected"),
+    status(tone, words),
     make("div", "line", backward > 0 && icon("left"), make("span", ""), forward > 0 && icon("right")),
     make("small", "", peer.silent_since ? `since ${clock(peer.silent_since)}` : directions.filter(Boolean).join(", ") || "No replication"),
   );

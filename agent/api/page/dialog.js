@@ -1,11 +1,13 @@
 // The page's one dialog, which shows a plan, asks for confirmation, and reports the result.
 
 import { byId, make } from "./dom.js";
+import { uncapital } from "./format.js";
 import { icon } from "./icons.js";
 import { refresh } from "./store.js";
 import { alert, button, command, named, refused, sentence, status } from "./widgets.js";
 
 /** @import {Child} from "./dom.js" */
+/** @import {Action, Tone} from "./widgets.js" */
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
 /** Counts the dialog's contents, so that a late answer cannot replace newer content. */
@@ -54,9 +56,10 @@ export async function work(title, doing, task, back) {
 
 /**
  * Returns the field in which `name` must be typed, if any, and the button that then acts.
- * @param {string} label @param {string | null} name @param {(typed: string | null) => void} act @returns {Child[]}
+ * @param {string} label @param {string | null} name @param {(typed: string | null) => void} act
+ * @param {string} effect completes "To …", because opposite actions ask for the same name @returns {Child[]}
  */
-export function confirmation(label, name, act) {
+export function confirmation(label, name, act, effect = uncapital(label)) {
   const go = make("button", { className: name ? "danger" : "primary", disabled: Boolean(name) }, label);
   const input = make("input", { autocomplete: "off", autocapitalize: "off", spellcheck: false, dir: "auto" });
   input.oninput = () => void (go.disabled = input.value.trim() !== name?.trim());
@@ -64,18 +67,42 @@ export function confirmation(label, name, act) {
     event.preventDefault();
     act(name);
   };
-  return [name && make("label", "confirm", make("span", "", "To confirm, type ", make("strong", "", named(name))), input), go];
+  return [name && make("label", "confirm", make("span", "", `To ${effect}, type `, make("strong", "", named(name))), input), go];
 }
 
-/** @param {string[]} all */
-export const warnings = all =>
-  all.length > 0 && alert("warning", "Before you continue", make("ul", "bullets", ...all.map(text => make("li", "", sentence(text)))));
+/** @param {string[]} all @param {Tone} tone */
+export const warnings = (all, tone = "warning", title = "Before you continue") =>
+  all.length > 0 && alert(tone, title, make("ul", "bullets", ...all.map(text => make("li", "", sentence(text)))));
 
-/** Explains that an action belongs to another site. @param {string} title @param {string} site @param {string} why @param {string} line */
-export const elsewhere = (title, site, why, line) =>
+/** The danger of cancelling a failover during an outage. @param {string} what the VMs @param {string} site the unreachable site */
+export const runsNowhere = (what, site) =>
+  alert(
+    "critical",
+    `As far as this site knows, ${what} will then run nowhere`,
+    make(
+      "p",
+      "",
+      `${site} is unreachable, and cancelling starts nothing there. Cancel only if you know that ${site} is running, or to fail over again.`,
+    ),
+    make(
+      "p",
+      "",
+      `Changes made here since the failover never reach ${site}. They remain only in a branch (a saved version of the disks) here.`,
+    ),
+  );
+
+/** An action of another site, whose button only gives instructions. @param {string} verb @param {string} site @param {string} why @param {string} line @returns {Action} */
+export const howTo = (verb, site, why, line) => ({
+  label: `How to ${verb}`,
+  hint: `at ${site}…`,
+  act: () => elsewhere(verb, site, why, line),
+});
+
+/** Explains that an action belongs to another site. @param {string} verb @param {string} site @param {string} why @param {string} line */
+export const elsewhere = (verb, site, why, line) =>
   show(
-    sheet(title, [
-      alert("info", `Do this at ${site}`, make("p", "", why)),
+    sheet(`How to ${verb} at ${site}`, [
+      alert("info", `Nothing was started. Do this at ${site}.`, make("p", "", why)),
       make("p", "", "Open Landfall at ", named(site), ", or run this on any of its hosts:"),
       make("p", "command", command(line)),
     ]),

@@ -4,6 +4,7 @@
 
 const FULL = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
 const TODAY = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
+const TODAY_EXACT = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 const OTHER_DAY = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" });
 
 /** The local date and time. @param {string | number} utc */
@@ -14,6 +15,9 @@ export function clock(utc) {
   const date = new Date(utc);
   return (date.toDateString() === new Date().toDateString() ? TODAY : OTHER_DAY).format(date);
 }
+
+/** The same with seconds. @param {string | number} utc */
+export const exactClock = utc => (new Date(utc).toDateString() === new Date().toDateString() ? TODAY_EXACT : FULL).format(new Date(utc));
 
 /** A duration, rounded up so that a loss never looks smaller than it is. @param {number} seconds */
 export function span(seconds) {
@@ -28,9 +32,12 @@ export function ago(utc) {
   return seconds < 60 ? "Just now" : `${seconds < 120 ? "1 min" : span(seconds)} ago`;
 }
 
-/** @param {number} age the age of the recovery point @param {LossIfDied?} dead the loss if the unreachable site has failed */
-export const lossText = (age, dead) =>
-  dead ? `${span(dead.seconds)} if the VM's site failed at ${time(dead.at)}; ${span(age)} if only the link is down` : span(age);
+/**
+ * Says how the data loss during an outage is counted. The case of a broken link has no figure, because that would grow.
+ * @param {LossIfDied} dead
+ */
+export const lossBasis = ({ at }) =>
+  `Data loss is the time from the recovery point until contact ended at ${exactClock(at)}. If only the link is down, later changes are missing too.`;
 
 /** @param {number} bytes */
 export function size(bytes) {
@@ -51,6 +58,9 @@ export const names = all => all.slice(0, 8).map(isolate).join(", ") + (all.lengt
 
 /** @param {string} text */
 export const capital = text => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** @param {string} text */
+export const uncapital = text => text.charAt(0).toLowerCase() + text.slice(1);
 
 /** @param {number[]} numbers */
 export const sum = numbers => numbers.reduce((total, number) => total + number, 0);

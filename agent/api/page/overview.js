@@ -10,8 +10,9 @@ import { problemsCard } from "./problems.js";
 import { outcome, tally } from "./run-table.js";
 import { NO_RUNS, runItem } from "./runs.js";
 import { situations } from "./situation.js";
+import { freeBytes } from "./storage.js";
 import { redraw, trouble, want } from "./store.js";
-import { heroes } from "./verdict.js";
+import { headlines, heroes } from "./verdict.js";
 import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
 import { button, card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
 
@@ -51,8 +52,8 @@ function rpoTile({ vms }) {
   const [worst] = byRpo(replicated);
   const without = replicated.filter(vm => rpoOf(vm) === null).length;
   if (!worst) return tile("clock", "Worst RPO", "#vms", "–", "No VM replicates between the sites");
-  const detail =
-    without > 0 ? [`${count(without)} without a known recovery point`] : ["What ", named(worst.name), " would lose in a failover now"];
+  if (trouble()) return tile("clock", "Worst RPO", "#vms", "Unknown");
+  const detail = without > 0 ? [`${count(without)} without a known recovery point`] : ["What VM “", named(worst.name), "” would lose now"];
   return tile("clock", "Worst RPO", "#vms", rpoText(worst), ...detail);
 }
 
@@ -67,14 +68,13 @@ function drillTile(known) {
   // The site that runs the VMs learns only which of them have booted.
   const proven = known.vms.flatMap(vm => vm.proven_at ?? []).sort();
   const at = known.vms.find(vm => vm.phase === "sending")?.connection_point;
-  if (proven.length === 0)
-    return tile(
-      "drill",
-      "Last drill",
-      "#runs",
-      "None passed",
-      at ? `Drills run at ${siteName(known, at)}` : "A drill proves that the VMs boot",
-    );
+  if (proven.length === 0) {
+    const isDrilledHere = known.site.peers.some(peer => peer.received > 0);
+    const where = `Drills and their results are at ${at ? siteName(known, at) : "the replica site"}`;
+    return isDrilledHere
+      ? tile("drill", "Last drill", "#runs", "Never run", "A drill proves that the VMs boot")
+      : tile("drill", "Last drill", "#runs", "No boot proven", where);
+  }
   return tile(
     "drill",
     "Last drill",
@@ -87,21 +87,30 @@ function drillTile(known) {
 function spaceTile() {
   /** @type {NodeStatus[]} */
   const nodes = want("nodes", 10).value ?? [];
-  const hosts = nodes.flatMap(({ node, role, free_bytes: free }) => (free === null || role === "witness" ? [] : { node, free }));
+  const hosts = nodes.flatMap(host => {
+    const free = freeBytes(host);
+    return free === null ? [] : { node: host.node, free };
+  });
+  const unknown = nodes.filter(host => host.role !== "witness").length - hosts.length;
   const [least] = hosts.sort((a, b) => a.free - b.free);
   const detail = !least
-    ? "No host has reported it"
+    ? "No host reports it now"
     : hosts.length > 1
       ? `On ${least.node}, the fullest of ${hosts.length} hosts`
       : `On ${least.node}`;
-  return tile("disk", "Free space", "#storage", least ? size(least.free) : "–", detail);
+  return tile(
+    "disk",
+    "Free space",
+    "#storage",
+    least ? size(least.free) : "Unknown",
+    detail,
+    least && unknown > 0 && `; unknown on ${count(unknown, "host")}`,
+  );
 }
 
 /** @param {Known} known */
 function vmsCard(known) {
-  const rows = byRpo(known.vms)
-    .slice(0, ROWS)
-    .sort((a, b) => a.name.localeCompare(b.name));
+  const rows = byRpo(known.vms).slice(0, ROWS);
   return card(
     "riskiest",
     known.vms.length > ROWS ? "VMs with the highest RPO" : "Virtual machines",
@@ -154,7 +163,11 @@ export function overview(known) {
       "div",
       "columns",
       sitesCard(known),
-      problemsCard(known, explained),
+      problemsCard(
+        known,
+        explained,
+        headlines(known).every(({ tone }) => ["good", "idle", "info"].includes(tone)),
+      ),
       !listsVms && known.vms.some(isReplicated) && vmsCard(known),
       !listsVms && runsCard(),
     ),

@@ -8,10 +8,9 @@ import { load } from "./known.js";
 import { overview } from "./overview.js";
 import { runsView } from "./runs.js";
 import { settingsView } from "./settings.js";
-import { situations } from "./situation.js";
 import { storageView } from "./storage.js";
 import { redraw, start, trouble } from "./store.js";
-import { strip } from "./verdict.js";
+import { headlines, strip } from "./verdict.js";
 import { vmList } from "./vm-list.js";
 import { vmView } from "./vm.js";
 import { advice, alert, closeMenus, faint, named, pending, refused } from "./widgets.js";
@@ -49,13 +48,15 @@ function drawPage() {
   const lost = trouble();
   document.body.classList.toggle("stale", Boolean(lost));
   drawHeader(known, current);
-  const why = lost && make("p", "", advice([lost.fault.message, lost.fault.remedy].filter(Boolean).join("; ")), ". The page keeps trying.");
+  // The usual advice covers a host that was never set up, but this agent has answered before.
+  const remedy = lost?.fault.code === "unreachable" ? "run `systemctl status landfall` on that host" : lost?.fault.remedy;
+  const why = lost && make("p", "", advice([lost.fault.message, remedy].filter(Boolean).join("; ")), ". The page keeps trying.");
   draw(
     "trouble",
     lost ? alert("critical", `Connection lost. This page was last updated ${time(lost.since)}.`, why) : fault && refused(fault),
   );
   if (!known) return draw("view", !fault && pending());
-  draw("spoken", !lost && situations(known)[0]?.title);
+  draw("spoken", !lost && headlines(known)[0]?.title);
   draw("view", current !== "overview" && strip(known), ...VIEWS[current][1](known, item));
 }
 

@@ -1,20 +1,21 @@
 // What can be done with one point of a VM: test it, restore it, recover files from it, or fail over to it.
 
 import { ask } from "./agent.js";
-import { confirmation, elsewhere, sheet, show, warnings, work } from "./dialog.js";
+import { confirmation, howTo, sheet, show, warnings, work } from "./dialog.js";
 import { make } from "./dom.js";
 import { field } from "./form.js";
-import { isolate, time } from "./format.js";
-import { isReplica, siteName, vmArgument } from "./known.js";
+import { isolate, time, uncapital } from "./format.js";
+import { isReplica, offered, siteName, vmArgument } from "./known.js";
 import { takeStep } from "./vm-dialogs.js";
+import { isReplicated } from "./vm-state.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
-/** @import {GuestFiles, RunStatus, VmStatus} from "Api" */
+/** @import {GuestFiles, RunStatus, VmSummary} from "Api" */
 /** @import {Known} from "./known.js" */
 /** @import {Moment} from "./timeline-chart.js" */
 /** @import {Action} from "./widgets.js" */
 
-/** @param {VmStatus} vm @param {Moment} moment @param {boolean} isStoredHere */
+/** @param {VmSummary} vm @param {Moment} moment @param {boolean} isStoredHere */
 function restore(vm, moment, isStoredHere) {
   const title = `Restore ${isolate(vm.name)}`;
   // Each site numbers its points separately. `before` tells the agent that one of this site's is meant.
@@ -31,16 +32,22 @@ function restore(vm, moment, isStoredHere) {
       title,
       [
         ...plan.blockers.map(refused),
-        alert("warning", `The VM shuts down, and its disks return to ${time(moment.at)}`),
+        alert(
+          "warning",
+          `The VM's disks return to ${time(moment.at)}${moment.label ? `, “${isolate(moment.label)}”` : ""}`,
+          vm.vm_state === "running" && make("p", "", "The VM is stopped, restored, and then started again."),
+        ),
         make("ul", "bullets", ...lines),
         warnings(plan.warnings),
       ],
-      ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation("Restore", vm.name, act)),
+      ...(plan.blockers.length > 0
+        ? [button("Check again", again)]
+        : confirmation("Restore", vm.name, act, "replace the VM's disks with this point")),
     );
   });
 }
 
-/** @param {VmStatus} vm @param {Moment} moment @param {{path: string, dir: string}} typed @param {GuestFiles} [found] @returns {HTMLElement} */
+/** @param {VmSummary} vm @param {Moment} moment @param {{path: string, dir: string}} typed @param {GuestFiles} [found] @returns {HTMLElement} */
 function files(vm, moment, typed, found) {
   const title = `Recover files of ${isolate(vm.name)}`;
   const path = make("input", { id: "path", value: typed.path, required: true });
@@ -66,7 +73,7 @@ function files(vm, moment, typed, found) {
   );
 }
 
-/** @param {Known} known @param {VmStatus} vm @param {Moment} moment @param {boolean} isStoredHere @returns {Action[]} */
+/** @param {Known} known @param {VmSummary} vm @param {Moment} moment @param {boolean} isStoredHere @returns {Action[]} */
 export function pointActions(known, vm, moment, isStoredHere) {
   const { point } = moment;
   const other = siteName(known, vm.connection_point);
@@ -74,9 +81,7 @@ export function pointActions(known, vm, moment, isStoredHere) {
   const stored = `${other} stores this point.`;
   /** @type {(title: string, isHere: boolean, act: () => void, why: string, line: string) => Action} */
   const action = (title, isHere, act, why, line) =>
-    isHere
-      ? { label: `${title}…`, act }
-      : { label: title, hint: `at ${other}…`, act: () => elsewhere(title, other, why, `landfall ${line}`) };
+    isHere ? { label: `${title}…`, act } : howTo(uncapital(title), other, why, `landfall ${line}`);
   return [
     action("Test", isStoredHere, () => takeStep(vm, "test", { point }), stored, `failover test ${target} --wait`),
     action("Recover files", isStoredHere, () => show(files(vm, moment, { path: "/", dir: "" })), stored, `point files ${target} /`),
@@ -87,6 +92,9 @@ export function pointActions(known, vm, moment, isStoredHere) {
       `A restore rewrites the VM's disks at ${other}.`,
       `vm restore ${target}`,
     ),
-    action("Fail over", isStoredHere, () => takeStep(vm, "unplanned", { point }), stored, `failover unplanned ${target} --wait`),
+    // A VM that is already failed over returns to a point with Restore.
+    ...(isReplicated(vm) || offered(vm).includes("unplanned")
+      ? [action("Fail over", isStoredHere, () => takeStep(vm, "unplanned", { point }), stored, `failover unplanned ${target} --wait`)]
+      : []),
   ];
 }

@@ -5,6 +5,7 @@ import { clock, count, names } from "./format.js";
 import { protectable } from "./known.js";
 import { protectAction, drillAction } from "./situation.js";
 import { resume } from "./protect-dialogs.js";
+import { trouble } from "./store.js";
 import { SITE_WIDE } from "./vm-state.js";
 import { actionButton, advice, card, empty, paged, pending, sentence, status, vmLink } from "./widgets.js";
 
@@ -17,7 +18,7 @@ import { actionButton, advice, card, empty, paged, pending, sentence, status, vm
 export function remedyAction(known, { code, about }, peer = known.site.peers.find(({ cap }) => cap === about)) {
   const vms = known.vms.filter(vm => vm.name === about);
   const only = peer ?? (known.site.peers.length === 1 ? known.site.peers[0] : undefined);
-  if (code === "paused" && vms.length === 1 && vms[0].role === "primary") return { label: "Resume", act: () => resume(vms) };
+  if (code === "paused" && vms.length === 1 && vms[0].role === "primary") return { label: "Resume replication", act: () => resume(vms) };
   if (!only) return undefined;
   if (code === "vm_unproven" || code === "drill_overdue") return drillAction(known, only);
   const isProtectable = protectable(known).some(vm => vms.length === 0 || vm.name === about);
@@ -28,7 +29,7 @@ export function remedyAction(known, { code, about }, peer = known.site.peers.fin
  * The findings that no headline explains. While a site is unreachable or failed over, its VMs' findings follow from that.
  * @param {Known} known @param {SitePeer[]} explained
  */
-function open({ doctor, vms }, explained) {
+export function openFindings({ doctor, vms }, explained) {
   const caps = new Set(explained.map(peer => peer.cap));
   const covered = new Set([...caps, ...vms.filter(vm => caps.has(vm.connection_point ?? "")).map(vm => vm.name)]);
   return (doctor?.causes ?? []).filter(({ about, code }) => !(covered.has(about) && SITE_WIDE.has(code)));
@@ -45,11 +46,12 @@ function grouped(findings) {
   return [...groups.values()];
 }
 
-/** @param {Known} known @param {SitePeer[]} explained the peers whose state has its own headline */
-export function problemsCard(known, explained) {
+/** @param {Known} known @param {SitePeer[]} explained the peers whose state has its own headline @param {boolean} isGood whether every headline is good */
+export function problemsCard(known, explained, isGood) {
   const { doctor, doctorFault, vms } = known;
+  if (trouble()) return card("problems", "Open problems", [], empty(status("unknown", "Unknown")));
   if (!doctor) return card("problems", "Open problems", [], pending(doctorFault));
-  const findings = grouped(open(known, explained));
+  const findings = grouped(openFindings(known, explained));
   const [shown, pager] = paged("problems", findings, 4);
   const item = (/** @type {Finding[]} */ group, /** @type {number} */ index) => {
     const [finding] = group;
@@ -69,7 +71,7 @@ export function problemsCard(known, explained) {
       make("p", "faint", action ? actionButton(`problem-${index}`, action) : advice(finding.remedy)),
     );
   };
-  const passed = explained.length > 0 ? status("idle", "No other problems") : status("good", "No problems");
+  const passed = isGood ? status("good", "No problems") : status("idle", "Nothing besides the headline above");
   return card(
     "problems",
     findings.length > 0 ? `Open problems (${findings.length.toLocaleString()})` : "Open problems",

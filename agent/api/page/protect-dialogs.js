@@ -19,7 +19,7 @@ export const PAIRING = "run `landfall peer invite --authorize` at one site, then
 const whyNot = ({ name, fault }) =>
   alert(
     fault ? "warning" : "info",
-    make("span", "", named(name), fault ? " stays without a replica" : " is exempt from protection"),
+    make("span", "", named(name), fault ? " stays without a replica" : " is exempt, and stays without a replica"),
     fault && make("p", "", sentence([fault.message, fault.remedy].filter(Boolean).join("; "))),
   );
 
@@ -108,7 +108,7 @@ export function pause(vms) {
   );
   const act = () => forEachVm(title, vms, vm => ask(`vms/${vm.uuid}/pause`, "PUT", { for_seconds: Number(length.value) || null }));
   const says = `${names(vms.map(vm => vm.name))} will keep running. The data at risk grows until replication resumes.`;
-  show(sheet(title, [make("p", "", says), field("Resume", length)], ...confirmation("Pause", null, act)));
+  show(sheet(title, [make("p", "", says), field("Resume", length)], ...confirmation("Pause replication", null, act)));
 }
 
 /** @param {VmStatus[]} vms */

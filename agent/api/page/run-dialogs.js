@@ -1,21 +1,21 @@
 // The dialogs that start and cancel runs. Each shows the agent's dry run, and then sends the same request.
 
 import { ask } from "./agent.js";
-import { confirmation, sheet, show, warnings, work } from "./dialog.js";
+import { confirmation, runsNowhere, sheet, show, warnings, work } from "./dialog.js";
 import { make } from "./dom.js";
 import { field } from "./form.js";
 import { count, names, time } from "./format.js";
 import { siteName } from "./known.js";
-import { goalNoun, planTable } from "./run-table.js";
+import { cancelLabel, goalNoun, planTable, takingPart } from "./run-table.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
 /** @import {RunReport, RunStart, RunStatus, SitePeer} from "Api" */
 /** @import {Known} from "./known.js" */
-/** @typedef {{title: string, verb: string, says: string, request: RunStart}} Offer */
+/** @typedef {{title: string, verb: string, says: string, effect?: (vms: string) => string, danger?: string, request: RunStart}} Offer */
 
 /** @param {Offer} offer */
 function start(offer) {
-  const { title, verb, says, request } = offer;
+  const { title, verb, says, effect, danger, request } = offer;
   const again = () => start(offer);
   work(
     title,
@@ -37,11 +37,14 @@ function start(offer) {
         );
       const isBlocked = plan.blockers.length > 0;
       const canChooseTime = plan.goal === "failover" || plan.goal === "drill";
+      const vms = count(takingPart(plan).length);
       return sheet(
-        title,
+        `${title}: ${vms}`,
         [
           ...plan.blockers.map(refused),
+          danger && warnings(plan.warnings, "critical", danger),
           make("p", "", says),
+          !isBlocked && make("p", "", sentence(plan.summary)),
           canChooseTime &&
             make(
               "p",
@@ -51,11 +54,10 @@ function start(offer) {
                 : "Each VM starts from its newest point. ",
               button("Choose a time…", () => chooseTime(offer), { className: "link inline" }),
             ),
-          warnings(plan.warnings),
+          !danger && warnings(plan.warnings),
           ...planTable(plan),
-          !isBlocked && make("p", "", sentence(plan.summary)),
         ],
-        ...(isBlocked ? [button("Check again", again)] : confirmation(verb, plan.confirm_with, act)),
+        ...(isBlocked ? [button("Check again", again)] : confirmation(verb, plan.confirm_with, act, effect?.(vms))),
       );
     },
     request.before ? () => chooseTime(offer) : again,
@@ -94,6 +96,7 @@ const failoverOffer = (peer, vms) => ({
   title: `Fail over from ${peer.cluster}`,
   verb: "Fail over",
   says: `The VMs start at this site in boot order. Changes that ${peer.cluster} has not replicated are missing from them.`,
+  effect: vms => `start ${vms} here without the latest changes at ${peer.cluster}`,
   request: { goal: "failover", site: peer.cap, vms },
 });
 
@@ -106,8 +109,9 @@ export const failOverToTime = peer => chooseTime(failoverOffer(peer));
 /** @param {Known} known @param {SitePeer} peer @param {string[]} [vms] */
 export const move = ({ cluster }, peer, vms) =>
   start({
-    title: `Planned move to ${peer.cluster}`,
-    verb: "Move",
+    title: `Planned failover to ${peer.cluster}`,
+    verb: "Start planned failover",
+    effect: vms => `shut down ${vms} here for a restart at ${peer.cluster}`,
     says: `The VMs shut down here and start at ${peer.cluster} without data loss. They then replicate back to this site.`,
     request: { goal: "failover", site: cluster.cap, peer: peer.cap, vms },
   });
@@ -117,7 +121,14 @@ export const failBack = peer =>
   start({
     title: "Fail back",
     verb: "Fail back",
-    says: "The VMs keep running while their changes are copied to their home site. Each then restarts there once, and is protected again.",
+    // VMs that already replicate to their home site have no old copy there.
+    ...(peer.next?.need === "optional"
+      ? { says: "Each VM restarts once at its home site. No data is lost.", effect: vms => `restart ${vms} at the home site` }
+      : {
+          danger: "A failback cannot be undone",
+          says: "The version that has run since the failover is kept, and replaces the old copy at the home site. The VMs keep running while it is copied, and then restart there once.",
+          effect: vms => `overwrite the old copies of ${vms} at the home site`,
+        }),
     request: { goal: "failback", peer: peer.cap },
   });
 
@@ -130,17 +141,27 @@ export function cancel(known, run) {
     /** @type {RunStatus} */
     const plan = await ask(path, "POST", { dry_run: true });
     const act = (/** @type {string?} */ name) => work(title, "Cancelling…", async () => void (await ask(path, "POST", { name })), again);
-    const vms = plan.vms.filter(vm => vm.result !== "left_out").map(vm => vm.name);
-    const effect = `The VMs stop at ${siteName(known, plan.to)}, and ${siteName(known, plan.from)} may run them again`;
+    const vms = takingPart(plan).map(vm => vm.name);
+    const [from, to] = [plan.from, plan.to].map(cap => siteName(known, cap));
+    const isFailover = plan.goal === "failover";
+    const isOutage = known.site.peers.some(peer => peer.cap === plan.from && peer.silent_since);
+    const danger = isOutage
+      ? runsNowhere(count(vms.length), from)
+      : alert(
+          "warning",
+          `The VMs stop at ${to}`,
+          make("p", "", `${from} may then run its old copies, which lack the changes made at ${to}.`),
+        );
+    const effect = isFailover ? `stop ${count(vms.length)} at ${to} and set aside the changes made since the failover` : undefined;
     return sheet(
       title,
       [
         ...plan.blockers.map(refused),
-        plan.goal === "failover" && alert("info", effect),
+        isFailover && danger,
         plan.warnings.length === 0 && make("p", "", `This affects ${count(vms.length)}: ${names(vms)}.`),
         warnings(plan.warnings),
       ],
-      ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation(title, plan.confirm_with, act)),
+      ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation(cancelLabel(run), plan.confirm_with, act, effect)),
     );
   });
 }

@@ -1,7 +1,7 @@
 // A run in words and tables: its plan, its progress and its result.
 
 import { make } from "./dom.js";
-import { capital, clock, count, names, size, span, time } from "./format.js";
+import { capital, clock, count, exactClock, lossBasis, names, size, span, time } from "./format.js";
 import { advice, alert, bar, faint, label, named, paged, sentence, status, table, vmLink } from "./widgets.js";
 
 /** @import {RunStatus, RunSummary, RunVmStatus} from "Api" */
@@ -11,29 +11,31 @@ import { advice, alert, bar, faint, label, named, paged, sentence, status, table
 /** @type {Record<string, Tone>} */
 const RESULTS = { booted: "good", unproven: "warning", failed: "critical" };
 const ROWS_PER_PAGE = 50;
-/** Most waits end by themselves, so a remedy appears only after this time. */
-const BRIEF_WAIT_MS = 60_000;
 
 /** @param {Pick<RunStatus, "goal">} run */
-export const goalNoun = ({ goal }) => (goal === "move" ? "planned move" : goal);
+export const goalNoun = ({ goal }) => (goal === "move" ? "planned failover" : goal);
+
+/** @param {Pick<RunStatus, "goal">} run */
+export const cancelLabel = run => (run.goal === "failover" ? "Cancel the failover and stop the VMs" : `Cancel the ${goalNoun(run)}`);
 
 /** @param {Pick<RunStatus, "goal" | "id">} run */
 export const runTitle = run => `${capital(goalNoun(run))} ${run.id}`;
 
 /** @param {RunStatus} run */
-const takingPart = run => run.vms.filter(vm => vm.result !== "left_out");
+export const takingPart = run => run.vms.filter(vm => vm.result !== "left_out");
 
 /** @param {RunStatus} run @param {string} result */
-const countOf = (run, result) => run.vms.filter(vm => vm.result === result).length;
+export const countOf = (run, result) => run.vms.filter(vm => vm.result === result).length;
 
-/** A drill in which nothing failed may still have confirmed no boot. @param {RunStatus | RunSummary} run @returns {[Tone, string]} */
+/** A run in which nothing failed may still have confirmed no boot, which only its rows tell. @param {RunStatus | RunSummary} run @returns {[Tone, string]} */
 export function outcome(run) {
   if (run.state === "running") return ["busy", "Running"];
   if (run.state === "cancelled") return ["idle", "Cancelled"];
-  const isJudged =
-    run.goal === "drill" && "vms" in run && countOf(run, "failed") === 0 && (run.fault?.code ?? "nothing_proven") === "nothing_proven";
-  if (isJudged && countOf(run, "unproven") > 0) return ["warning", "Boot not proven"];
-  return run.state === "failed" ? ["critical", "Failed"] : ["good", isJudged ? "Passed" : "Succeeded"];
+  if (!("vms" in run)) return run.state === "failed" ? ["critical", "Failed"] : ["idle", "Finished"];
+  const isDrill = run.goal === "drill";
+  const isInconclusive = isDrill && countOf(run, "failed") === 0 && (run.fault?.code ?? "nothing_proven") === "nothing_proven";
+  if (countOf(run, "unproven") > 0 && (isInconclusive || run.state !== "failed")) return ["warning", "Boot not proven"];
+  return run.state === "failed" ? ["critical", "Failed"] : ["good", isDrill ? "Passed" : "Succeeded"];
 }
 
 /** @param {RunStatus | RunSummary} run */
@@ -60,20 +62,41 @@ export function progressBar(run) {
 }
 
 /** The reason for a wait or a failure, and the agent's notes. @param {RunVmStatus} vm */
-function notes({ obstacle, fault, result, notes, branch, step, since }) {
-  const isBrief = obstacle && step !== "waiting" && Date.now() - Date.parse(since) < BRIEF_WAIT_MS;
+function notes({ obstacle, fault, result, notes, branch }) {
   const problem = obstacle ?? (result === "failed" ? fault : null);
   const isBranchNamed = !branch || notes.some(note => note.includes(branch));
   return [
     problem && make("small", "", status(obstacle ? "warning" : "critical", obstacle && "Waiting: ", sentence(problem.message))),
-    !isBrief && problem?.remedy && make("small", "", advice(problem.remedy)),
+    problem?.remedy && make("small", "", advice(problem.remedy)),
     ...notes.map(note => make("small", "", sentence(note))),
     !isBranchNamed && make("small", "", `The old copy's changes are saved as branch ${branch}.`),
   ];
 }
 
-/** @param {RunVmStatus} vm */
-const lossOf = vm => vm.loss_if_died?.seconds ?? vm.loss_seconds;
+/**
+ * The columns for each VM's recovery point and data loss. The agent knows when contact ended only during the outage.
+ * Without that time there is only the point's age, which is a different figure and therefore has a different heading.
+ * @param {RunStatus} run @returns {{columns: Column[], cells: (vm: RunVmStatus) => string[], basis: Child}}
+ */
+function pointColumns(run) {
+  // An outage that began after the run says nothing about the run's loss.
+  const dead = run.goal === "failover" && run.vms.flatMap(vm => vm.loss_if_died ?? []).find(({ at }) => at <= run.begun_at);
+  const cells = (/** @type {RunVmStatus} */ { loss_seconds: age, loss_if_died: loss }) => {
+    if (age === null) return ["–", "–"];
+    const [end, seconds] = dead && loss ? [loss.at, loss.seconds] : [run.begun_at, age];
+    return [exactClock(Date.parse(end) - 1000 * seconds), span(seconds)];
+  };
+  const upperBound =
+    "Point age is the time from the recovery point until the failover. The data loss is smaller if the VM had stopped earlier.";
+  return {
+    columns: [
+      ["Recovery point", "wide"],
+      [dead ? "Data loss" : "Point age", "number"],
+    ],
+    cells,
+    basis: run.goal === "failover" && make("p", "faint", dead ? lossBasis(dead) : upperBound),
+  };
+}
 
 /** Whether the user left the VM out of the run. @param {RunVmStatus} vm */
 const isExcepted = vm => vm.fault?.code === "excepted";
@@ -88,38 +111,45 @@ function exceptions(run) {
 export function progressTable(run, place) {
   const earliest = Math.min(...run.vms.filter(vm => vm.result === "pending").map(vm => vm.order));
   const hasLoss = run.goal === "failover" && run.state !== "cancelled";
+  const point = pointColumns(run);
   const row = (/** @type {RunVmStatus} */ vm) => {
     const isWaiting = vm.result === "pending" && vm.step === "waiting";
     const tone = RESULTS[vm.result] ?? (vm.result === "pending" && !isWaiting ? "busy" : "idle");
     const words = isWaiting && !vm.obstacle && vm.order > earliest ? `waiting for the VMs of boot order ${earliest}` : vm.words;
-    const loss = lossOf(vm);
     const state = make("div", "lines", status(tone, advice(words)), ...notes(vm));
-    return [`${vm.order}`, vmLink(vm, place), state, ...(hasLoss ? [loss === null ? "–" : span(loss)] : []), vm.node ?? "–"];
+    return [`${vm.order}`, vmLink(vm, place), state, ...(hasLoss ? point.cells(vm) : []), vm.node ?? "–"];
   };
   /** @type {Column[]} */
-  const loss = hasLoss ? [["Data lost", "number"]] : [];
+  const loss = hasLoss ? point.columns : [];
   const [shown, pager] = paged(
     `${place}-${run.id}`,
     run.vms.filter(vm => !isExcepted(vm)),
     ROWS_PER_PAGE,
   );
-  return [table([["Order", "narrow wide"], "VM", "Progress", ...loss, ["Host", "wide"]], shown.map(row)), pager, exceptions(run)];
+  return [
+    table([["Order", "narrow wide"], "VM", "Progress", ...loss, ["Host", "wide"]], shown.map(row)),
+    pager,
+    hasLoss && point.basis,
+    exceptions(run),
+  ];
 }
 
 /** The plan that `--dry-run` prints. @param {RunStatus} run @returns {Child[]} */
 export function planTable(run) {
   const isLossless = run.goal === "move" || run.goal === "failback";
+  const point = pointColumns(run);
   const row = (/** @type {RunVmStatus} */ vm) => {
-    const loss = lossOf(vm);
     const isPlanned = vm.result === "pending" || vm.result === "unproven";
     const remarks = [!isPlanned && make("small", "", advice(vm.words)), ...notes(vm)];
     return [
       `${vm.order}`,
       named(vm.name),
-      !isPlanned ? "–" : isLossless ? (loss === null ? "None" : "Old copy's writes") : loss === null ? "–" : span(loss),
+      ...(isLossless ? [vm.loss_seconds === null ? "Nothing" : "Old copy's changes"] : point.cells(vm)).map(text =>
+        isPlanned ? text : "–",
+      ),
       vm.node ?? "–",
       vm.memory_bytes === null ? "–" : size(vm.memory_bytes),
-      vm.proven_at ? clock(vm.proven_at) : faint("Never"),
+      vm.proven_at ? clock(vm.proven_at) : faint("Not yet"),
       remarks.some(Boolean) && make("div", "lines", ...remarks),
     ];
   };
@@ -127,18 +157,15 @@ export function planTable(run) {
   const columns = [
     ["Order", "narrow"],
     "VM",
-    [run.goal === "drill" ? "Point age" : "Data loss", "number"],
+    ...(isLossless ? ["Set aside as a branch"] : point.columns),
     ["Host", "wide"],
     ["Memory", "number wide"],
-    ["Last drill", "wide"],
+    ["Boot proven", "wide"],
   ];
-  const ages = run.vms.flatMap(vm => (vm.loss_if_died ? (vm.loss_seconds ?? []) : []));
   const memory = run.memory.map(host => `${host.node} ${size(host.needed_bytes)} of ${size(host.offered_bytes)}`);
   return [
     run.unprotected.length > 0 && alert("warning", `Without a replica, and not started: ${names(run.unprotected)}`),
-
-    ages.length > 0 &&
-      make("p", "", `If only the link is down and the VMs are still running, you lose up to ${span(Math.max(...ages))} of changes.`),
+    point.basis,
     run.vms.length > 0 && table(columns, run.vms.filter(vm => !isExcepted(vm)).map(row)),
     exceptions(run),
     memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),

@@ -6,7 +6,7 @@ import { make } from "./dom.js";
 import { clock, count, isolate, names, span, time } from "./format.js";
 import { runs, siteName } from "./known.js";
 import { cancel, downloadReport } from "./run-dialogs.js";
-import { goalNoun, outcome, outcomeLabel, progressBar, progressTable, runTitle, tally } from "./run-table.js";
+import { cancelLabel, countOf, outcome, outcomeLabel, progressBar, progressTable, runTitle, tally } from "./run-table.js";
 import { drillAction } from "./situation.js";
 import { need, want } from "./store.js";
 import { actionButton, advice, alert, button, card, empty, facts, faint, named, paged, pending, sentence, status } from "./widgets.js";
@@ -53,9 +53,11 @@ function runCards(known, id) {
   if (!run) return [card("run", `Run ${id}`, [], pending(fault))];
   const tools = [
     run.state !== "running" && button("Download report", () => downloadReport(run), { id: "report" }),
-    run.cancellable && button(`Cancel the ${goalNoun(run)}…`, () => cancel(known, run), { id: "cancel" }),
+    run.cancellable && button(`${cancelLabel(run)}…`, () => cancel(known, run), { id: "cancel" }),
   ];
   const downtime = run.downtime_seconds ?? null;
+  const isTimed = run.state !== "cancelled" && (run.goal !== "drill" || countOf(run, "booted") > 0);
+  const isUnproven = countOf(run, "unproven") > 0;
   const route = run.goal !== "restore" && `${siteName(known, run.from)} → ${siteName(known, run.to)}`;
   const summary = facts([
     ["Result", tally(run)],
@@ -64,8 +66,8 @@ function runCards(known, id) {
     ["Points from before", run.before && time(run.before)],
     ["Restart at", !run.ended_at && run.start_at && time(run.start_at)],
     downtime !== null
-      ? ["Downtime", span(downtime)]
-      : ["Recovery time", run.state !== "cancelled" && run.recovery_seconds !== null && span(run.recovery_seconds)],
+      ? [isUnproven ? "Downtime until started" : "Downtime", span(downtime)]
+      : [isUnproven ? "Time until started" : "Recovery time", isTimed && run.recovery_seconds !== null && span(run.recovery_seconds)],
   ]);
   const [tone] = outcome(run);
   const problem =
@@ -80,10 +82,8 @@ function runCards(known, id) {
 
 /** @param {RunSummary} run @param {boolean} isCurrent */
 export function runItem(run, isCurrent) {
-  // Only a run's rows tell a drill without proof from one that failed.
   /** @type {RunDetail | undefined} */
-  const detail =
-    run.goal === "drill" && run.ended_at ? want(`site/runs/${run.id} ended`, 600, () => ask(`site/runs/${run.id}`)).value : undefined;
+  const detail = run.ended_at ? want(`site/runs/${run.id} ${run.state}`, 600, () => ask(`site/runs/${run.id}`)).value : undefined;
   const vms = run.vm_count > run.vm_names.length ? count(run.vm_count) : names(run.vm_names);
   const link = make(
     "a",

@@ -1,12 +1,12 @@
 // The state of this site and one peer in a sentence, with the button for the next step that the agent suggests.
 
-import { elsewhere } from "./dialog.js";
-import { capital, clock, count } from "./format.js";
+import { howTo } from "./dialog.js";
+import { capital, clock, count, names } from "./format.js";
 import { protectable, runs, siteName } from "./known.js";
 import { protectAll } from "./protect-dialogs.js";
-import { resolve } from "./resolve-dialog.js";
+import { resolve, resolveTitle } from "./resolve-dialog.js";
 import { cancel, drill, failBack, failOver, failOverToTime, move } from "./run-dialogs.js";
-import { goalNoun, tally } from "./run-table.js";
+import { cancelLabel, goalNoun, tally } from "./run-table.js";
 import { isSplit } from "./vm-state.js";
 
 /** @import {Readiness, RunStatus, SitePeer} from "Api" */
@@ -32,27 +32,30 @@ export const verdictOf = ({ verdict }) => VERDICTS[verdict] ?? VERDICTS.not_read
 /** @param {Known} known @param {SitePeer} peer */
 export const verdictsFor = ({ site }, { cap }) => site.readiness.filter(({ from, to }) => from === cap || to === cap);
 
-/** @param {SitePeer} peer @param {string} label @param {string} line @returns {Action} */
-const atPeer = ({ cluster }, label, line) => ({
-  label,
-  hint: `at ${cluster}…`,
-  act: () => elsewhere(label, cluster, `${cluster} stores the replicas, so the VMs start there.`, `landfall ${line}`),
+/** @param {SitePeer} peer @param {string} verb @param {string} line */
+const atPeer = ({ cluster }, verb, line) =>
+  howTo(verb, cluster, `${cluster} stores the replicas, so the VMs start there.`, `landfall ${line}`);
+
+/** @param {SitePeer} peer @returns {Action} */
+const failOverAction = peer => ({
+  label: `Fail over ${peer.received > 1 ? "all " : ""}${count(peer.received)}…`,
+  act: () => failOver(peer),
 });
 
 /** @param {Known} known @param {SitePeer} peer @returns {Action} */
 export const drillAction = ({ cluster }, peer) =>
-  peer.received > 0 ? { label: "Run drill…", act: () => drill(peer) } : atPeer(peer, "Run drill", `site drill --peer ${cluster.cap}`);
+  peer.received > 0 ? { label: "Run drill…", act: () => drill(peer) } : atPeer(peer, "run a drill", `site drill --peer ${cluster.cap}`);
 
 /** @param {Known} known @param {SitePeer} peer @returns {Action} */
 export const protectAction = (known, peer) => ({ label: "Protect all…", act: () => protectAll(known, peer) });
 
 /** @param {Known} known @param {SitePeer} peer @returns {Action} */
-const resolveAction = (known, peer) => ({ label: "Resolve split brain…", act: () => resolve(known, peer) });
+const resolveAction = (known, peer) => ({ label: `${resolveTitle(known, peer)}…`, act: () => resolve(known, peer) });
 
 /** The button that cancels the latest run with `peer` that the agent would cancel. @param {Known} known @param {SitePeer} peer @returns {Action | undefined} */
 export function cancelAction(known, { cap }) {
   const run = runs().value?.find(({ cancellable, from, to }) => cancellable && (from === cap || to === cap));
-  return run && { label: `Cancel the ${goalNoun(run)}…`, act: () => cancel(known, run) };
+  return run && { label: `${cancelLabel(run)}…`, act: () => cancel(known, run) };
 }
 
 /** Everything that can be done with the VMs of both sites. The agent's plan says what blocks an action. @param {Known} known @param {SitePeer} peer */
@@ -65,21 +68,17 @@ export function siteActions(known, peer) {
   const actions = [
     (receives || sends) && drillAction(known, peer),
     protectable(known).length > 0 && protectAction(known, peer),
-    sends && { label: `Planned move to ${peer.cluster}…`, act: () => move(known, peer) },
-    receives && {
-      label: "Planned move",
-      hint: `at ${peer.cluster}…`,
-      act: () =>
-        elsewhere(
-          "Planned move",
-          peer.cluster,
-          "A move without data loss starts at the site that runs the VMs.",
-          `landfall site failover ${peer.cap} --peer ${cap}`,
-        ),
-    },
-    receives && { label: "Fail over to this site…", act: () => failOver(peer) },
+    sends && { label: `Planned failover to ${peer.cluster}…`, act: () => move(known, peer) },
+    receives &&
+      howTo(
+        "start a planned failover",
+        peer.cluster,
+        "A planned failover loses no data, and starts at the site that runs the VMs.",
+        `landfall site failover ${peer.cap} --peer ${cap}`,
+      ),
+    receives && failOverAction(peer),
     receives && { label: "Fail over to an earlier time…", act: () => failOverToTime(peer) },
-    sends && !receives && atPeer(peer, "Fail over", `site failover ${cap}`),
+    sends && !receives && atPeer(peer, "fail over", `site failover ${cap}`),
     peer.next?.action === "failback" && { label: "Fail back…", act: () => failBack(peer) },
     !peer.silent_since && (peer.failed_over > 0 || vms.some(vm => isSplit(vm) || vm.phase === "branched")) && resolveAction(known, peer),
     cancelAction(known, peer),
@@ -91,10 +90,14 @@ export function siteActions(known, peer) {
 function afterFailover(known, peer) {
   const { cluster, silent_since: since, failed_over: here, run, next } = peer;
   const shown = run && run.goal !== "drill" && (run.state === "failed" || (run.goal === "failover" && here > 0)) ? run : undefined;
+  const { length: on } = known.vms.filter(
+    vm => vm.connection_point === peer.cap && vm.phase === "failed_over" && vm.vm_state === "running",
+  );
+  const running = `${on} of ${here} ${on === 1 ? "is" : "are"} running here.`;
   if (next?.need === "waiting") {
     const title = here > 0 ? `${count(here)} of ${cluster} failed over to this site` : `${cluster} is unreachable`;
     const lines = [
-      here > 0 && "Check that they work.",
+      here > 0 && `${running} Check that the VMs work.`,
       since && `${cluster} has not responded since ${clock(since)}.`,
       "When it is back, this page offers the failback.",
       here > 0 && peer.received > 0 && `Not failed over yet: ${count(peer.received)}. Select them in the list of VMs to start them here.`,
@@ -118,8 +121,13 @@ function afterFailover(known, peer) {
       : there > 0
         ? `${count(there)} of this site failed over to ${cluster}`
         : "The VMs are not replicating between the sites";
-  const text =
-    "Until you fail back, the VMs have no replica at a second site. A failback keeps what they have written, and restarts each once.";
+  const text = [
+    here > 0 && running,
+    there > 0 && `They run at ${cluster}, so their old copies here must stay off.`,
+    "Until you fail back, the VMs have no replica at a second site. A failback keeps what they have written since the failover.",
+  ]
+    .filter(Boolean)
+    .join(" ");
   return { tone: "warning", title, text, next: action, run: shown };
 }
 
@@ -134,6 +142,18 @@ function normal(known, peer) {
   /** @type {Action | undefined} */
   const next = action && { ...action, kind: action.hint || (isReady && !protects) ? undefined : "primary" };
   if (!verdict) return { tone: "idle", title: `No VMs replicate to or from ${peer.cluster}`, next, isNormal: true };
+  const silent = (peer.drill?.vms ?? []).filter(
+    vm => vm.result === "unproven" && !vm.proven_at && known.vms.some(one => one.uuid === vm.uuid && !one.port),
+  );
+  if (drills && !protects && silent.length > 0) {
+    return {
+      tone: verdictOf(verdict)[0],
+      title: verdict.sentence,
+      text: `The last drill could not tell whether ${names(silent.map(vm => vm.name))} booted. Before the next one, set each VM's Ready port or install the QEMU guest agent.`,
+      next: { label: "Set a Ready port…", act: () => void (location.hash = `#vms/${silent[0].uuid}`) },
+      isNormal: true,
+    };
+  }
   const text = isReady
     ? `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill. No action is needed.`
     : undefined;
@@ -148,7 +168,7 @@ export function situationOf(known, peer) {
       tone: "critical",
       title: `${cluster} has been unreachable since ${clock(since)}`,
       text: `If ${cluster} is down, start its VMs here. If only the link is down, they are still running there: check before you fail over.`,
-      next: { label: "Fail over to this site…", kind: "danger", act: () => failOver(peer) },
+      next: { ...failOverAction(peer), kind: "danger" },
       isOutage: true,
     };
   }

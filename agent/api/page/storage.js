@@ -5,7 +5,7 @@ import { HOST_STATES } from "./diagram.js";
 import { confirmation, sheet, show, work } from "./dialog.js";
 import { make } from "./dom.js";
 import { count, names, size, sum } from "./format.js";
-import { need, want } from "./store.js";
+import { need, trouble, want } from "./store.js";
 import { alert, bar, button, card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
 
 /** @import {NodeDrained, NodeStatus, StorageList, StorageSpace, StoredReplica} from "Api" */
@@ -15,6 +15,9 @@ import { alert, bar, button, card, empty, faint, named, paged, pending, sentence
 const DRAIN_WAIT_SECONDS = 3600;
 /** @type {Record<string, string>} */
 const UNUSED = { superseded: "superseded copy", ended: "replication ended" };
+
+/** A host's free space, or null if it is not current. @param {NodeStatus} host */
+export const freeBytes = ({ state, free_bytes: free }) => (!trouble() && (state === "up" || state === "drained") ? free : null);
 
 /** @param {NodeDrained} drained */
 function drainResult({ node, may_be_off: mayBeOff, remaining, running }) {
@@ -45,7 +48,8 @@ const restore = node => work(`Restore ${node}`, "Working…", async () => void (
 
 /** @param {Known} known @param {NodeStatus} host @param {StoredReplica[] | undefined} replicas @param {StorageSpace[]} spaces */
 function hostRow({ cluster }, host, replicas, spaces) {
-  const { node, role, state, quarantine, free_bytes: free } = host;
+  const { node, role, state, quarantine } = host;
+  const free = freeBytes(host);
   const used = replicas && sum(replicas.filter(replica => replica.node === node).map(replica => replica.bytes));
   const own = spaces.filter(space => space.node === node);
   const reserve = sum(own.map(space => space.reserve_bytes));
@@ -142,7 +146,9 @@ export function storageView(known) {
       make(
         "p",
         "faint",
-        "Replication leaves the failover reserve free, so that failed-over VMs have space to write. ",
+        spaces.length > 0 && spaces.every(space => space.reserve_bytes === 0)
+          ? "There is no failover reserve, so replication can use the space that failed-over VMs need. "
+          : "Replication leaves the failover reserve free, so that failed-over VMs have space to write. ",
         make("a", { href: "#settings/retention" }, "Change it"),
       ),
     ),

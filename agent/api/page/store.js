@@ -36,6 +36,8 @@ export const trouble = () => outage;
 export function redraw() {
   const essential = [...entries.values()].filter(entry => entry.isEssential && entry.frame === frame && entry.answeredAt > 0);
   const failed = essential.find(entry => entry.fault || Date.now() > entry.dueAt + PATIENCE_MS);
+  // Optional answers and errors from before a lost connection are renewed late, and would contradict the essential ones.
+  if (outage && !failed) for (const [key, entry] of entries) if (!entry.isEssential) entries.delete(key);
   outage = failed && { fault: failed.fault ?? { message: "the agent is not responding" }, since: failed.answeredAt };
   frame++;
   drawPage();

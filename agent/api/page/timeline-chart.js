@@ -5,7 +5,7 @@ import { size, time } from "./format.js";
 
 /** @import {TrailGap} from "Api" */
 /** @typedef {"rewind" | "recovery" | "labelled" | "held" | "unusual" | "damaged"} Kind */
-/** A point of any kind. `bytes` is null if a bar already includes its changes. @typedef {{point: number, at: number, kind: Kind, bytes: number?, grouped: number, tags: string[]}} Moment */
+/** A point of any kind. `bytes` is null if a bar already includes its changes. @typedef {{point: number, at: number, kind: Kind, bytes: number?, grouped: number, tags: string[], label?: string}} Moment */
 
 /** Each kind's name, and its marker as a path around the origin. @type {Record<Kind, [string, string]>} */
 export const KINDS = {

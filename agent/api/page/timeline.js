@@ -11,7 +11,7 @@ import { redraw, want } from "./store.js";
 import { KINDS, chart } from "./timeline-chart.js";
 import { actionButton, button, card, empty, pending, sentence, status } from "./widgets.js";
 
-/** @import {PointHolds, PointStatus, TrailStatus, VmStatus} from "Api" */
+/** @import {PointHolds, PointStatus, TrailStatus, VmSummary} from "Api" */
 /** @import {Known} from "./known.js" */
 /** @import {Kind, Moment} from "./timeline-chart.js" */
 
@@ -83,14 +83,23 @@ function momentsOf(trail, holds) {
       holds.find(held => held.point === point && held.site === trail.site),
     );
     const isInJournal = trail.first_at !== null && at >= Date.parse(trail.first_at);
-    moments.set(point, { point, at, kind, tags, grouped: row?.grouped ?? 1, bytes: row?.bytes ?? (isInJournal ? null : status.bytes) });
+    const label = trail.labels.find(one => one.point === point)?.label;
+    moments.set(point, {
+      point,
+      at,
+      kind,
+      tags,
+      label,
+      grouped: row?.grouped ?? 1,
+      bytes: row?.bytes ?? (isInJournal ? null : status.bytes),
+    });
   }
   // Grouping shifts as points arrive, but the choice must not.
   if (view.chosen && !moments.has(view.chosen.point)) moments.set(view.chosen.point, { ...view.chosen, bytes: null });
   return [...moments.values()].sort((a, b) => a.at - b.at);
 }
 
-/** @param {Known} known @param {VmStatus} vm @param {TrailStatus} trail @param {Moment[]} moments @param {Moment} chosen */
+/** @param {Known} known @param {VmSummary} vm @param {TrailStatus} trail @param {Moment[]} moments @param {Moment} chosen */
 function chooser(known, vm, trail, moments, chosen) {
   const index = moments.indexOf(chosen);
   const step = (/** @type {"left" | "right"} */ side, /** @type {string} */ ariaLabel, /** @type {Moment | undefined} */ to) =>
@@ -136,7 +145,7 @@ function retention(known, { site, rewind_seconds: rewind, stored_bytes: bytes, p
   return `${stored} ${rewind ? `Rewind reaches back up to ${span(rewind)}.` : `For a point from every cycle, set Rewind in the settings of ${where}.`}`;
 }
 
-/** @param {Known} known @param {VmStatus} vm */
+/** @param {Known} known @param {VmSummary} vm */
 export function timeline(known, vm) {
   if (view.uuid !== vm.uuid) view = { uuid: vm.uuid, range: "All", from: 0, to: 0, chosen: null };
   const [from, to] = [view.from, view.to].map(at => (at > 0 ? new Date(at).toISOString() : null));

@@ -1,9 +1,9 @@
 // The headline of a site: large on the overview, and as one line above every other view.
 
 import { make } from "./dom.js";
-import { clock, span, time } from "./format.js";
+import { clock, exactClock, lossBasis, names, span } from "./format.js";
 import { icon } from "./icons.js";
-import { remedyAction } from "./problems.js";
+import { openFindings, remedyAction } from "./problems.js";
 import { PAIRING } from "./protect-dialogs.js";
 import { progressBar, progressTable, runTitle, tally } from "./run-table.js";
 import { cancelAction, siteActions, situations, verdictOf, verdictsFor } from "./situation.js";
@@ -37,20 +37,22 @@ function losses({ vms }, peer) {
   const replicas = vms
     .filter(vm => vm.connection_point === peer.cap && vm.phase === "receiving")
     .sort((a, b) => (a.order ?? 0) - (b.order ?? 0));
+  const [dead] = replicas.flatMap(vm => vm.loss_if_died ?? []);
   const [shown, pager] = paged(`losses-${peer.cap}`, replicas, 20);
   const rows = shown.map(vm => {
     const loss = rpoOf(vm);
     return [
       `${vm.order ?? ""}`,
       vmLink(vm, "loss"),
+      vm.last_point_at ? exactClock(vm.last_point_at) : "–",
       loss === null ? status("critical", "No recovery point") : make("strong", "", span(loss)),
-      vm.last_point_at ? time(vm.last_point_at) : "–",
-      vm.proven_at ? clock(vm.proven_at) : faint("Never"),
+      vm.proven_at ? clock(vm.proven_at) : faint("Not yet"),
     ];
   });
   return [
-    table([["Order", "narrow wide"], "VM", "Data lost in a failover", ["Newest point", "wide"], ["Last booted in a drill", "wide"]], rows),
+    table([["Order", "narrow wide"], "VM", "Recovery point", "Data loss", ["Boot proven", "wide"]], rows),
     pager,
+    dead && make("p", "faint", lossBasis(dead)),
   ];
 }
 
@@ -59,7 +61,9 @@ const reasons = (known, peer, verdict, shownLabel) =>
   verdict.reasons.map((reason, index) => {
     const action = remedyAction(known, reason, peer);
     const remedy = action
-      ? action.label !== shownLabel && actionButton(`reason-${verdict.from}-${index}`, action)
+      ? action.label !== shownLabel &&
+        !(shownLabel && reason.code === "vm_unproven") &&
+        actionButton(`reason-${verdict.from}-${index}`, action)
       : make("span", "faint", advice(reason.remedy));
     return make("li", "", status(reason.level === "critical" ? "critical" : "warning", sentence(reason.message)), remedy);
   });
@@ -93,6 +97,29 @@ function peerHero(known, { peer, tone, title, text, next, run, isOutage, isNorma
   );
 }
 
+/** A fault of this site that the peers' headlines do not mention. @param {Known} known @param {Situation[]} all @returns {Situation | undefined} */
+function siteFault(known, all) {
+  const { members, quorate, cluster } = known.cluster;
+  const down = members.filter(({ state }) => state === "down").map(({ node }) => node);
+  const text = "See Open problems for what to do.";
+  if (!quorate) return { tone: "critical", title: `${cluster} has no quorum`, text };
+  if (down.length > 0)
+    return { tone: "critical", title: down.length > 1 ? `Hosts ${names(down)} are down` : `Host ${down[0]} is down`, text };
+  // During an outage or a run, critical findings are mostly its consequences.
+  if (!all.every(({ isNormal, tone }) => isNormal && tone !== "critical")) return undefined;
+  const worst = openFindings(known, []).find(({ level }) => level === "critical");
+  return worst && { tone: "critical", title: `Critical problem with ${names([worst.about])}`, text: worst.message };
+}
+
+/** All headlines, the worst first. @param {Known} known @returns {(Situation & {peer?: SitePeer})[]} */
+export function headlines(known) {
+  const all = situations(known);
+  const fault = siteFault(known, all);
+  if (!fault) return all;
+  const isWorse = (/** @type {Situation} */ { tone, isNormal }) => tone === "critical" && !isNormal;
+  return [...all.filter(isWorse), fault, ...all.filter(one => !isWorse(one))];
+}
+
 /** @param {Known} known */
 export function heroes(known) {
   if (trouble())
@@ -106,13 +133,16 @@ export function heroes(known) {
       ),
     ];
   const { next } = known.site;
-  if (known.site.peers.length > 0) return situations(known).map(situation => peerHero(known, situation));
-  return [hero("alone", "info", "This site is not paired with another", [make("p", "", advice(next?.sentence ?? PAIRING))], [])];
+  const all = headlines(known).map(({ peer, ...one }) =>
+    peer ? peerHero(known, { peer, ...one }) : hero("fault", one.tone, one.title, [make("p", "", sentence(one.text ?? ""))], []),
+  );
+  if (known.site.peers.length > 0) return all;
+  return [...all, hero("alone", "info", "This site is not paired with another", [make("p", "", advice(next?.sentence ?? PAIRING))], [])];
 }
 
 /** The most urgent headline with its button. @param {Known} known */
 export function strip(known) {
-  const [first] = situations(known);
+  const [first] = headlines(known);
   if (!first || trouble()) return null;
   const { tone, title, text, next } = first;
   const link = make("a", { id: "strip-link", href: "#overview" }, "Details");

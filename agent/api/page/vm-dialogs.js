@@ -1,13 +1,16 @@
 // The dialogs for one VM's failover steps and power. The agent says which steps are possible, and supplies each plan.
 
 import { ask } from "./agent.js";
-import { confirmation, sheet, show, warnings, work } from "./dialog.js";
+import { confirmation, runsNowhere, sheet, show, warnings, work } from "./dialog.js";
 import { make } from "./dom.js";
-import { isolate, lossText, time } from "./format.js";
+import { isolate, lossBasis, span, time } from "./format.js";
 import { advice, alert, button, refused } from "./widgets.js";
 
-/** @import {FailoverPlan, FailoverRequest, FailoverStatus, VmStatus} from "Api" */
-/** `isFinal` marks a step that stops a VM or cannot be undone. @typedef {{label: string, says: string, request: FailoverRequest, isFinal?: boolean}} Step */
+/** @import {FailoverPlan, FailoverRequest, FailoverStatus, SiteOverview, VmStatus} from "Api" */
+/**
+ * A step that stops a VM or cannot be undone has an `effect`, for the prompt that asks for its name.
+ * @typedef {{label: string, says: string, request: FailoverRequest, effect?: string}} Step
+ */
 
 /** @type {Record<string, Step>} */
 export const STEPS = {
@@ -20,49 +23,49 @@ export const STEPS = {
   unplanned: {
     label: "Fail over",
     request: { action: "unplanned" },
-    isFinal: true,
+    effect: "start the VM here without its latest changes",
     says: "Fail over only if the VM is down at its primary site. If only the link is down, it will run at both sites (split brain).",
   },
   planned: {
-    label: "Planned move",
+    label: "Planned failover",
     request: { action: "planned" },
-    isFinal: true,
+    effect: "shut the VM down here and start it at the other site",
     says: "The VM shuts down here and starts at the other site. No data is lost.",
   },
   complete: {
     label: "Complete failover",
     request: { action: "complete" },
-    isFinal: true,
+    effect: "make the failover final and delete older points",
     says: "Check that the VM works first. Afterwards you can neither cancel the failover nor choose an older recovery point.",
   },
   cancel: {
     label: "Cancel failover",
     request: { action: "cancel" },
-    isFinal: true,
+    effect: "undo the failover",
     says: "The VM returns to the site that ran it before.",
   },
   reverse: {
     label: "Reverse replication",
     request: { action: "reverse" },
-    isFinal: true,
+    effect: "make the failover final and replicate to the other site",
     says: "The VM stays at this site and replicates to the other one. This makes its failover final.",
   },
   keep_here: {
     label: "Keep this site's version",
     request: { action: "resolve", keep: "here" },
-    isFinal: true,
-    says: "The VM is stopped at the other site. What it wrote there remains only as a branch.",
+    effect: "set aside the other site's version",
+    says: "The VM continues with the data at this site, and is stopped at the other. What it wrote there remains only as a branch.",
   },
   keep_there: {
     label: "Keep the other site's version",
     request: { action: "resolve", keep: "there" },
-    isFinal: true,
-    says: "The VM is stopped at this site. What it wrote here remains only as a branch.",
+    effect: "set aside this site's version",
+    says: "The VM continues with the data at the other site, and is stopped here. What it wrote here remains only as a branch.",
   },
   discard: {
     label: "Delete branch",
     request: { action: "discard" },
-    isFinal: true,
+    effect: "delete the branch permanently",
     says: "This saved version of the VM's disks is deleted permanently.",
   },
 };
@@ -71,7 +74,7 @@ const WORKING = "Working… This continues if you close the dialog.";
 
 /** @param {VmStatus} vm @param {string} name a key of STEPS @param {{point?: number, branch?: string}} [choice] */
 export function takeStep(vm, name, choice) {
-  const { label, says, request, isFinal } = STEPS[name];
+  const { label, says, request, effect } = STEPS[name];
   const title = `${label}: ${isolate(vm.name)}`;
   const again = () => takeStep(vm, name, choice);
   const send = (/** @type {object} */ more) => ask(`vms/${vm.uuid}/failover`, "POST", { ...request, ...choice, ...more });
@@ -97,13 +100,22 @@ export function takeStep(vm, name, choice) {
         alert(
           "warning",
           `All changes after ${time(plan.taken_at)} will be lost`,
-          make("p", "", `Data loss: ${lossText(plan.loss_seconds, plan.loss_if_died)}.`),
+          make("p", "", `Data loss: ${span(plan.loss_if_died?.seconds ?? plan.loss_seconds)}`),
+          plan.loss_if_died && make("p", "faint", lossBasis(plan.loss_if_died)),
         );
+      const peers = name === "cancel" && vm.phase === "failed_over" ? /** @type {SiteOverview} */ (await ask("site")).peers : [];
+      const silent = peers.find(peer => peer.cap === vm.connection_point && peer.silent_since);
       const steps = plan.steps.length > 0 && make("ol", "", ...plan.steps.map(step => make("li", "", advice(step))));
       return sheet(
         title,
-        [...plan.blockers.map(refused), loss, make("p", "", says), steps, warnings(plan.warnings)],
-        ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation(label, isFinal ? vm.name : null, act)),
+        [
+          ...plan.blockers.map(refused),
+          loss,
+          silent ? runsNowhere("the VM", silent.cluster) : make("p", "", says),
+          steps,
+          warnings(plan.warnings),
+        ],
+        ...(plan.blockers.length > 0 ? [button("Check again", again)] : confirmation(label, effect ? vm.name : null, act, effect)),
       );
     },
     again,

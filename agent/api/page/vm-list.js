@@ -3,7 +3,7 @@
 import { elsewhere, sheet, show } from "./dialog.js";
 import { make } from "./dom.js";
 import { options } from "./form.js";
-import { clock, count, size } from "./format.js";
+import { clock, count, size, uncapital } from "./format.js";
 import { icon } from "./icons.js";
 import { isReplica, siteName, vmArgument } from "./known.js";
 import { pause, protect, resume } from "./protect-dialogs.js";
@@ -13,6 +13,7 @@ import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-s
 import { button, empty, faint, firstPage, paged, status, vmLink } from "./widgets.js";
 
 /** @import {SitePeer, VmSummary} from "Api" */
+/** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
 
 const ROWS_PER_PAGE = 50;
@@ -27,7 +28,7 @@ const COLUMNS = [
   ["Size", "number wide", vm => vm.bytes ?? 0],
   ["Host", "wide", vm => vm.host ?? ""],
   ["Boot order", "number wide", vm => vm.order ?? 10],
-  ["Last drill", "wide", vm => vm.proven_at ?? ""],
+  ["Boot proven", "wide", vm => vm.proven_at ?? ""],
 ];
 /** @type {Record<string, [string, (vm: VmSummary, known: Known) => boolean]>} */
 const FILTERS = {
@@ -84,31 +85,42 @@ function selectionButtons(known, vms) {
   const inPhase = (/** @type {string} */ phase) => vms.filter(vm => vm.phase === phase);
   const [replicas, primaries] = [inPhase("receiving"), inPhase("sending")];
   const isPaused = (/** @type {VmSummary} */ vm) => vm.state === "suspended";
-  /** @type {(label: string, eligible: VmSummary[], act: (vms: VmSummary[]) => void) => HTMLElement} */
-  const action = (label, eligible, act) => {
-    const part = eligible.length > 0 && eligible.length < vms.length ? ` ${eligible.length}` : "";
-    return button(`${label}${part}…`, () => act(eligible), { id: `selection-${label.split(" ")[0]}`, disabled: eligible.length === 0 });
+  /** @type {(label: string, eligible: VmSummary[], act: (vms: VmSummary[]) => void, end?: string) => Child} */
+  const action = (label, eligible, act, end = "…") => {
+    const { length } = eligible;
+    const part = length < vms.length ? `${length} of the` : length;
+    return length > 0 && button(`${label} ${part} selected${end}`, () => act(eligible), { id: `selection-${label.replace(/ /g, "")}` });
   };
-  /** @type {(label: string, here: (peer: SitePeer, uuids: string[]) => void, line: string) => HTMLElement} */
+  /** @type {(label: string, here: (peer: SitePeer, uuids: string[]) => void, line: string) => Child} */
   const onReplicas = (label, here, line) => {
     if (replicas.length > 0 || primaries.length === 0) return action(label, replicas, chosen => withPeer(known, chosen, here));
     const there = (/** @type {SitePeer} */ peer, /** @type {string[]} */ uuids) => {
       const rest = known.vms.filter(vm => vm.phase === "sending" && vm.connection_point === peer.cap && !uuids.includes(vm.uuid));
       const except = rest.map(vm => ` --except ${vmArgument(known, vm)}`).join("");
-      elsewhere(label, peer.cluster, `${peer.cluster} stores the replicas, so the VMs start there.`, `landfall ${line}${except}`);
+      elsewhere(
+        uncapital(label),
+        peer.cluster,
+        `${peer.cluster} stores the replicas, so the VMs start there.`,
+        `landfall ${line}${except}`,
+      );
     };
-    return action(`${label} at ${siteName(known, primaries[0].connection_point)}`, primaries, chosen => withPeer(known, chosen, there));
+    return action(
+      `How to ${uncapital(label)}`,
+      primaries,
+      chosen => withPeer(known, chosen, there),
+      ` at ${siteName(known, primaries[0].connection_point)}…`,
+    );
   };
   return [
     action("Protect", inPhase("unprotected"), chosen => protect(known, chosen)),
     action(
-      "Pause",
+      "Pause replication of",
       vms.filter(vm => isReplicated(vm) && !isPaused(vm)),
       pause,
     ),
-    vms.some(isPaused) && button("Resume", () => resume(vms.filter(isPaused)), { id: "selection-resume" }),
+    action("Resume replication of", vms.filter(isPaused), resume, ""),
     onReplicas("Drill", drill, `site drill --peer ${known.cluster.cap}`),
-    primaries.length > 0 && action("Move", primaries, chosen => withPeer(known, chosen, (peer, uuids) => move(known, peer, uuids))),
+    action("Planned failover of", primaries, chosen => withPeer(known, chosen, (peer, uuids) => move(known, peer, uuids))),
     onReplicas("Fail over", failOver, `site failover ${known.cluster.cap}`),
   ];
 }
@@ -148,13 +160,18 @@ const row = (known, vm) =>
     { id: `row-${vm.uuid}`, className: selected.has(vm.uuid) ? "selected" : "" },
     make("td", "narrow", checkbox(`select-${vm.uuid}`, `Select ${vm.name}`, [vm])),
     make("td", "", vmLink(vm, "open")),
-    make("td", "", status(...stateOf(known, vm)), vm.vm_state === "stopped" && make("span", "tag", "Off")),
+    make(
+      "td",
+      "",
+      status(...stateOf(known, vm)),
+      vm.vm_state === "stopped" && make("span", "tag", vm.protection === "elsewhere" ? "Old copy here must stay off" : "Off"),
+    ),
     make("td", "number", rpoText(vm)),
     make("td", "wide", sparkline(vm)),
     make("td", "number wide", vm.bytes ? size(vm.bytes) : "–"),
     make("td", "wide", vm.host ?? "–", vm.host && isReplica(vm) && faint(" replica")),
     make("td", "number wide", `${vm.order ?? "–"}`),
-    make("td", "wide", vm.proven_at ? clock(vm.proven_at) : faint("Not proven")),
+    make("td", "wide", vm.proven_at ? clock(vm.proven_at) : faint("Not yet")),
   );
 
 /** @param {Known} known */
@@ -181,7 +198,6 @@ export function vmList(known) {
       { id: "show", ariaLabel: "Show", value: view.filter, onchange: event => arrange({ filter: valueOf(event) }) },
       ...filters,
     ),
-    make("div", "buttons", ...selectionButtons(known, chosen)),
     make(
       "span",
       "faint",
@@ -199,6 +215,12 @@ export function vmList(known) {
       { id: "vms", className: "card" },
       make("h2", "unseen", "Virtual machines"),
       toolbar,
+      // The row is always there, so that selecting a VM does not move the table.
+      make(
+        "div",
+        "selection buttons",
+        ...(chosen.length > 0 ? selectionButtons(known, chosen) : [faint("Select VMs to protect, drill or fail over.")]),
+      ),
       found.length > 0 ? rows : empty(none),
     ),
   ];

@@ -33,7 +33,6 @@ const CENSUS = {
 const PHASES = {
   unprotected: ["warning", "No replica"],
   leaving: ["busy", "Moving away"],
-  failed_over: ["warning", "Failed over to this site"],
   reversing: ["busy", "Reversing replication"],
   cancelling: ["busy", "Cancelling failover"],
   returning: ["busy", "Becoming a replica"],
@@ -47,25 +46,30 @@ const STATES = {
   moving: ["busy", "Moving replica"],
   resynchronizing: ["busy", "Resyncing"],
   waiting_to_resynchronize: ["warning", "Waiting to resync"],
-  suspended: ["warning", "Paused"],
+  suspended: ["warning", "Replication paused"],
   stopped: ["warning", "Replication stopped"],
   error: ["critical", "Replication failed"],
 };
 const SPARKLINE_STEPS = 48;
 
 /** Whether both sites have a version of the VM that may be in production. @param {VmSummary} vm */
-export const isSplit = ({ next, health_details: details }) =>
-  (next?.need === "due" && !next.action && next.alternatives.includes("keep_here")) || details.some(({ code }) => code === "runs_twice");
+export const isSplit = ({ next, phase, health_details: details }) =>
+  (phase !== "right_unknown" && next?.need === "due" && !next.action && next.alternatives.includes("keep_here")) ||
+  details.some(({ code }) => code === "runs_twice");
 
 /** @param {Known} known @param {VmSummary} vm @returns {[Tone, string]} */
 export function stateOf(known, vm) {
   const other = siteName(known, vm.connection_point);
   if (isSplit(vm)) return ["critical", "Split brain"];
-  if (vm.protection === "elsewhere") return ["info", `Failed over to ${other}`];
-  if (vm.protection === "local") return ["info", "Failed over, protected locally"];
-  if (vm.phase === "unprotected" && known.site.unprotected.some(one => one.uuid === vm.uuid && one.is_exempt)) return ["idle", "Exempt"];
+  const isSilent = known.site.peers.some(peer => peer.cap === vm.connection_point && peer.silent_since);
+  if (vm.protection === "elsewhere") return ["info", trouble() || isSilent ? `Last known at ${other}` : `Running at ${other}`];
+  const here = vm.vm_state === "running" && !trouble() ? "Running here after failover" : "Failed over to this site";
+  if (vm.protection === "local") return ["info", `${here}, protected locally`];
+  if (vm.phase === "failed_over") return ["warning", here];
+  if (vm.phase === "unprotected" && known.site.unprotected.some(one => one.uuid === vm.uuid && one.is_exempt))
+    return ["idle", "Not protected (exempt)"];
   if (vm.phase && PHASES[vm.phase]) return PHASES[vm.phase];
-  if (known.site.peers.some(peer => peer.cap === vm.connection_point && peer.silent_since)) return ["critical", `${other} unreachable`];
+  if (isSilent) return ["critical", `${other} unreachable`];
   if (vm.unusual_change) return ["warning", "Unusual change"];
   const percent = vm.copy ? ` ${Math.min(99, Math.floor((100 * vm.copy.done_bytes) / (vm.copy.total_bytes || 1)))} %` : "";
   const [tone, words] = STATES[vm.state] ?? PROTECTION[vm.protection] ?? PROTECTION.unknown;

@@ -1,16 +1,16 @@
 // The view of one VM: its state and actions, its timeline, and its disks and branches.
 
 import { make } from "./dom.js";
-import { clock, lossText, size, span, sum, time } from "./format.js";
+import { clock, exactClock, lossBasis, size, span, sum, time } from "./format.js";
 import { isReplica, offered, siteName } from "./known.js";
 import { disable, pause, protect, resume } from "./protect-dialogs.js";
 import { screenshot } from "./runs.js";
 import { situations } from "./situation.js";
-import { need, trouble, want } from "./store.js";
+import { need, want } from "./store.js";
 import { timeline } from "./timeline.js";
 import { STEPS, acknowledge, startVm, stopVm, takeStep, toggleDisk } from "./vm-dialogs.js";
 import { addressesCard, optionsCard } from "./vm-options.js";
-import { SITE_WIDE, isReplicated, sparkline, stateOf } from "./vm-state.js";
+import { SITE_WIDE, isReplicated, isSplit, rpoText, sparkline, stateOf } from "./vm-state.js";
 import {
   actionButton,
   advice,
@@ -49,7 +49,10 @@ function actions(known, vm, detail) {
     ...steps.filter(({ name }) => name === "stop_test"),
     runsHere && detail.vm_state === "stopped" && { label: "Start", act: () => startVm(vm) },
     runsHere && detail.vm_state === "running" && { label: "Shut down…", act: () => stopVm(vm) },
-    isReplicated(vm) && (detail.paused_since ? { label: "Resume", act: () => resume([vm]) } : { label: "Pause…", act: () => pause([vm]) }),
+    isReplicated(vm) &&
+      (detail.paused_since
+        ? { label: "Resume replication", act: () => resume([vm]) }
+        : { label: "Pause replication…", act: () => pause([vm]) }),
   ];
   /** @type {Action[]} */
   const more = steps.filter(({ name }) => name !== "stop_test");
@@ -62,7 +65,8 @@ function problems(known, vm, detail) {
   const { next, unusual_change: change } = vm;
   // The site's headline, above the view, has the next step for all of its VMs.
   const lead = situations(known).find(({ peer, isNormal }) => peer.cap === vm.connection_point && !isNormal);
-  const details = vm.health_details.filter(({ code }) => code !== "unusual_change");
+  const isOldCopy = vm.protection === "elsewhere" && !isReplica(vm) && !isSplit(vm);
+  const details = vm.health_details.filter(({ code }) => code !== "unusual_change" && !(lead && isOldCopy && code === "branched"));
   const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) => {
     if (code === "paused" && detail.paused_since) return null;
     if (lead && SITE_WIDE.has(code)) return lead.text && make("p", "", advice(lead.text));
@@ -71,6 +75,16 @@ function problems(known, vm, detail) {
     return make("p", "", advice(remedy ?? `run \`${command}\``));
   };
   return [
+    isOldCopy &&
+      alert(
+        "warning",
+        "The old copy at this site must stay off",
+        make(
+          "p",
+          "",
+          `The VM was failed over to ${siteName(known, vm.connection_point)}. Starting it here too would create a second version.`,
+        ),
+      ),
     change &&
       alert(
         "warning",
@@ -92,7 +106,6 @@ function problems(known, vm, detail) {
 /** @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
 function summary(known, vm, detail) {
   const other = siteName(known, vm.connection_point);
-  const age = vm.recoverable_rpo_seconds;
   const isAway = isReplica(vm) || vm.protection === "elsewhere";
   const power = detail.vm_state === "running" ? "Running" : detail.vm_state === "stopped" ? "Off" : "State unknown";
   const { copy } = vm;
@@ -103,7 +116,8 @@ function summary(known, vm, detail) {
       "Replica",
       isReplicated(vm) && `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
     ],
-    ["RPO", isReplicated(vm) && (trouble() || age === null ? "Unknown" : lossText(age, vm.loss_if_died))],
+    ["Recovery point", isReplicated(vm) && vm.last_point_at && exactClock(vm.last_point_at)],
+    [vm.loss_if_died ? "Data loss" : "RPO", isReplicated(vm) && rpoText(vm)],
     ["Lag, up to 24 h", isReplicated(vm) && sparkline(vm)],
     ["Copied", copy && `${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`],
     ["Size", detail.disks.length > 0 && size(sum(detail.disks.map(disk => disk.bytes)))],
@@ -142,7 +156,7 @@ function disksCard(vm, { disks, excluded_disks: excluded }) {
 function branchesCard(vm) {
   /** @type {BranchStatus[]} */
   const branches = want(`vms/${vm.uuid}/branches`, 15).value ?? [];
-  const row = (/** @type {BranchStatus} */ { branch, node, expires_at: until }) => {
+  const row = (/** @type {BranchStatus} */ { branch, node, point, expires_at: until }) => {
     const step = (/** @type {string} */ name, /** @type {string} */ text) =>
       button(`${text}…`, () => takeStep(vm, name, { branch }), {
         id: `${name}-${branch}`,
@@ -150,18 +164,23 @@ function branchesCard(vm) {
         ariaLabel: `${text} branch ${branch}`,
       });
     return [
-      make("code", { title: branch }, branch.slice(0, 8)),
+      make(
+        "div",
+        "lines",
+        make("span", "", make("code", { title: branch }, branch.slice(0, 8))),
+        point !== null && make("small", "", `Based on point ${point}`),
+      ),
       node,
-      until ? clock(until) : "Deleted by hand",
+      until ? `Until ${clock(until)}` : "Until you delete it",
       make("div", "tools", step("test", "Test"), step("discard", "Delete")),
     ];
   };
-  const says = "A branch is a saved version of the disks, left by a cancelled failover or a split brain.";
+  const says = "A branch is a saved version of the disks, left by a cancelled failover, a failback or a choice between two versions.";
   return card(
     "branches",
     "Branches",
     [],
-    branches.length > 0 ? table(["Branch", ["Host", "wide"], "Kept until", "Actions"], branches.map(row)) : empty(`None. ${says}`),
+    branches.length > 0 ? table(["Branch", ["Host", "wide"], "Kept", "Actions"], branches.map(row)) : empty(`None. ${says}`),
   );
 }
 
@@ -191,7 +210,15 @@ export function vmView(known, uuid) {
   const isPaired = Boolean(vm.connection_point);
   return [
     crumbs,
-    card("vm", title, actions(known, vm, detail), summary(known, vm, detail), testAlert(vm), ...problems(known, vm, detail)),
+    card(
+      "vm",
+      title,
+      actions(known, vm, detail),
+      summary(known, vm, detail),
+      isReplicated(vm) && vm.loss_if_died && make("p", "faint", lossBasis(vm.loss_if_died)),
+      testAlert(vm),
+      ...problems(known, vm, detail),
+    ),
     isPaired && timeline(known, vm),
     make(
       "div",

@@ -58,7 +58,7 @@ async function fromMenu(page, name) {
 
 /** Checks that the dialog acts only after `name` is typed, and confirms it. */
 async function confirm(page, label, name) {
-  const input = page.getByLabel("To confirm, type");
+  const input = page.getByLabel(/^To .*, type /);
   await input.waitFor();
   assert(await button(page, label).isDisabled());
   await input.fill("another");
@@ -69,7 +69,7 @@ async function confirm(page, label, name) {
 
 /** Clicks "Check again" until nothing blocks the dialog's plan. */
 async function untilUnblocked(page) {
-  const field = page.getByLabel("To confirm, type");
+  const field = page.getByLabel(/^To .*, type /);
   const again = page.getByRole("button", { name: /^(Check again|Back)$/ });
   for (const end = Date.now() + TIMEOUT_MS; ; await again.click({ delay: 500 })) {
     await field.or(again).first().waitFor();

@@ -10,46 +10,51 @@ async function anOutageOffersOneButton(home, away) {
   await sees(home, "Connection lost");
   await sees(home, "The site's state is unknown");
   assert.equal(await home.locator("#view .good").count(), 0, "stale data looks healthy");
+  assert.doesNotMatch(await home.innerText("main"), /Replicating|config new|GiB/);
   await inspect(home, "disconnected-home-overview");
   await go(home, "VMs");
   assert.equal(await home.locator("#view .good").count(), 0, "stale data looks healthy");
   await inspect(home, "disconnected-home-vms");
 
   await sees(away, "Home has been unreachable since");
-  assert.deepEqual(await away.locator(".hero").getByRole("button").allInnerTexts(), ["Fail over to this site…"]);
+  assert.deepEqual(await away.locator(".hero").getByRole("button").allInnerTexts(), ["Fail over all 12 VMs…"]);
   assert.equal(await away.locator(".hero tbody tr").count(), 12);
   await tour(away, "outage-away");
   assert.doesNotMatch(await away.innerText("#view"), /landfall (site )?failover/, "a command repeats the button");
 }
 
 async function aFailoverIsCancelled(away) {
-  await click(away, "Fail over to this site…");
-  await sees(away, "Data loss");
+  const announced = (await away.locator(".hero tbody strong").allInnerTexts()).sort();
+  await click(away, "Fail over all 12 VMs…");
+  await sees(away, "To start 12 VMs here");
   await inspect(away, "dialog-failover");
   await confirm(away, "Fail over", HOME);
   await sees(away, "Failover to Away in progress");
   await inspect(away, "failing-over-away-overview", false);
   await away.reload();
   await sees(away, FAILED_OVER);
+  assert.deepEqual((await away.locator(".hero tbody td.number").allInnerTexts()).sort(), announced);
+  await away.locator(".hero", { hasText: "12 of 12 are running here" }).waitFor();
   await tour(away, "failed-over-away");
 
   await sees(away, "Runs 12 VMs");
   await openVm(away, "db");
   await sees(away, /^Running on r/);
   await button(away, "Restore…").waitFor();
+  assert.equal(await button(away, "Fail over…").count(), 0);
   assert.equal(await away.getByRole("button", { name: "Complete failover…" }).count(), 0, "a final step is offered as a default");
   await fromMenu(away, "Complete failover…");
-  await away.getByLabel("To confirm, type").waitFor();
+  await away.getByLabel(/^To .*, type /).waitFor();
   assert(await button(away, "Complete failover").isDisabled());
   await click(away, "Close");
 
   await go(away, "Overview");
-  await click(away, "Cancel the failover…");
-  await sees(away, "branch");
+  await click(away, "Cancel the failover and stop the VMs…");
+  await away.locator("dialog .alert.critical", { hasText: /12 VMs will then run nowhere.*branch/ }).waitFor();
   assert.doesNotMatch(await away.innerText("dialog"), /\blost\b/);
   await inspect(away, "dialog-cancel");
-  await confirm(away, "Cancel the failover", HOME);
-  await button(away, "Fail over to this site…").waitFor();
+  await confirm(away, "Cancel the failover and stop the VMs", HOME);
+  await button(away, "Fail over all 12 VMs…").waitFor();
   await go(away, "Runs");
   await away.getByRole("heading", { name: /^Failover \d+ Cancelled/ }).waitFor();
   await openVm(away, "wiki");
@@ -77,13 +82,16 @@ async function theVmsFailBack(home, away) {
   await go(home, "Overview");
   await sees(home, "12 VMs of this site failed over to Away");
   await sees(home, "12 failed over to the other site");
+  await openVm(home, "db");
+  await sees(home, "The old copy at this site must stay off");
+  assert.doesNotMatch(await home.innerText("main"), /split brain/i);
   await tour(home, "returned-home");
   await button(away, "Fail back…").waitFor();
   await inspect(away, "returned-away-overview");
 
-  await fromMenu(away, "Resolve split brain…");
+  await fromMenu(away, "Choose which version to keep…");
   await sees(away, "Not seen running since the failover");
-  await inspect(away, "dialog-split-brain");
+  await inspect(away, "dialog-versions");
   await click(away, "Keep Away…");
   await sees(away, "At Away: will be kept");
   assert(await button(away, "Keep Away").isDisabled());
@@ -92,6 +100,7 @@ async function theVmsFailBack(home, away) {
   await click(away, "Fail back…");
   // Home's agent answers before its VM service has said which old copies run.
   await untilUnblocked(away);
+  assert.match(await away.innerText(".dialog-body"), /^A failback cannot be undone/);
   await inspect(away, "dialog-failback");
   await confirm(away, "Fail back", HOME);
   await sees(home, "Failback to Home in progress");
@@ -99,9 +108,37 @@ async function theVmsFailBack(home, away) {
   await sees(home, "Away could take over from this site");
   await sees(home, "12 protected");
   await tour(home, "failed-back-home");
-  await fromMenu(home, "Planned move to Away…");
+  await fromMenu(home, "Planned failover to Away…");
   await sees(home, "12 VMs would start at away.example.com");
   await click(home, "Close");
+}
+
+async function oneVmHasAPlannedFailover(home, away) {
+  await go(home, "VMs");
+  for (const name of ["wiki", "git"]) await home.getByLabel(`Select ${name}`).uncheck();
+  await home.getByLabel("Select dns").check();
+  await click(home, "Planned failover of 1 selected…");
+  await untilUnblocked(home);
+  await inspect(home, "dialog-planned", false);
+  await confirm(home, "Start planned failover", HOME);
+  await openVm(away, "dns");
+  await sees(away, /^Running on r/);
+  await sees(away, /^At Home/);
+}
+
+/** The button appears only while a VM is neither protected nor exempt, which the demo's rule prevents. */
+async function protectAllCoversAVmWithoutARule(home) {
+  await home.evaluate('import("./agent.js").then(({ ask }) => ask("site/protection", "DELETE"))');
+  await openVm(home, "ldap");
+  await fromMenu(home, "Disable replication…");
+  await confirm(home, "Disable replication", "ldap");
+  await sees(home, "Replication has ended");
+  await click(home, "Close", "Protect all…");
+  await sees(home, /ldap.*would replicate to Away/);
+  await click(home, "Protect all");
+  await sees(home, "Initial replication has started");
+  await click(home, "Close");
+  await home.locator("#vms tbody tr", { hasText: /^ldap/ }).getByText("Protected", { exact: true }).waitFor();
 }
 
 module.exports = async (home, away, switchPower) => {
@@ -114,4 +151,6 @@ module.exports = async (home, away, switchPower) => {
   await aFailoverUsesAnEarlierTime(away, before);
   switchPower();
   await theVmsFailBack(home, away);
+  await protectAllCoversAVmWithoutARule(home);
+  await oneVmHasAPlannedFailover(home, away);
 };

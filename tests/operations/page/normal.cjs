@@ -12,9 +12,10 @@ async function bothSitesShowTheVerdict(home, away) {
   await sees(away, "This site could take over from Home");
   await sees(home, "Away could take over from this site");
   assert(!away.url().includes("token"));
-  await button(away, "Run drill…").waitFor();
+  await sees(away, "set each VM's Ready port or install the QEMU guest agent");
+  await sees(away, "Nothing besides the headline above");
   assert.doesNotMatch(await away.innerText(".hero"), /landfall site drill/, "a command repeats the button");
-  await click(home, "Run drill at Away…");
+  await click(home, "How to run a drill at Away…");
   await sees(home, "landfall site drill --peer home.example.com");
   await inspect(home, "dialog-elsewhere");
   await click(home, "Close");
@@ -31,19 +32,19 @@ async function aVmIsDisabledAndProtectedAgain(home) {
   await confirm(home, "Disable replication", "wiki");
   await sees(home, "Replication has ended");
   await click(home, "Close");
-  await row(home, "wiki").getByText("Exempt").waitFor();
+  await row(home, "wiki").getByText("Not protected (exempt)").waitFor();
   await home.getByLabel("Select wiki").check();
-  await click(home, "Protect…");
+  await click(home, "Protect 1 selected…");
   await home.getByLabel("Interval").selectOption("30");
   await inspect(home, "dialog-protect");
   await click(home, "Protect");
-  await row(home, "wiki").getByText("Protected").waitFor();
+  await row(home, "wiki").getByText("Protected", { exact: true }).waitFor();
   await home.getByLabel("Select git").check();
-  await click(home, "Pause…", "Pause");
-  for (const name of ["wiki", "git"]) await row(home, name).getByText("Paused").waitFor();
+  await click(home, "Pause replication of 2 selected…", "Pause replication");
+  for (const name of ["wiki", "git"]) await row(home, name).getByText("Replication paused").waitFor();
   await inspect(home, "paused-home-vms");
-  await click(home, "Resume");
-  for (const name of ["wiki", "git"]) await row(home, name).getByText("Protected").waitFor();
+  await click(home, "Resume replication of 2 selected");
+  for (const name of ["wiki", "git"]) await row(home, name).getByText("Protected", { exact: true }).waitFor();
 }
 
 async function optionsAndPowerAreChanged(home, away) {
@@ -98,7 +99,7 @@ async function anyPointCanBeTestedAndRead(away) {
   await away.locator(".plot").click({ position: { x: 5, y: 60 } });
   await sees(away, /^Point 1 ·/);
   // This guest has no file system, so the agent's error is the result.
-  await click(away, "Recover files…", "List", "Back", "Close", "Restore at Home…");
+  await click(away, "Recover files…", "List", "Back", "Close", "How to restore at Home…");
   await sees(away, "landfall vm restore db --point 1");
   await click(away, "Close", "Fail over…");
   await sees(away, "which is reachable");
@@ -110,7 +111,7 @@ async function anyPointCanBeTestedAndRead(away) {
 async function aDrillOfASelectionHasAReport(away) {
   await go(away, "VMs");
   for (const name of ["dns", "db", "web-1"]) await away.getByLabel(`Select ${name}`).check();
-  await click(away, "Drill…");
+  await click(away, "Drill 3 selected…");
   await sees(away, "Point age");
   await inspect(away, "dialog-drill");
   await click(away, "Run drill");
@@ -119,6 +120,7 @@ async function aDrillOfASelectionHasAReport(away) {
   const [report] = await Promise.all([away.waitForEvent("download"), click(away, "Download report")]);
   assert.match(readFileSync(await report.path(), "utf8"), /No VM was confirmed to boot\. Unproven/);
   assert.deepEqual(await away.locator("#run tbody a").allInnerTexts(), ["dns", "db", "web-1"]);
+  assert.doesNotMatch(await away.innerText("#run .facts"), /Recovery time|Time until/, "a drill without a boot has a time");
   await tour(away, "drilled-away");
 }
 
@@ -129,9 +131,10 @@ async function aLabelledPointIsRestored(home) {
   await sees(home, "before the upgrade");
   await click(home, "Restore…");
   await sees(home, `db would be restored to point ${labelled}`);
+  await sees(home, /disks return to .*before the upgrade/);
   await inspect(home, "dialog-restore");
   await confirm(home, "Restore", "db");
-  await home.getByRole("heading", { name: /^Restore \d+ Succeeded/ }).waitFor();
+  await home.getByRole("heading", { name: /^Restore \d+ Boot not proven/ }).waitFor();
   await tour(home, "restored-home");
 }
 
