@@ -41,7 +41,7 @@ pub struct Failover {
     pub(crate) restores: Arc<Restores>,
     pub(crate) failbacks: Arc<Failbacks>,
     pub(crate) failed_over: Arc<FailedOverVms>,
-    departures: Arc<Departures>,
+    departing: Arc<Departures>,
     reversals: Arc<Reversals>,
     split_brain: Arc<SplitBrain>,
     cleanup: Arc<Cleanup>,
@@ -58,7 +58,7 @@ impl Failover {
         let failbacks = Failbacks::new(&context, local.clone(), disks.clone(), admissions.clone());
         let failed_over = FailedOverVms::new(&context, local.clone(), restores.clone(), failbacks.clone());
         Self {
-            departures: Departures::new(&context, local.clone()),
+            departing: Departures::new(&context, local.clone()),
             reversals: Reversals::new(&context, local.clone(), disks.clone(), failed_over.clone()),
             split_brain: SplitBrain::new(&context, local.clone(), failed_over.clone()),
             cleanup: Cleanup::new(&context, local.clone(), disks.clone(), restores.clone(), failed_over.clone()),
@@ -191,7 +191,7 @@ impl Failover {
                 .prune_to_start_point(record.replica?, record.promotion?.id, record.promotion?.point)
                 .boxed(),
             Task::Depart => {
-                self.departures.advance_departure(vm, record.departure?.clone(), record.primary?.clone()).boxed()
+                self.departing.advance_departure(vm, record.departure?.clone(), record.primary?.clone()).boxed()
             }
             Task::Reverse => self.reversals.reverse_replication(vm, record.promotion?.clone()).boxed(),
             Task::Adopt => self.reversals.register_as_primary(vm).boxed(),
