@@ -89,7 +89,13 @@ export function disable(known, vm) {
       ]);
     });
   const oneSided = isReplica(vm) ? [`If ${other} still replicates the VM, it sets up the replica again. To prevent that, ${there}.`] : [];
-  const effect = alert("warning", "The VM will no longer be protected", make("p", "", "It keeps running, and no files are deleted."));
+  const effect = isReplica(vm)
+    ? alert(
+        "critical",
+        "A failover will no longer be possible",
+        make("p", "", `This site cannot start the VM afterwards, even if ${other} is down.`),
+      )
+    : alert("warning", "The VM will no longer be protected", make("p", "", "It keeps running, and no files are deleted."));
   show(sheet(title, [effect, warnings(oneSided)], ...confirmation("Disable replication", vm.name, act)));
 }
 

@@ -13,8 +13,15 @@ import { alert, button, refused, sentence } from "./widgets.js";
 /** @import {Known} from "./known.js" */
 /** @typedef {{title: string, verb: string, says: string, effect?: (vms: string) => string, danger?: string, request: RunStart}} Offer */
 
-/** @param {Offer} offer */
-function start(offer) {
+/** @param {RunStatus} plan */
+const selection = plan =>
+  takingPart(plan)
+    .map(vm => vm.uuid)
+    .sort()
+    .join();
+
+/** @param {Offer} offer @param {boolean} hasChanged whether a plan with other VMs was just confirmed */
+function start(offer, hasChanged = false) {
   const { title, verb, says, effect, danger, request } = offer;
   const again = () => start(offer);
   work(
@@ -28,6 +35,8 @@ function start(offer) {
           title,
           "Starting…",
           async () => {
+            // The dialog may have been open for long, and a confirmation covers only the VMs that it showed.
+            if (selection(await ask("site/runs", "POST", { ...request, dry_run: true })) !== selection(plan)) return start(offer, true);
             /** @type {RunStatus} */
             const run = await ask("site/runs", "POST", { ...request, name });
             // The overview follows a run that changes where VMs run, and then offers the next step.
@@ -41,6 +50,7 @@ function start(offer) {
       return sheet(
         `${title}: ${vms}`,
         [
+          hasChanged && alert("warning", "Nothing was started", make("p", "", "The plan now has other VMs. Check it, and confirm again.")),
           ...plan.blockers.map(refused),
           danger && warnings(plan.warnings, "critical", danger),
           make("p", "", says),
@@ -150,7 +160,7 @@ export function cancel(known, run) {
       : alert(
           "warning",
           `The VMs stop at ${to}`,
-          make("p", "", `${from} may then run its old copies, which lack the changes made at ${to}.`),
+          make("p", "", `Nothing starts them at ${from}: start its old copies there yourself. They lack the changes made at ${to}.`),
         );
     const effect = isFailover ? `stop ${count(vms.length)} at ${to} and set aside the changes made since the failover` : undefined;
     return sheet(

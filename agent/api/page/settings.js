@@ -141,10 +141,6 @@ export function settingsView({ cluster }, chosen) {
   /** @type {SettingsRevision[]} */
   const history = [...(want("settings/history", 30).value ?? [])].reverse();
   if (!current || !declarations) return [card("settings", "Settings", [], pending(fault ?? missing))];
-  const { control, element } = form("setting", changes => {
-    const settings = Object.fromEntries(Object.entries(changes).map(([key, value]) => [key, value || null]));
-    return ask("settings", "PATCH", { settings, expect: current.revision });
-  });
   const newer = declarations.filter(({ key }) => !Object.values(GROUPS).some(([, group]) => key in group));
   /** @type {typeof GROUPS} */
   const groups = {
@@ -153,6 +149,11 @@ export function settingsView({ cluster }, chosen) {
   };
   const shown = Object.hasOwn(groups, chosen) ? chosen : "drills";
   const [title, group] = groups[shown];
+  // Each group has its own form, so that Save never sends a draft that is out of sight.
+  const { control, element } = form(`settings-${shown}`, changes => {
+    const settings = Object.fromEntries(Object.entries(changes).map(([key, value]) => [key, value || null]));
+    return ask("settings", "PATCH", { settings, expect: current.revision });
+  });
   const rows = Object.entries(group).map(([key, about]) => {
     const declared = declarations.find(one => one.key === key);
     return (

@@ -142,6 +142,9 @@ function normal(known, peer) {
   /** @type {Action | undefined} */
   const next = action && { ...action, kind: action.hint || (isReady && !protects) ? undefined : "primary" };
   if (!verdict) return { tone: "idle", title: `No VMs replicate to or from ${peer.cluster}`, next, isNormal: true };
+  // A cancelled failover leaves VMs off, and they are still well protected.
+  const off = known.vms.filter(vm => vm.connection_point === peer.cap && vm.phase === "sending" && vm.vm_state === "stopped");
+  const offNote = off.length > 0 && `Not running at this site: ${names(off.map(vm => vm.name))}. Start a VM from its page.`;
   const silent = (peer.drill?.vms ?? []).filter(
     vm => vm.result === "unproven" && !vm.proven_at && known.vms.some(one => one.uuid === vm.uuid && !one.port),
   );
@@ -149,14 +152,13 @@ function normal(known, peer) {
     return {
       tone: verdictOf(verdict)[0],
       title: verdict.sentence,
-      text: `The last drill could not tell whether ${names(silent.map(vm => vm.name))} booted. Before the next one, set each VM's Ready port or install the QEMU guest agent.`,
+      text: `The last drill could not tell whether ${names(silent.map(vm => vm.name))} booted. Before the next one, set each VM's Ready port or install the QEMU guest agent. ${offNote || ""}`,
       next: { label: "Set a Ready port…", act: () => void (location.hash = `#vms/${silent[0].uuid}`) },
       isNormal: true,
     };
   }
-  const text = isReady
-    ? `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill. No action is needed.`
-    : undefined;
+  const proven = isReady && `The replicas at ${siteName(known, verdict.to)} are current, and have booted in a drill.`;
+  const text = [proven, offNote || (isReady && "No action is needed.")].filter(Boolean).join(" ") || undefined;
   return { tone: verdictOf(verdict)[0], title: verdict.sentence, text, next, isNormal: true };
 }
 

@@ -42,7 +42,7 @@ export const STEPS = {
     label: "Cancel failover",
     request: { action: "cancel" },
     effect: "undo the failover",
-    says: "The VM returns to the site that ran it before.",
+    says: "This undoes the failover. If the VM has run here, it stops, and you must start it at the site that ran it before.",
   },
   reverse: {
     label: "Reverse replication",

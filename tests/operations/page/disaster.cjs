@@ -102,6 +102,17 @@ async function theVmsFailBack(home, away) {
   await untilUnblocked(away);
   assert.match(await away.innerText(".dialog-body"), /^A failback cannot be undone/);
   await inspect(away, "dialog-failback");
+  // The next plan lacks a VM, as if the site had changed while the dialog was open.
+  let isShortened = false;
+  await away.route("**/v1/site/runs", async route => {
+    if (isShortened || route.request().method() !== "POST") return route.fallback();
+    isShortened = true;
+    const plan = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...plan, vms: plan.vms.slice(1) } });
+  });
+  await confirm(away, "Fail back", HOME);
+  await sees(away, "Nothing was started");
+  await untilUnblocked(away);
   await confirm(away, "Fail back", HOME);
   await sees(home, "Failback to Home in progress");
   await inspect(home, "failing-back-home-overview", false);

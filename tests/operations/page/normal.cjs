@@ -57,9 +57,17 @@ async function optionsAndPowerAreChanged(home, away) {
   await home.getByLabel("Boot order").fill("3");
   await click(home, "Save options");
   await sees(home, /^Saved$/);
-  await click(home, "Shut down…", "Shut down", "Start");
+  await click(home, "Shut down…", "Shut down");
+  await button(home, "Start").waitFor();
+  await go(home, "Overview");
+  await sees(home, /Not running at this site: .?ci/);
+  await openVm(home, "ci");
+  await click(home, "Start");
   await button(home, "Shut down…").waitFor();
   await openVm(away, "ci");
+  await fromMenu(away, "Disable replication…");
+  await sees(away, "A failover will no longer be possible");
+  await click(away, "Close");
   await away.locator("input[id$=-order]").evaluate(async input => {
     while (input.value !== "3") await new Promise(requestAnimationFrame);
   });
@@ -81,8 +89,12 @@ async function settingsAreJudgedAndSaved(page) {
   await page.getByLabel("Alert after").fill("7m");
   await click(page, "Save settings");
   await sees(page, /^Saved$/);
-  await page.reload();
   await follow(page, "Drills");
+  // Saving one group must not send the draft of another.
+  await sees(page, "Unsaved changes");
+  await click(page, "Save settings");
+  await sees(page, /^Saved$/);
+  await page.reload();
   assert.equal(await page.getByLabel("Recovery target").inputValue(), "20m");
 }
 
