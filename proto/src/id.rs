@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_positions_are_ordered_by_incarnation_then_index() {
+    fn raft_log_positions_are_ordered_by_cluster_generation_then_log_index() {
         assert!(Position::new(1, 1) > Position::new(0, u64::MAX >> 20));
         assert_eq!(Position::new(0, 7).number(), 7);
         assert_eq!((Position::new(3, 9).incarnation(), Position::new(3, 9).index()), (3, 9));

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn first_byte_holds_required_format_level_and_value_round_trips() {
+    fn first_encoded_byte_holds_minimum_format_version_and_value_round_trips() {
         for value in [disk("raw"), disk("")] {
             let bytes = encode(&value).unwrap();
             assert_eq!(level_of(&bytes), Level(if value.format.0.is_empty() { 1 } else { 2 }));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn answer_to_older_agent_omits_new_fields_but_fails_on_new_variant() {
+    fn reply_to_older_agent_omits_new_fields_but_fails_on_new_enum_variant() {
         let bytes = encode_answer(&disk("raw"), Level(1)).unwrap();
         assert_eq!(decode::<OldDisk>(&bytes).unwrap().bytes, 300);
         assert_eq!(encode_answer(&disk("raw"), Level(2)).unwrap(), encode(&disk("raw")).unwrap());
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn replication_interval_below_30s_requires_format_level_4() {
+    fn replication_interval_below_30s_requires_format_version_4() {
         use crate::model::Frequency;
         for (seconds, level) in [(5, 4), (15, 4), (30, 1), (300, 1), (900, 1)] {
             let frequency: Frequency = serde_json::from_str(&seconds.to_string()).unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn new_variant_is_rejected_at_old_format_level_and_json_has_all_fields() {
+    fn new_enum_variant_is_rejected_in_old_format_version_and_json_has_all_fields() {
         let mut bytes = encode(&Ask::Raise(Form, Level(7))).unwrap();
         bytes[0] = 1;
         assert!(matches!(decode::<Ask>(&bytes), Err(CodecError::Malformed(_))));

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_are_deduplicated_and_ordered_announced_then_observed_then_tcp() {
+    fn peer_addresses_are_deduplicated_and_ordered_announced_then_observed_then_tcp() {
         let at = |text: &str| Destination::from(text.parse::<HostPort>().unwrap());
         let [listed, mapped, heard] =
             ["10.0.0.2:7444", "[::ffff:10.0.0.2]:7444", "198.51.100.7:40000"].map(|text| text.parse().unwrap());

@@ -137,7 +137,7 @@ async fn stalled_watchers_do_not_block_setting_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watcher_from_another_incarnation_gets_one_resync_notice() {
+async fn settings_watcher_with_revision_from_another_cluster_generation_is_told_to_resync_once() {
     let mut source = Source::new();
     source.count(1);
     let mut watcher = source.feed().watch(Revision(Position::new(3, 1)));

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_round_trip_and_any_truncation_is_an_error() {
+    fn serialized_records_round_trip_and_any_truncation_is_an_error() {
         let mut writer = RowWriter::default();
         writer.push(&7u64).unwrap();
         writer.push_raw(b"raw").unwrap();

@@ -77,7 +77,7 @@ fn primary_finds_a_replica_host_whose_address_changed() {
 }
 
 #[test]
-fn peer_connect_finds_a_tcp_port_added_after_udp_was_blocked() {
+fn peer_connect_command_resumes_replication_over_a_new_tcp_port_when_udp_is_blocked() {
     // The command tries this port too. Here it stays silent.
     let Ok(_usual) = TcpListener::bind("127.0.0.44:443") else {
         return landfall_kit::say_skipped("peer connect over TCP", "it needs port 443 of loopback");
@@ -108,7 +108,7 @@ fn peer_connect_finds_a_tcp_port_added_after_udp_was_blocked() {
 }
 
 #[test]
-fn one_host_can_change_its_address_but_changing_all_needs_cluster_connect() {
+fn one_host_can_change_its_ip_address_but_changing_all_requires_a_manual_reconnect() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let [r1, r2, rw] = ["r1", "r2", "rw"].map(|name| r.node(name));
     move_to(r2, "127.0.0.7");

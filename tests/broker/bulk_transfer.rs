@@ -11,7 +11,7 @@ const DISK: u64 = 512 << 20;
 const DECISIONS: u64 = 3;
 
 #[test]
-fn full_speed_initial_replication_blocks_no_setting_and_keeps_the_leader() {
+fn full_speed_initial_replication_blocks_no_settings_change_and_causes_no_leader_election() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

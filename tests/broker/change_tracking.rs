@@ -78,7 +78,7 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
 }
 
 #[test]
-fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_point() {
+fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_recovery_point() {
     let r = replicas().node("r1").start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).node("p1").start();
     join_up(&p, &r);
@@ -98,7 +98,7 @@ fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_point() {
 }
 
 #[test]
-fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_a_stale_index() {
+fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_stale_block_hashes() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
     join_up(&p, &r);

@@ -11,7 +11,7 @@ fn vms_with_pending_disable(node: &Node) -> Result<Vec<String>, String> {
 }
 
 #[test]
-fn disable_while_replica_site_is_down_completes_there_when_it_returns() {
+fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_returns() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -51,7 +51,7 @@ fn grow(image: &Path, bytes: u64) {
 }
 
 #[test]
-fn grown_added_and_removed_disks_are_replicated_and_old_points_keep_their_size() {
+fn grown_added_and_removed_disks_are_replicated_and_old_recovery_points_keep_their_size() {
     let (r, p, folder) = branch_office();
     enable(p.first(), BRANCH);
     let first = wait_for_point_with_disks(&r, &folder, &[("vda", 2 << 20), ("vdb", 1 << 20)], "first");
@@ -92,7 +92,7 @@ fn health(p: &Cluster) -> Result<(BTreeMap<String, String>, String), String> {
 }
 
 #[test]
-fn grown_disk_is_a_warning_and_becomes_critical_if_the_resize_cannot_commit() {
+fn grown_disk_is_a_health_warning_and_becomes_critical_if_the_new_size_cannot_be_recorded() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).witness("pw").start();
     join_up(&p, &r);

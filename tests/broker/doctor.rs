@@ -28,7 +28,7 @@ fn wait_for_findings(node: &Node, expected: &[&str]) -> Value {
 }
 
 #[test]
-fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_hosts() {
+fn diagnostics_pass_healthy_sites_and_report_static_addresses_and_unreachable_hosts() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -74,7 +74,7 @@ fn doctor_passes_healthy_sites_and_reports_static_addresses_and_unreachable_host
 }
 
 #[test]
-fn doctor_checks_a_host_that_has_no_site_yet() {
+fn diagnostics_check_a_host_that_has_not_joined_a_cluster_yet() {
     let r = replicas().node("r1").create();
     r.start_agents();
     let r1 = r.first();

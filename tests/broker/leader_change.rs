@@ -14,7 +14,7 @@ use crate::stage::{LONG, holder, join_up, owner, primaries, replicas};
 const ASKED_MAX: u32 = 6;
 
 #[test]
-fn placement_request_during_leader_loss_is_answered_by_the_next_leader() {
+fn replica_creation_request_during_leader_loss_is_answered_by_the_next_leader() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

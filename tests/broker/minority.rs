@@ -8,7 +8,7 @@ use crate::stage::{
 };
 
 #[test]
-fn sender_in_a_minority_partition_replicates_until_another_host_takes_over() {
+fn primary_host_in_a_minority_partition_replicates_until_another_host_takes_over() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).witness("pw").start();
     join_up(&p, &r);

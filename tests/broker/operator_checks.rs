@@ -118,7 +118,7 @@ fn authorization_removal_lists_affected_vms_and_unknown_storage_is_rejected() {
 }
 
 #[test]
-fn enable_is_refused_before_placement_if_the_data_port_is_closed() {
+fn enabling_replication_is_refused_and_creates_no_replica_if_the_data_port_is_closed() {
     let mut spec = quick("r1");
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:9".into());
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).start();
@@ -135,7 +135,7 @@ fn enable_is_refused_before_placement_if_the_data_port_is_closed() {
 }
 
 #[test]
-fn enable_works_right_after_pairing_with_a_site_that_accepts_no_connections() {
+fn replication_can_be_enabled_right_after_pairing_with_a_site_that_accepts_no_connections() {
     let mut spec = quick("r1");
     spec.config.extend(toml::toml! { advertise = "127.0.0.1:9" data_advertise = "127.0.0.1:10" });
     let (r, p) = (replicas().spec(spec).start(), primaries(&["p1"]).start());

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::stage::{P_CAP, R_CAP, WORK, enable, primaries, put, replicas, workload};
 
 #[test]
-fn pairing_with_authorize_allows_replication_and_doctor_flags_missing_failback() {
+fn pairing_with_an_authorizing_code_allows_replication_and_diagnostics_flag_missing_failback() {
     let (r, p) = (replicas().node("r1").start(), primaries(&["p1"]).start());
     let (r1, p1) = (r.first(), p.first());
     let invited = r1.cli(["peer", "invite", "--authorize"]);

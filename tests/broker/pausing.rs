@@ -48,7 +48,7 @@ fn timed_pause_expires_automatically_but_does_not_end_an_indefinite_pause() {
 }
 
 #[test]
-fn resolved_pause_error_is_cleared_during_a_long_initial_replication() {
+fn paused_at_replica_error_clears_on_resume_even_during_a_long_initial_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -66,7 +66,7 @@ fn resolved_pause_error_is_cleared_during_a_long_initial_replication() {
 }
 
 #[test]
-fn pause_with_wait_is_refused_at_the_replica_site() {
+fn pausing_replication_with_the_wait_option_is_refused_at_the_replica_site() {
     let (_p, r) = one_to_one();
     let failure = r.first().try_cli(["vm", "pause", WORK, "--wait"]).unwrap_err();
     assert_eq!(failure.code, "is_replica_here", "{failure}");
@@ -114,7 +114,7 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
 }
 
 #[test]
-fn initial_replication_waits_for_its_start_time_and_resync_obeys_auto_resync() {
+fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync_setting() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -18,7 +18,7 @@ use crate::stage::{
 const SMALL: u64 = 20;
 
 #[test]
-fn replication_needs_authorization_and_placement_avoids_stopped_vm_services() {
+fn replication_needs_authorization_and_new_replicas_avoid_hosts_whose_vm_service_is_stopped() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -12,7 +12,7 @@ use crate::stage::{
 const LOOKS: u64 = 3;
 
 #[test]
-fn listed_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() {
+fn recovery_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);

@@ -10,7 +10,7 @@ use crate::stage::{
 const CHANGES_MAX: u64 = DISKS[0].1 / 4;
 
 #[test]
-fn primary_follows_a_moved_replica_after_the_move_notice() {
+fn primary_sends_to_the_new_host_of_a_moved_replica_after_being_notified() {
     let r = replicas().node("r1").node("r2").start();
     check_primary_follows_moves(&r);
     let told = r.nodes().iter().any(|node| events(&r, node.name()).iter().any(|event| event == "replica_moved"));
@@ -18,7 +18,7 @@ fn primary_follows_a_moved_replica_after_the_move_notice() {
 }
 
 #[test]
-fn primary_finds_a_moved_replica_without_the_move_notice() {
+fn primary_finds_the_new_host_of_a_moved_replica_without_being_notified() {
     let quiet = |name| testing(name, "drop_moved_notices", true.into());
     let r = replicas().spec(quiet("r1")).spec(quiet("r2")).start();
     check_primary_follows_moves(&r);

@@ -38,7 +38,7 @@ fn is_listed(node: &Node, point: u64) -> bool {
 }
 
 #[test]
-fn a_lost_replica_is_rebuilt_and_its_labelled_point_survives_when_the_old_disk_returns() {
+fn lost_replica_is_rebuilt_and_its_labelled_recovery_point_reappears_when_the_old_disk_returns() {
     let (p, r) = one_to_one();
     let (r1, p1) = (r.first(), p.first());
     r1.cli(["settings", "set", "keep_days=35"]);
@@ -78,7 +78,7 @@ fn a_lost_replica_is_rebuilt_and_its_labelled_point_survives_when_the_old_disk_r
 }
 
 #[test]
-fn points_on_remounted_storage_complete_a_replica_that_awaits_its_rebuild() {
+fn recovery_points_on_remounted_storage_complete_a_replica_that_awaits_its_rebuild() {
     let (p, r) = one_to_one();
     let r1 = r.first();
     let point = goes_on(r1, WORK);

@@ -12,7 +12,7 @@ const GUEST: &str = "guest";
 
 /// With an empty log the founder could otherwise found the site again, and become a second leader.
 #[test]
-fn founder_with_a_missing_or_damaged_store_exits_and_rejoins_by_the_printed_steps() {
+fn first_host_with_a_missing_or_damaged_raft_store_exits_and_rejoins_by_the_printed_commands() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let (founder, other) = (r.first(), r.node("r2"));
     put(&workload(GUEST), founder);

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::stage::{LONG, WORK, enable, goes_on, join_up, primaries, put, replicas, workload};
 
 #[test]
-fn granting_and_revoking_trust_does_not_interrupt_replication() {
+fn granting_and_revoking_trust_in_a_site_does_not_interrupt_replication() {
     let (r, p) = (replicas().node("r1").start(), primaries(&["p1"]).start());
     let r1 = r.first();
     join_up(&p, &r);

@@ -25,7 +25,7 @@ fn listed(node: &Node) -> Vec<Value> {
 }
 
 #[test]
-fn older_points_are_an_interval_apart_and_the_newest_never_regresses() {
+fn older_recovery_points_are_spaced_by_the_interval_and_the_newest_never_regresses() {
     let r = replicas().spec(testing("r1", "point_interval_ms", (APART.as_millis() as i64).into())).start();
     let p = primaries(&["p1"]).start();
     join_up(&p, &r);
@@ -62,7 +62,7 @@ fn older_points_are_an_interval_apart_and_the_newest_never_regresses() {
 }
 
 #[test]
-fn verify_locates_a_flipped_bit_marks_points_damaged_and_triggers_a_resync() {
+fn verification_locates_a_flipped_bit_marks_recovery_points_damaged_and_triggers_a_resync() {
     let (p, r) = replicated();
     let r1 = r.first();
 
@@ -105,7 +105,7 @@ fn verify_locates_a_flipped_bit_marks_points_damaged_and_triggers_a_resync() {
 }
 
 #[test]
-fn background_scrub_finds_damaged_points() {
+fn background_scrub_finds_damaged_recovery_points() {
     let (p, r) = replicated();
     let r1 = r.first();
     r1.pause_replica(WORK, p.first());
@@ -124,7 +124,7 @@ fn background_scrub_finds_damaged_points() {
 }
 
 #[test]
-fn scrub_is_due_by_the_age_of_the_files_even_if_all_points_are_recent() {
+fn scrub_is_due_by_the_age_of_the_replica_files_even_if_all_recovery_points_are_recent() {
     let (_p, r) = replicated();
     let r1 = r.first();
     let shown = || r1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string());

@@ -16,7 +16,7 @@ fn site(name: &str, mut node: NodeSpec, panics_in: &str) -> Cluster {
 }
 
 #[test]
-fn doctor_reports_each_panicked_worker_and_both_sites_keep_working() {
+fn diagnostics_report_each_panicked_background_task_and_both_sites_keep_working() {
     let [p, r] = ["p", "r"].map(|name| site(name, NodeSpec::new(&format!("{name}1")), "!lease"));
     p.form();
     r.form();
@@ -39,7 +39,7 @@ fn doctor_reports_each_panicked_worker_and_both_sites_keep_working() {
 }
 
 #[test]
-fn panic_in_the_lease_worker_exits_the_agent() {
+fn panic_in_the_lease_renewal_task_exits_the_agent_process() {
     let p = site("p", NodeSpec::new("p1"), "lease");
     p.first().call(["cluster", "init", "--name", "p", "--cap", p.cap()]);
     assert_eq!(eventually(LONG, "the agent to end", || p.first().exit_status()).code(), Some(1));

@@ -50,7 +50,7 @@ fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
 }
 
 #[test]
-fn moves_between_the_two_copies_lose_no_acknowledged_point() {
+fn switching_the_active_replica_between_two_copies_loses_no_acknowledged_recovery_point() {
     let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     for turn in 0..6 {
@@ -71,7 +71,7 @@ fn moves_between_the_two_copies_lose_no_acknowledged_point() {
 }
 
 #[test]
-fn returning_replica_host_takes_over_from_a_replacement_that_has_no_points() {
+fn returning_replica_host_takes_over_from_a_replacement_that_has_no_recovery_points() {
     let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     r.first().cli(["settings", "set", "rehome_without_copy_after=2s"]);
@@ -121,7 +121,7 @@ fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
 const LEASE_MS: i64 = 6000;
 
 #[test]
-fn partitioned_replica_host_acknowledges_nothing_although_the_primary_reaches_it() {
+fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_primary_reaches_it() {
     let mut lines = Lines::default();
     let nodes = ["r1", "r2", "r3"].map(|name| testing(name, "lease_ms", LEASE_MS.into()));
     let r = lines.start(replicas(), nodes.into());

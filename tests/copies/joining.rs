@@ -59,7 +59,7 @@ impl Stage {
 }
 
 #[test]
-fn joining_copy_has_every_acknowledged_point_if_replica_host_misses_the_join() {
+fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its_admission() {
     let stage = Stage::set();
     let p = stage.most_is_copied();
     let Stage { r, lines: Lines { control, data } } = &stage;
@@ -104,7 +104,7 @@ fn joining_copy_has_every_acknowledged_point_if_replica_host_misses_the_join() {
 }
 
 #[test]
-fn complete_joining_copy_waits_for_the_commit_after_its_session_breaks() {
+fn finished_replica_copy_is_not_resent_if_its_connection_breaks_before_it_is_marked_in_sync() {
     let stage = Stage::set();
     let p = stage.most_is_copied();
     let Stage { r, lines: Lines { control, data } } = &stage;

@@ -43,7 +43,7 @@ fn move_to(node: &Node, storage: &str) {
 }
 
 #[test]
-fn both_copies_move_to_another_location_and_back_during_replication() {
+fn both_replica_copies_move_to_another_storage_location_and_back_during_replication() {
     let r = replicas().node("r1").node("r2").witness("rw").create();
     start_with_large(&r);
     let p = replicated(&r, 2);
@@ -67,7 +67,7 @@ fn both_copies_move_to_another_location_and_back_during_replication() {
 }
 
 #[test]
-fn manually_moved_replica_directory_is_reported_and_adopted() {
+fn manually_moved_replica_directory_is_reported_and_reused_by_a_storage_move() {
     let r = replicas().node("r1").create();
     start_with_large(&r);
     let _p = replicated(&r, 1);
@@ -87,7 +87,7 @@ fn manually_moved_replica_directory_is_reported_and_adopted() {
 }
 
 #[test]
-fn an_occupied_destination_fails_the_move_until_it_is_cleared() {
+fn replica_storage_move_fails_until_its_occupied_destination_is_cleared() {
     let r = replicas().node("r1").create();
     start_with_large(&r);
     let _p = replicated(&r, 1);
@@ -103,7 +103,7 @@ fn an_occupied_destination_fails_the_move_until_it_is_cleared() {
 }
 
 #[test]
-fn storage_move_spares_an_image_in_use_and_reenabling_finds_the_moved_files() {
+fn storage_move_is_refused_while_a_vm_uses_an_image_and_its_location_survives_reenabling() {
     let r = replicas().node("r1").create();
     start_with_large(&r);
     let p = replicated(&r, 1);

@@ -117,7 +117,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
 }
 
 #[test]
-fn failed_repair_is_reported_with_its_cause_until_it_succeeds() {
+fn failed_replica_repair_is_reported_with_its_cause_until_it_succeeds() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
@@ -185,7 +185,7 @@ fn every_point_restores(node: &Node) {
 }
 
 #[test]
-fn unrepairable_point_blocks_neither_a_replica_move_nor_a_second_copy() {
+fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy() {
     // The first point stays, whatever comes after it.
     let apart = |name: &str| testing(name, "point_interval_ms", 900_000.into());
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();

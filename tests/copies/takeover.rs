@@ -50,7 +50,7 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
 }
 
 #[test]
-fn retained_points_survive_a_takeover_by_either_copy() {
+fn retained_recovery_points_survive_a_takeover_by_either_replica_copy() {
     let apart = |name: &str| testing(name, "point_interval_ms", 3000.into());
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
     let p = replicated(&r, 2);

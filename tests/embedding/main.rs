@@ -24,12 +24,12 @@ fn run(example: &str) -> String {
 }
 
 #[test]
-fn first_release_example_still_embeds_an_agent() {
+fn example_code_from_the_first_release_still_runs_the_agent_as_a_library() {
     assert!(run("released_embed_agent").starts_with("Example: owner Some("));
 }
 
 #[test]
-fn first_release_example_still_attaches_a_custom_vm_service() {
+fn example_code_from_the_first_release_still_plugs_in_a_custom_vm_backend() {
     let printed = run("released_own_vm_service");
     assert!(printed.contains("Example_VM is Disabled on Some("), "{printed}");
 }

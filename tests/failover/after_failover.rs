@@ -72,7 +72,7 @@ fn disable_after_completed_failover_keeps_the_vm_running_as_a_local_vm() {
 }
 
 #[test]
-fn losing_split_brain_branch_is_kept_until_discarded() {
+fn disks_of_the_losing_side_of_a_split_brain_are_kept_until_discarded() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.lose();

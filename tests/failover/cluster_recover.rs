@@ -76,7 +76,7 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
 }
 
 #[test]
-fn handover_pending_during_recovery_of_the_replica_site_leaves_one_running_vm() {
+fn planned_failover_pending_during_quorum_recovery_of_the_replica_site_leaves_one_running_vm() {
     let (r, p, folder) = replicated("rw");
     let (r1, p1) = (r.first(), p.first());
     released(p1, r1, r.node("rw"));
@@ -107,7 +107,7 @@ fn handover_pending_during_recovery_of_the_replica_site_leaves_one_running_vm() 
 }
 
 #[test]
-fn recovered_site_with_no_record_of_a_handover_waits_for_an_operator() {
+fn site_that_lost_its_record_of_a_planned_failover_in_quorum_recovery_waits_for_an_operator() {
     let (r, p, folder) = replicated("r2");
     let p1 = p.first();
     let holder = r.node(r.first().cli(["vm", "locate", WORK])["node"].as_str().unwrap());
@@ -141,7 +141,7 @@ fn recovered_site_with_no_record_of_a_handover_waits_for_an_operator() {
 }
 
 #[test]
-fn recovered_primary_site_learns_that_its_vm_has_failed_over() {
+fn primary_site_recovered_from_quorum_loss_learns_that_its_vm_has_failed_over() {
     let (r, p, folder) = replicated("pw");
     let (r1, p1) = (r.first(), p.first());
     std::fs::write(gate(p1), "").unwrap();
@@ -158,7 +158,7 @@ fn recovered_primary_site_learns_that_its_vm_has_failed_over() {
 }
 
 #[test]
-fn recovered_replica_site_keeps_running_its_failed_over_vm() {
+fn replica_site_recovered_from_quorum_loss_keeps_running_its_failed_over_vm() {
     let (r, p, _) = replicated("rw");
     let (r1, p1) = (r.first(), p.first());
     std::fs::write(gate(p1), "").unwrap();

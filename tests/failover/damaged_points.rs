@@ -66,7 +66,7 @@ fn detect_damage_without_repair(held: &Node, other: &Node) {
 }
 
 #[test]
-fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() {
+fn failover_repairs_a_damaged_recovery_point_or_starts_on_the_host_with_an_intact_copy() {
     let (r, p, disks) = replicated(&["r1", "r2"]);
     let (held, other) = pause_with_two_copies(&r, &p);
 
@@ -96,7 +96,7 @@ fn failover_repairs_a_damaged_point_or_starts_on_the_host_with_an_intact_copy() 
 }
 
 #[test]
-fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_point() {
+fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_recovery_point() {
     let (r, p, disks) = replicated(&["r1"]);
     let r1 = r.first();
     goes_on(r1);

@@ -64,7 +64,7 @@ fn has_qemu(test: &str) -> bool {
 }
 
 #[test]
-fn site_cancel_stops_only_the_vms_of_its_run_and_keeps_their_writes_for_a_week() {
+fn cancelling_a_site_failover_stops_only_the_vms_it_started_and_keeps_their_writes_for_a_week() {
     let (r, p) = sites(&["r1"], "minute_ms = 4000\nday_ms = 6000");
     let (away, home) = (r.first(), p.first());
     ["db", "web"].into_iter().for_each(|name| drop(make(home, name)));
@@ -97,7 +97,7 @@ fn site_cancel_stops_only_the_vms_of_its_run_and_keeps_their_writes_for_a_week()
 }
 
 #[test]
-fn failback_follows_its_plan_and_spares_backing_moved_and_excluded_disks() {
+fn failback_neither_overwrites_backing_or_excluded_disks_nor_deletes_disks_used_by_other_vms() {
     if !has_qemu("a failback leaves bases alone") {
         return;
     }
@@ -222,7 +222,7 @@ fn cancelled_failback_stops_writing_and_flags_the_partial_image_until_failover()
 }
 
 #[test]
-fn disabling_a_failed_over_vm_unlocks_its_old_copy() {
+fn disabling_replication_of_a_failed_over_vm_lets_the_original_vm_start_again() {
     let (r, p) = sites(&["r1"], "minute_ms = 20000");
     let (away, home) = (r.first(), p.first());
     let folder = make(home, "db");
@@ -238,7 +238,7 @@ fn disabling_a_failed_over_vm_unlocks_its_old_copy() {
 }
 
 #[test]
-fn cancelled_failover_can_be_exported_tested_and_restarted_from_its_branch() {
+fn disks_kept_from_a_cancelled_failover_can_be_exported_tested_and_failed_over_to() {
     let (r, p) = sites(&["r1"], "minute_ms = 20000");
     let (away, home) = (r.first(), p.first());
     make(home, "db");

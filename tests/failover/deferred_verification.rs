@@ -17,7 +17,7 @@ fn restart_with(node: &Node, change: impl Fn(String) -> String) {
 }
 
 #[test]
-fn failover_starts_before_verification_and_reverse_waits_until_it_finishes() {
+fn failover_starts_before_disk_verification_but_reverse_replication_waits_for_it() {
     let (r, p) = clusters(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     let (folder, image) = (p.folder().join("made"), p.folder().join("made/disk.qcow2"));

@@ -62,7 +62,7 @@ fn advises_no_failback(node: &Node) {
 }
 
 #[test]
-fn vm_protected_at_a_third_site_fails_back_to_its_original_images() {
+fn failed_over_vm_replicated_to_a_third_site_fails_back_to_its_original_images() {
     let (r, p, folder) = protected();
     let s = third("Spare", S_CAP, &r);
     disaster(&p, &r);
@@ -125,7 +125,7 @@ fn failback_to_a_new_site_copies_all_vms_including_one_created_during_the_outage
 }
 
 #[test]
-fn adopted_vm_stays_at_the_recovery_site_and_its_old_copy_cannot_start() {
+fn vm_made_permanent_at_the_recovery_site_stays_there_and_the_original_vm_cannot_start() {
     let (r, p, _) = protected();
     let r1 = r.first();
     assert_eq!(r1.try_cli(["site", "adopt", "--yes"]).unwrap_err().code, "nothing_to_adopt");
@@ -144,7 +144,7 @@ fn adopted_vm_stays_at_the_recovery_site_and_its_old_copy_cannot_start() {
 }
 
 #[test]
-fn failback_of_vms_already_at_their_home_site_restores_images_and_replication() {
+fn failback_of_vms_already_at_their_original_site_restores_image_paths_and_replication() {
     let (r, p, folder) = protected();
     p.first().cli(["site", "failover", "Home", "--yes"]);
     disaster(&r, &p);

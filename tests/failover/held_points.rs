@@ -16,7 +16,7 @@ const MIB: usize = 1 << 20;
 const OVERWRITE_BYTES: usize = 40 * MIB;
 
 #[test]
-fn a_point_is_pinned_without_quorum_and_its_hold_is_committed_when_quorum_returns() {
+fn recovery_point_before_a_mass_overwrite_is_protected_without_quorum_and_after_it_returns() {
     // The hold lasts 70 seconds, which must cover several cycles and an election.
     let mut replica_host = spec("r1", "point_interval_ms = 0\nday_ms = 10000");
     replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "32768".to_owned()));

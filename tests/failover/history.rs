@@ -23,7 +23,7 @@ fn with_kept_point() -> (Cluster, Cluster, Value) {
 }
 
 #[test]
-fn old_point_of_a_moved_vm_can_be_exported_tested_and_failed_over_to() {
+fn recovery_point_from_before_a_planned_failover_can_be_exported_tested_and_failed_over_to() {
     let (r, p, kept) = with_kept_point();
     let (r1, p1) = (r.first(), p.first());
     let (number, before) = (kept["point"].as_u64().unwrap(), kept["kept_at"].as_str().unwrap());
@@ -76,7 +76,7 @@ fn old_point_of_a_moved_vm_can_be_exported_tested_and_failed_over_to() {
 }
 
 #[test]
-fn untrusted_site_cannot_stop_the_recovered_vm_before_or_after_the_reversal() {
+fn untrusted_site_cannot_stop_the_failed_over_vm_before_or_after_replication_is_reversed() {
     let (r, p, kept) = with_kept_point();
     let (r1, p1) = (r.first(), p.first());
     let keep_here = ["resolve", WORK, "--keep", "here", "--yes", "--timeout", "50s"];

@@ -160,7 +160,7 @@ fn assert_import_is_advised(node: &Node) {
 }
 
 #[test]
-fn an_import_restores_history_boot_order_and_addresses_but_changes_no_setting() {
+fn replica_import_restores_recovery_points_boot_order_and_addresses_but_changes_no_setting() {
     let (r, p) = replicate_workload();
     let r1 = r.first();
     let history = History::create(&r, &p);
@@ -204,7 +204,7 @@ fn an_import_restores_history_boot_order_and_addresses_but_changes_no_setting() 
 }
 
 #[test]
-fn pairing_again_without_an_import_keeps_the_history_and_sends_only_differences() {
+fn pairing_a_reinstalled_replica_site_keeps_its_recovery_points_and_sends_only_differences() {
     let (r, p) = replicate_workload();
     let history = History::create(&r, &p);
     reinstall(&r);
@@ -228,7 +228,7 @@ fn site_with_storage(host: &str, path: &Path) -> Cluster {
 }
 
 #[test]
-fn moved_storage_is_imported_except_for_locked_damaged_and_stale_folders() {
+fn import_of_moved_storage_skips_replica_folders_that_are_in_use_damaged_or_stale() {
     let (r, p) = sites(&["r1"], "");
     let r1 = r.first();
     // An import goes by UUID, so it meets the damaged folder first.
@@ -283,7 +283,7 @@ fn moved_storage_is_imported_except_for_locked_damaged_and_stale_folders() {
 }
 
 #[test]
-fn a_folder_without_a_record_imports_with_defaults_and_keeps_its_points() {
+fn replica_folder_without_a_metadata_file_imports_with_defaults_and_keeps_its_recovery_points() {
     let (r, p) = replicate_workload();
     let r1 = r.first();
     wait_for_record(r1, WORK, |record| record["home"] == P_CAP);
@@ -311,7 +311,7 @@ fn a_folder_without_a_record_imports_with_defaults_and_keeps_its_points() {
 }
 
 #[test]
-fn both_copies_have_a_record_that_cycles_do_not_rewrite_and_the_newest_copy_is_imported() {
+fn import_picks_the_newer_of_two_replica_copies_and_replication_leaves_their_metadata_alone() {
     let (r, p) = sites(&["r1", "r2"], "point_interval_ms = 900000");
     let (r1, r2, p1) = (r.first(), r.node("r2"), p.first());
     let wait_for_two_copies = |vm: &str| {

@@ -16,7 +16,7 @@ fn kept(points: &Value) -> Vec<u64> {
 }
 
 #[test]
-fn primary_cannot_delete_kept_points_and_the_site_can_fail_over_to_one() {
+fn primary_cannot_delete_long_term_recovery_points_and_the_replica_site_can_fail_over_to_one() {
     let (r, p) = sites(&["r1"], "point_interval_ms = 0\nday_ms = 5000");
     let (r1, p1, list) = (r.first(), p.first(), ["point", "list", WORK]);
     workload("").create_in(&p1.vm_path()).unwrap();

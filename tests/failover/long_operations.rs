@@ -34,7 +34,7 @@ fn run_past_timeout(node: &Node, command: &str, disk: &PowerDisk, folder: &str, 
 }
 
 #[test]
-fn seeds_and_exports_continue_after_the_command_times_out_and_can_be_stopped() {
+fn seed_transfers_and_disk_exports_continue_after_the_command_times_out_and_can_be_stopped() {
     let Some(disk) = PowerDisk::mount_or_skip("exports to a disk that hangs") else { return };
     let (r, p) = sites(&["r1", "r2"], "");
     let home = p.first();
@@ -56,7 +56,7 @@ fn seeds_and_exports_continue_after_the_command_times_out_and_can_be_stopped() {
 }
 
 #[test]
-fn both_copies_merge_a_large_change_in_the_background() {
+fn both_replica_copies_merge_a_large_change_into_the_base_image_in_the_background() {
     const BYTES: usize = 48 << 20;
     let (r, p) = sites(&["r1", "r2"], "point_interval_ms = 0");
     let home = p.first();
@@ -90,7 +90,7 @@ fn both_copies_merge_a_large_change_in_the_background() {
 }
 
 #[test]
-fn doctor_reports_a_test_failover_that_has_run_for_a_day() {
+fn diagnostics_report_a_test_failover_that_has_run_for_a_day() {
     let (r, p) = sites(&["r1"], "day_ms = 15000");
     let away = r.first();
     make(p.first(), "db");

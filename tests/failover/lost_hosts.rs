@@ -8,7 +8,7 @@ use crate::stage::{
 };
 
 #[test]
-fn forced_cancel_works_without_the_lost_host_which_cleans_up_when_it_returns() {
+fn forced_failover_cancel_works_without_the_lost_host_which_cleans_up_when_it_returns() {
     let (r, p, _) = replicated(&["r1", "r2", "r3"]);
     let p1 = p.first();
     twice(r.first());
@@ -65,7 +65,7 @@ fn retry_until_accepted(node: &Node, command: &[&str]) {
 }
 
 #[test]
-fn reverse_replicates_to_another_host_once_the_lost_primary_host_is_removed() {
+fn reverse_replication_goes_to_another_host_once_the_lost_primary_host_is_removed() {
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(quick("r1")).start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).spec(quick("p2")).spec(NodeSpec::witness("pw"));
     let p = p.start();

@@ -52,7 +52,7 @@ fn critical(node: &Node, code: &str, about: &str) {
 }
 
 #[test]
-fn planned_failover_is_refused_in_both_directions_if_the_vms_program_is_missing() {
+fn planned_failover_is_refused_in_both_directions_if_the_vms_launch_executable_is_missing() {
     let (r, p) = clusters(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     install(&p1.vm_path().join(WORK));

@@ -122,7 +122,7 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
 }
 
 #[test]
-fn cancel_racing_a_handover_with_lost_messages_leaves_the_vm_at_one_site() {
+fn cancel_racing_a_planned_failover_with_lost_messages_leaves_the_vm_at_one_site() {
     let folder = tempfile::tempdir().unwrap();
     let gate = folder.path().join("may-stop");
     let (r, p, relay) = replicated_behind_a_relay(&gate);

@@ -5,7 +5,7 @@ use std::fs;
 use crate::stage::{WORK, points, replicated};
 
 #[test]
-fn point_diff_lists_exactly_the_differing_blocks() {
+fn diff_of_two_recovery_points_lists_exactly_the_differing_blocks() {
     let (r, p, _) = replicated(&["r1", "r2"]);
     let r1 = r.first();
     // Nothing is merged away meanwhile.

@@ -9,7 +9,7 @@ use crate::site::sites;
 use crate::stage::{LONG, R_CAP};
 
 #[test]
-fn single_files_are_restored_from_a_point_without_overwriting() {
+fn single_files_are_restored_from_a_recovery_point_without_overwriting_existing_files() {
     let test = "a file comes back from a point";
     let (r, p) = sites(&["r1"], "");
     let (r1, p1, scratch) = (r.first(), p.first(), tempfile::tempdir().unwrap());

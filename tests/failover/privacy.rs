@@ -18,7 +18,7 @@ fn open_to_all(folder: &Path) {
 }
 
 #[test]
-fn replica_directories_become_private_and_doctor_reports_a_readable_symlink_target() {
+fn replica_directories_become_private_and_diagnostics_report_a_readable_symlink_target() {
     let (r, p, _) = paired(&["r1"], &workload(""));
     let storage = r.first().storage_path();
     open_to_all(&storage);

@@ -28,7 +28,7 @@ fn same_disks(node: &Node, images: &std::path::Path, to: &std::path::Path) {
 }
 
 #[test]
-fn reverse_and_failback_after_a_planned_failover_send_only_differences() {
+fn reverse_replication_and_failback_after_a_planned_failover_send_only_differences() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     let failure = failover(r1, &["reverse", WORK]).unwrap_err();
@@ -79,7 +79,7 @@ fn reverse_and_failback_after_a_planned_failover_send_only_differences() {
 }
 
 #[test]
-fn reverse_turns_the_old_disks_into_a_point_dated_at_the_failover() {
+fn reverse_replication_turns_the_original_disks_into_a_recovery_point_dated_at_the_failover() {
     // Later change sets do not stay, so they cannot push that point out.
     let (r, p) = sites(&["r1"], "point_interval_ms = 900000");
     let (r1, p1) = (r.first(), p.first());
@@ -105,7 +105,7 @@ fn reverse_turns_the_old_disks_into_a_point_dated_at_the_failover() {
 }
 
 #[test]
-fn reverse_completes_although_both_agents_are_killed() {
+fn reversing_replication_completes_although_the_agents_of_both_sites_are_killed() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);
@@ -128,7 +128,7 @@ fn reverse_completes_although_both_agents_are_killed() {
 }
 
 #[test]
-fn unplanned_failover_is_completed_and_reversed_and_the_losing_branch_stays_readable() {
+fn unplanned_failover_is_completed_and_reversed_and_the_original_vms_disks_stay_readable() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);
@@ -162,7 +162,7 @@ fn unplanned_failover_is_completed_and_reversed_and_the_losing_branch_stays_read
 }
 
 #[test]
-fn failing_reversal_is_reported_at_both_sites_until_the_cause_is_fixed() {
+fn failure_to_reverse_replication_is_reported_at_both_sites_until_the_cause_is_fixed() {
     let (r, p, folder) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     p1.accept_replicas_from(R_CAP);

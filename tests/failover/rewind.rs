@@ -92,7 +92,7 @@ fn ticks(node: &Node, to: &str) -> Value {
 }
 
 #[test]
-fn rewind_points_work_in_every_command_also_after_replica_move_and_host_loss() {
+fn journal_recovery_points_work_in_every_command_even_after_a_replica_move_and_host_loss() {
     let story = Story::new(&["r1", "r2", "r3"], "minute_ms = 5000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     twice(r1);
@@ -248,7 +248,7 @@ fn restore_succeeds_when_any_process_is_killed_at_any_step() {
 }
 
 #[test]
-fn rewind_journal_is_pruned_for_quota_and_reserve_and_doctor_reports_it() {
+fn recovery_journal_is_pruned_to_meet_quota_and_free_space_reserve_and_diagnostics_report_it() {
     let story = Story::new(&["r1"], "minute_ms = 3000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     let first = story.write(0);
@@ -275,7 +275,7 @@ fn rewind_journal_is_pruned_for_quota_and_reserve_and_doctor_reports_it() {
 }
 
 #[test]
-fn rewind_journal_is_not_pruned_if_that_frees_too_little_for_waiting_changes() {
+fn recovery_journal_is_not_pruned_if_that_frees_too_little_space_for_pending_changes() {
     let story = Story::new(&["r1"], "minute_ms = 3000", "");
     let (r1, p1) = (story.r.first(), story.p.first());
     let count = |kind: &str| r1.events().iter().filter(|event| event["kind"] == kind).count();
@@ -305,7 +305,7 @@ fn rewind_journal_is_not_pruned_if_that_frees_too_little_for_waiting_changes() {
 }
 
 #[test]
-fn a_flood_of_writes_spares_the_history_of_other_vms_if_a_merge_frees_enough() {
+fn write_flood_on_one_vm_prunes_no_recovery_points_of_other_vms_if_merging_frees_enough_space() {
     let (r, p) = sites(&["r1"], "minute_ms = 3000");
     let (r1, p1) = (r.first(), p.first());
     let disk = workload("").create_in(&p1.vm_path()).unwrap().join("vda.raw");

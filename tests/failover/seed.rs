@@ -80,7 +80,7 @@ fn after_a_seed_import_only_later_changes_are_sent() {
 }
 
 #[test]
-fn seed_of_another_vm_is_refused() {
+fn importing_an_initial_replication_seed_of_another_vm_is_refused() {
     let (r, p, _) = paired(&["r1"], &workload(""));
     let out = p.folder().join("seed");
     let other = landfall_kit::process::VmFolder::new("other").disk("vda", 16 << 20, 7).disk("vdb", (4 << 20) + 1536, 8);

@@ -92,7 +92,7 @@ pub fn findings(node: &Node) -> String {
 }
 
 #[test]
-fn site_is_protected_drilled_failed_over_and_failed_back_to_its_original_images() {
+fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_original_images() {
     // A fault may last for one of these minutes, and a cycle that a shutdown has cut is retried only after seconds.
     let (r, p) = sites(&["r1", "r2"], "minute_ms = 5000\nday_ms = 8000");
     let (r1, p1) = (r.first(), p.first());

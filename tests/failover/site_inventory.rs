@@ -13,7 +13,7 @@ fn reasons(site: &Value) -> Value {
 }
 
 #[test]
-fn deleted_vm_is_reported_and_skipped_by_drills_only_if_deletion_looks_intended() {
+fn deleted_vm_is_reported_and_skipped_by_dr_drills_only_if_the_deletion_looks_intended() {
     let (r, p) = sites(&["r1"], "minute_ms = 2000");
     let (r1, p1) = (r.first(), p.first());
     let folders = [("old", "20021"), ("web", "20022")].map(|vm| make(p1, vm, &[]));

@@ -34,7 +34,7 @@ fn wait_for_protection(node: &Node, protection: &str) -> Value {
 }
 
 #[test]
-fn the_lists_of_vms_and_runs_follow_an_outage_and_a_cancellation() {
+fn api_lists_of_vms_and_site_failovers_reflect_an_outage_and_a_cancellation() {
     let (r, p) = sites(&["r1", "r2"], "minute_ms = 5000");
     let (r1, p1) = (r.first(), p.first());
     protected(&r, &p, &[]);
@@ -86,7 +86,7 @@ fn the_lists_of_vms_and_runs_follow_an_outage_and_a_cancellation() {
 }
 
 #[test]
-fn api_reports_the_failover_reserve_and_the_setting_declarations() {
+fn api_reports_disk_space_reserved_for_failover_and_setting_defaults_units_and_choices() {
     let (r, _p) = sites(&["r1", "r2"], "");
     r.first().cli(["settings", "set", "failover_reserve=1"]);
     let space = wait_for_rows(r.first(), "/v1/site/storage", 2, |location| location["reserve_bytes"] == 1_u64 << 30);

@@ -54,7 +54,7 @@ fn test_failover_runs_beside_replication_and_leaves_no_files() {
 }
 
 #[test]
-fn the_newest_point_is_exported_verified_and_tested_while_each_change_set_replaces_it() {
+fn newest_recovery_point_can_be_exported_verified_and_tested_while_replication_replaces_it() {
     let (r, p, _) = paired(&["r1", "r2"], &workload(""));
     p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--recovery-points", "0", "--timeout", "55s"]);
     for (round, node) in r.nodes().iter().cycle().take(6).enumerate() {

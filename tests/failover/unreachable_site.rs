@@ -33,7 +33,7 @@ fn has_only_the_warning(node: &Node) {
 }
 
 #[test]
-fn site_behind_a_one_way_link_counts_as_alive_and_its_death_gives_two_loss_estimates() {
+fn site_behind_a_one_way_link_counts_as_alive_and_going_silent_gives_two_data_loss_estimates() {
     let (hub, branch) = hub_and_branch();
     has_only_the_warning(branch.first());
     for node in hub.nodes() {

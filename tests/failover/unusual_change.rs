@@ -15,7 +15,7 @@ const MIB: usize = 1 << 20;
 const FLOOR_BYTES: usize = 1024;
 
 #[test]
-fn point_before_an_unusual_overwrite_survives_retention_acknowledge_and_disable() {
+fn recovery_point_before_a_mass_overwrite_survives_pruning_alert_dismissal_and_disabling() {
     let mut replica_host = spec("r1", "point_interval_ms = 0\nday_ms = 4000");
     replica_host.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), FLOOR_BYTES.to_string()));
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).start();

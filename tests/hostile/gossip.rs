@@ -21,7 +21,7 @@ const GROWTH_MAX: u64 = 1 << 20;
 const KINDS: usize = 12;
 
 #[test]
-fn forged_gossip_moves_no_role_marks_no_host_down_and_uses_bounded_memory() {
+fn forged_gossip_changes_no_leader_or_replica_host_marks_no_host_down_and_uses_bounded_memory() {
     let r = cluster("R", &["r1", "r2", "r3"]).start();
     let p = cluster("P", &["p1"]).start();
     pair(&p, &r);

@@ -143,7 +143,7 @@ fn start_slow_requests(peer: &Double, node: &Node) -> Vec<tokio::task::JoinHandl
 }
 
 #[test]
-fn a_thousand_watchers_that_never_read_block_no_commit_and_no_other_feed() {
+fn a_thousand_event_subscribers_that_never_read_block_no_raft_commit_and_no_other_subscriber() {
     let r = cluster("R", &["r1", "r2"]).witness("rw").start();
     let [r1, r2] = ["r1", "r2"].map(|name| r.node(name));
     let before = resource_usage::costs(r1);

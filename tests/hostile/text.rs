@@ -54,7 +54,7 @@ async fn received_error_is_truncated_and_stripped_of_control_characters() {
 }
 
 #[tokio::test]
-async fn received_notes_are_truncated_and_stripped_of_control_characters() {
+async fn status_messages_from_a_peer_are_truncated_and_stripped_of_control_characters() {
     let sent = Note { vm: Note::HOST, code: hostile_text(), message: hostile_text(), remedy: hostile_text() };
     let note: Note = received!(sent);
     let answer: RewindAnswer = received!(RewindAnswer::Notes(vec![hostile_text()]));

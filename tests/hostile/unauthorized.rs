@@ -12,7 +12,7 @@ use crate::impostor::Double;
 use crate::{SOON, cluster};
 
 #[test]
-fn vm_names_from_an_unauthorized_site_are_not_committed() {
+fn vm_names_from_an_unauthorized_site_are_not_written_to_the_raft_log() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     pair_and_enable(&p, &r);

@@ -72,7 +72,7 @@ fn planned_failover_requires_storage_that_qemu_can_access_and_enough_memory() {
 }
 
 #[test]
-fn second_copy_host_is_checked_before_a_failed_over_vm_is_restarted_there() {
+fn failed_over_vm_is_not_moved_to_a_host_that_fails_hook_network_or_memory_checks() {
     let Some(site) = site("a restart is admitted", &["p1", "r1", "r2"]) else { return };
     let [home, first, second] = site.hosts() else { panic!("three hosts") };
     let add_bridge = |host: &Host| host.run("ip", &["link", "add", "office", "up", "type", "bridge"]);

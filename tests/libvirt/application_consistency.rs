@@ -100,7 +100,7 @@ fn check_freeze_and_thaw(test: &str, with_late_freeze: bool) {
 }
 
 #[test]
-fn guest_without_agent_gets_crash_consistent_points_and_status_shows_why() {
+fn missing_guest_agent_gives_crash_consistent_recovery_points_and_status_shows_why() {
     let Some(site) = site("a guest without an agent", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let _vm = small_vm(&site, host);

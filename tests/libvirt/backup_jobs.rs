@@ -31,7 +31,7 @@ fn backup_job_serves_all_disks_as_of_its_start_until_it_ends() {
 }
 
 #[test]
-fn backup_job_is_identified_by_its_socket_and_leaves_no_file() {
+fn libvirt_backup_xml_names_the_job_socket_and_ending_the_job_leaves_no_scratch_file() {
     let Some(site) = site("a job is known by its socket and leaves no file", &["h1"]) else { return };
     let host = &site.hosts()[0];
     let machine = Machine::running(&site, host, "known", &["vda"]);
@@ -46,7 +46,7 @@ fn backup_job_is_identified_by_its_socket_and_leaves_no_file() {
 }
 
 #[test]
-fn full_scratch_file_raises_an_event_and_then_fails_the_guest_write() {
+fn full_backup_scratch_file_raises_a_libvirt_event_and_then_fails_the_guest_write() {
     let Some(site) = site("a scratch file that fills up tells and then fails the guest's write", &["h1"]) else {
         return;
     };

@@ -24,7 +24,7 @@ fn has_no_job(host: &Host) {
 }
 
 #[test]
-fn points_match_disks_after_any_vm_operation_during_a_direct_read() {
+fn recovery_point_matches_disks_after_vm_operations_during_a_resync_without_a_backup_job() {
     const STEPS: [Step; 5] = [Step::Discard, Step::Copy, Step::ColdStart, Step::Migrate, Step::Grow];
     let test = "any history during a direct read";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };

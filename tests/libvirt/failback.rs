@@ -83,7 +83,7 @@ fn failback_restores_grown_changed_missing_and_undefined_images() {
 }
 
 #[test]
-fn disabling_a_stopped_vm_removes_bitmaps_without_writing_a_backing_file() {
+fn disabling_replication_of_a_stopped_vm_removes_bitmaps_without_writing_a_backing_file() {
     let Some(site) = site("bitmaps of a VM that is off", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     let db = Machine::running(&site, host, "db", &["vda", "vdb"]);
@@ -101,7 +101,7 @@ fn disabling_a_stopped_vm_removes_bitmaps_without_writing_a_backing_file() {
 }
 
 #[test]
-fn vms_failed_over_to_home_site_move_into_their_original_images_with_all_writes() {
+fn vms_failed_over_to_their_original_site_return_to_their_original_images_with_all_writes() {
     let Some(site) = site("VMs move in at home", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 3000");
@@ -255,7 +255,7 @@ fn waits_for_mount(node: &Node) -> bool {
 }
 
 #[test]
-fn hung_mount_at_home_site_does_not_block_failback_of_another_vm() {
+fn hung_mount_at_the_original_site_does_not_block_failback_of_another_vm() {
     let Some(site) = site("a failback beside a mount that hangs", &["p1", "r1"]) else { return };
     let (home, (r, _p)) = (&site.hosts()[0], fail_db_over(&site));
     // Each of these paths costs ten seconds if it is probed after the others.
@@ -280,7 +280,7 @@ fn hung_mount_at_home_site_does_not_block_failback_of_another_vm() {
 }
 
 #[test]
-fn failback_detects_a_clone_created_while_it_waits_for_a_hung_mount() {
+fn failback_detects_a_vm_clone_created_while_waiting_for_a_hung_mount() {
     let Some(site) = site("a clone that is created while a mount hangs", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = fail_db_over(&site);

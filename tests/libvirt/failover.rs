@@ -102,7 +102,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
 }
 
 #[test]
-fn guest_with_maximum_recovery_points_passes_test_failover_and_failover() {
+fn test_failover_and_failover_work_with_the_maximum_number_of_recovery_points() {
     let test = "a guest with the most recovery points is tried and failed over";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };

@@ -43,7 +43,7 @@ fn doctor_says(node: &Node, words: &str) {
 }
 
 #[test]
-fn guest_with_agent_shuts_down_without_libvirt_delay_or_full_disk_read() {
+fn vm_with_qemu_guest_agent_shuts_down_without_libvirt_delay_or_full_disk_read() {
     shut_down("the shutdown of a guest with an agent", 1);
 }
 
@@ -81,7 +81,7 @@ fn shut_down(test: &str, count: usize) {
 }
 
 #[test]
-fn guest_agent_started_during_a_backup_job_is_lost_until_the_advised_fix() {
+fn guest_agent_started_during_a_backup_job_is_reported_unreachable_until_libvirtd_restarts() {
     let test = "a guest agent that libvirt loses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -110,7 +110,7 @@ fn guest_agent_started_during_a_backup_job_is_lost_until_the_advised_fix() {
 }
 
 #[test]
-fn guest_addresses_are_polled_only_with_a_network_rule_and_empty_replies_are_ignored() {
+fn guest_ips_are_polled_only_with_a_subnet_mapping_and_empty_replies_are_ignored() {
     let test = "the script that reads addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -146,7 +146,7 @@ echo >>/tmp/asked
 }
 
 #[test]
-fn windows_guest_keeps_dhcp_gets_static_address_and_dns_and_is_flagged_without_genid() {
+fn windows_guest_gets_static_ip_and_dns_through_the_guest_agent_unless_it_uses_dhcp() {
     let test = "a guest that answers like Windows";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };

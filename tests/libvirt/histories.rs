@@ -395,7 +395,7 @@ impl History<'_> {
 
 /// `LANDFALL_SEED` chooses another random history.
 #[test]
-fn next_point_matches_disks_after_any_sequence_of_vm_and_image_operations() {
+fn next_recovery_point_matches_disks_after_any_sequence_of_vm_and_image_operations() {
     let Some(site) = site("after any history the next point equals the disks", &["p1", "r1"]) else { return };
     let seed = landfall_kit::seed();
     let (machine, (r, p)) = (Machine::at(&site, &site.hosts()[0], MAIL), clusters(&site));

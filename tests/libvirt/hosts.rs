@@ -52,7 +52,7 @@ fn killed_test_leaves_no_processes_or_files() {
 
 /// The kernel reuses the IDs of destroyed namespaces.
 #[test]
-fn host_cleanup_does_not_kill_processes_that_reuse_its_namespace_id() {
+fn test_host_teardown_does_not_kill_processes_that_reuse_its_namespace_id() {
     let Some(site) = site("what others start is left alone", &["h1"]) else { return };
     let host = &site.hosts()[0];
     host.kill_daemon();

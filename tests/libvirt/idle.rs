@@ -18,7 +18,7 @@ fn newest_mark(host: &Host, attribute: &str) -> String {
 }
 
 #[test]
-fn idle_cycles_start_no_backup_job_and_lose_no_write() {
+fn replicating_an_idle_vm_starts_no_backup_job_and_loses_no_write() {
     // Some sites run QEMU as root, so one ordinary replication and failover does too.
     let Some(site) = site_with("idle cycles start no job and lose no write", &["p1", "r1"], Users::Root) else {
         return;

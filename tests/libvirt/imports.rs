@@ -119,7 +119,7 @@ fn fail_back(site: &Site, r: &Cluster, p: &Cluster, last: u8) {
 }
 
 #[test]
-fn reinstalled_replica_host_imports_fails_over_and_fails_back_with_every_write() {
+fn reinstalled_host_imports_existing_replicas_and_fails_over_and_back_with_every_write() {
     let Some(site) = site("an import before a failover", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = replicate(&site);
@@ -137,7 +137,7 @@ fn reinstalled_replica_host_imports_fails_over_and_fails_back_with_every_write()
 }
 
 #[test]
-fn import_during_an_outage_continues_the_failover_with_the_newest_writes() {
+fn replica_import_during_an_outage_continues_the_failover_with_the_newest_writes() {
     let Some(site) = site("an import during an outage", &["p1", "r1"]) else { return };
     let away = &site.hosts()[1];
     let (r, p) = fail_over(&site);
@@ -160,7 +160,7 @@ fn import_during_an_outage_continues_the_failover_with_the_newest_writes() {
 }
 
 #[test]
-fn import_adopts_a_running_failed_over_vm_without_restarting_it() {
+fn replica_import_registers_a_running_failed_over_vm_without_restarting_it() {
     let Some(site) = site("an import of a running VM", &["p1", "r1"]) else { return };
     let away = &site.hosts()[1];
     let (r, _p) = fail_over(&site);

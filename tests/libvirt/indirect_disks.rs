@@ -72,7 +72,7 @@ fn helpers(host: &Host) -> Vec<String> {
 }
 
 #[test]
-fn helper_domain_that_starts_too_late_is_destroyed() {
+fn orphaned_disk_reader_domain_appearing_after_service_startup_is_destroyed() {
     let Some(site) = site("a late helper", &["p1", "r1"]) else { return };
     let (host, (_r, p)) = (&site.hosts()[0], sites(&site, "interval_ms = 1000"));
     // Once a VM is listed, the VM service has destroyed the helpers that it found at startup.
@@ -102,7 +102,7 @@ enum Step {
 
 /// Runs each step once, then random steps chosen by `LANDFALL_SEED`.
 #[test]
-fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains() {
+fn recovery_points_match_ceph_and_luks_disks_after_vm_operations_and_no_helper_domain_leaks() {
     let test = "any history of indirect disks";
     let Some(site) = site(test, &["p1", "r1"]).filter(|_| has_debian_packages(test, &Ceph::PACKAGES)) else {
         return;
@@ -175,7 +175,7 @@ fn points_match_ceph_and_luks_disks_after_any_operations_and_no_helper_remains()
 }
 
 #[test]
-fn failback_writes_ceph_and_luks_disks_while_all_hosts_block_other_users() {
+fn failback_writes_ceph_and_luks_disks_while_no_host_lets_another_vm_use_them() {
     let test = "indirect disks come home";
     let Some(site) = site(test, &["p1", "p2", "r1"]).filter(|_| has_debian_packages(test, &Ceph::PACKAGES)) else {
         return;

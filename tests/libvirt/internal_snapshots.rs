@@ -31,7 +31,7 @@ fn delete(machine: &Machine<'_>, name: &str) {
 }
 
 #[test]
-fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_deleted() {
+fn persistent_bitmaps_are_dropped_at_first_internal_snapshot_and_return_once_all_are_deleted() {
     let Some(site) = site("bitmaps give way to the first snapshot", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -90,7 +90,7 @@ fn stored_bitmaps_are_dropped_at_first_snapshot_and_return_when_the_last_is_dele
 }
 
 #[test]
-fn without_qemu_monitor_doctors_advice_allows_a_revert_and_keeps_the_points() {
+fn without_qemu_monitor_dropping_bitmaps_allows_snapshot_revert_and_keeps_recovery_points() {
     let Some(site) = site("doctor's command allows a revert", &["p1", "r1"]) else { return };
     let host = &site.hosts()[0];
     let mut spec = node(&site, host);
@@ -124,7 +124,7 @@ fn without_qemu_monitor_doctors_advice_allows_a_revert_and_keeps_the_points() {
 }
 
 #[test]
-fn drop_bitmaps_removes_an_orphaned_bitmap_so_a_volume_can_be_reverted() {
+fn pause_with_drop_bitmaps_removes_an_orphaned_bitmap_so_snapshot_revert_works() {
     let test = "a bitmap that no mark names";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 256 << 20) else { return };
@@ -155,7 +155,7 @@ fn drop_bitmaps_removes_an_orphaned_bitmap_so_a_volume_can_be_reverted() {
 }
 
 #[test]
-fn replication_resumes_with_the_advised_command_after_revert_to_a_smaller_disk() {
+fn replication_resumes_once_a_disk_shrunk_by_snapshot_revert_is_grown_again() {
     let Some(site) = site("a revert to a smaller disk", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -176,7 +176,7 @@ fn replication_resumes_with_the_advised_command_after_revert_to_a_smaller_disk()
 }
 
 #[test]
-fn snapshot_note_is_not_shown_for_a_stale_definition_left_by_migration() {
+fn internal_snapshot_warning_is_not_shown_for_a_stale_vm_definition_left_by_migration() {
     let Some(site) = site("a definition left behind", &["p1", "p2", "r1"]) else { return };
     let [former, present, _] = site.hosts() else { panic!("three hosts") };
     let (r, p) = clusters(&site);
@@ -198,7 +198,7 @@ fn snapshot_note_is_not_shown_for_a_stale_definition_left_by_migration() {
 }
 
 #[test]
-fn pause_that_expires_before_the_backup_job_ends_reports_an_error() {
+fn replication_pause_that_expires_before_the_backup_job_ends_reports_an_error() {
     let Some(site) = site("a pause that ends too early", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -216,7 +216,7 @@ fn pause_that_expires_before_the_backup_job_ends_reports_an_error() {
 }
 
 #[test]
-fn pause_keeps_waiting_while_libvirtd_is_down_and_the_backup_job_is_open() {
+fn replication_pause_keeps_waiting_while_libvirtd_is_down_and_a_backup_job_is_open() {
     let Some(site) = site("a job outlives libvirt", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -238,7 +238,7 @@ fn pause_keeps_waiting_while_libvirtd_is_down_and_the_backup_job_is_open() {
 }
 
 #[test]
-fn transient_vm_restarted_twice_keeps_no_bitmap_after_vm_disable() {
+fn transient_vm_restarted_twice_keeps_no_bitmap_after_replication_is_disabled() {
     let Some(site) = site("a transient VM keeps no bitmap", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);

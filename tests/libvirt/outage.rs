@@ -96,7 +96,7 @@ fn debian_database_survives_loss_of_recovery_host_and_fails_back_to_its_volume()
 }
 
 #[test]
-fn failed_over_vm_is_tracked_from_its_start_and_keeps_autostart_after_a_restore() {
+fn failed_over_vm_needs_no_full_disk_read_and_keeps_autostart_after_a_restore() {
     let Some(site) = site("a failed-over VM's first cycle", &["p1", "r1"]) else { return };
     let (r, p) = clusters(&site);
     let [home, away] = site.hosts() else { panic!("two hosts") };

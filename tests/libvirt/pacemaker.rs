@@ -171,7 +171,7 @@ fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
 }
 
 #[test]
-fn plan_lists_other_group_members_and_volume_is_closed_before_its_storage_stops() {
+fn volume_is_closed_before_pacemaker_stops_the_storage_resource_in_the_vms_group() {
     let test = "a group of Pacemaker's";
     let Some(site) = has_debian_packages(test, &Pacemaker::PACKAGES).then(|| site(test, &["p1", "p2", "r1"])).flatten()
     else {

@@ -12,7 +12,7 @@ use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, enable_replication
 const DEFINITIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/virt-install");
 
 #[test]
-fn definition_failing_preflight_is_reported_early_and_blocks_planned_failover() {
+fn unstartable_vm_definition_is_reported_early_and_blocks_planned_failover() {
     let Some(site) = site("a definition that does not start", &["p1", "r1"]) else { return };
     let (r, p) = clusters(&site);
     let machine = Machine::at(&site, &site.hosts()[0], MAIL);

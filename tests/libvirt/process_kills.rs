@@ -18,7 +18,7 @@ fn pairs(steps: [&str; 5], short: u64) -> impl Iterator<Item = (&str, Victim)> {
 }
 
 #[test]
-fn process_killed_in_a_cycle_leaves_correct_points_and_no_open_job() {
+fn process_killed_during_replication_leaves_correct_recovery_points_and_no_open_backup_job() {
     let Some(site) = site("whatever dies in a cycle", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);
@@ -48,7 +48,7 @@ fn process_killed_in_a_cycle_leaves_correct_points_and_no_open_job() {
 }
 
 #[test]
-fn half_started_job_after_libvirtd_crash_is_reported_and_the_advised_fix_works() {
+fn backup_job_stuck_after_libvirtd_crash_is_reported_and_clears_on_vm_and_libvirtd_restart() {
     let Some(site) = site("a half begun job", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = small_vm(&site, host);

@@ -215,7 +215,7 @@ impl<'a> History<'a> {
 
 /// Runs each step once, then random steps chosen by `LANDFALL_SEED`.
 #[test]
-fn points_match_raw_disks_after_any_operations_and_no_bitmap_or_export_leaks() {
+fn recovery_points_match_raw_disks_after_vm_operations_and_no_bitmap_or_nbd_export_leaks() {
     let test = "any history of raw disks";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
     let Some(mut history) = History::begin(test, &site) else { return };
@@ -332,7 +332,7 @@ fn planned_failover_loses_nothing_if_scratch_space_fills_during_shutdown() {
 }
 
 #[test]
-fn planned_failover_waits_for_a_guest_shutdown_that_spans_several_cycles() {
+fn planned_failover_waits_for_a_guest_shutdown_that_spans_several_replication_cycles() {
     let test = "a slow shutdown in a move";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 4 << 20) else { return };

@@ -90,7 +90,7 @@ fn restore_requires_free_space_and_changes_the_vm_generation_id() {
 }
 
 #[test]
-fn restore_without_undo_leaves_vm_running_if_the_volume_index_does_not_fit() {
+fn restore_is_refused_without_stopping_the_vm_if_there_is_no_space_for_disk_checksums() {
     let test = "a restore without space for its index";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     // Its index takes 3.5 MiB.
@@ -118,7 +118,7 @@ fn restore_without_undo_leaves_vm_running_if_the_volume_index_does_not_fit() {
 }
 
 #[test]
-fn hung_mount_during_bitmap_removal_does_not_keep_the_vm_locked() {
+fn hung_mount_during_bitmap_removal_does_not_block_replicating_the_vm_from_another_image() {
     let Some(site) = site("a mount that hangs while bitmaps are removed", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let shell = |script: &str| in_pool(host, script);

@@ -171,7 +171,7 @@ fn selftest_passes_on_qcow2_without_a_pool_and_cleans_up() {
 }
 
 #[test]
-fn selftest_uses_the_machine_type_and_storage_of_the_vm_named_by_like() {
+fn selftest_copies_machine_type_and_storage_location_from_a_given_existing_vm() {
     let test = "a self-test in a directory pool";
     let Some(site) = site(test, &["p1", "r1"]).filter(|_| has_debian_packages(test, &[POOL_DRIVER])) else { return };
     let pair = Pair::new(&site);
@@ -229,7 +229,7 @@ fn selftest_passes_on_ceph_with_both_machine_types() {
 }
 
 #[test]
-fn broken_pool_scratch_directory_or_hook_fails_the_matching_step() {
+fn selftest_reports_a_read_only_pool_small_scratch_directory_or_unexecutable_qemu_hook() {
     const HOOKS: &str = "/etc/libvirt/hooks/qemu.d";
     let Some(site) = site("a self-test on a broken host", &["p1", "r1"]) else { return };
     let pair = Pair::new(&site);
@@ -272,12 +272,12 @@ fn kill_and_clean(steps: &[&str]) {
 }
 
 #[test]
-fn clean_removes_a_selftest_killed_before_its_failover() {
+fn selftest_cleanup_removes_leftovers_of_a_selftest_killed_before_failover() {
     kill_and_clean(&STEPS[1..5]);
 }
 
 #[test]
-fn clean_removes_a_selftest_killed_during_or_after_its_failover() {
+fn selftest_cleanup_removes_leftovers_of_a_selftest_killed_during_or_after_failover() {
     kill_and_clean(&STEPS[5..]);
 }
 

@@ -117,7 +117,7 @@ impl Hosts for Real<'_> {
 }
 
 #[test]
-fn libvirt_vm_service_passes_the_contract_tests() {
+fn libvirt_backend_passes_the_shared_hypervisor_interface_tests() {
     if !crate::can_run("the libvirt service keeps the contract") {
         return;
     }

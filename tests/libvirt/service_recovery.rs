@@ -195,7 +195,7 @@ fn assert_only_qemu_user_can_connect(site: &Site) {
 }
 
 #[test]
-fn guest_without_cloud_init_gets_http_drill_check_and_dns_update_in_a_new_subnet() {
+fn guest_without_cloud_init_gets_http_check_in_dr_drill_and_dns_update_in_a_new_subnet() {
     let test = "the service is back";
     let Some(system) = System::made(test).filter(|system| system.has_agent() && can_run(test)) else { return };
     let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };
@@ -230,7 +230,7 @@ fn guest_without_cloud_init_gets_http_drill_check_and_dns_update_in_a_new_subnet
 }
 
 #[test]
-fn guest_that_boots_between_cycles_keeps_its_guest_agent() {
+fn guest_that_boots_between_replication_cycles_keeps_a_working_guest_agent() {
     let test = "a guest that boots keeps its agent";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };
@@ -244,7 +244,7 @@ fn guest_that_boots_between_cycles_keeps_its_guest_agent() {
 }
 
 #[test]
-fn guests_that_cannot_be_readdressed_are_reported_before_any_failover() {
+fn guests_whose_ip_address_cannot_be_changed_are_reported_before_any_failover() {
     let test = "guests that cannot be given their addresses";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1"]) else { return };

@@ -45,7 +45,7 @@ fn waiting_for_guest_shutdown_is_not_reported_as_an_error() {
 }
 
 #[test]
-fn no_cycle_runs_during_guest_shutdown_and_the_timeout_error_clears_once_it_is_off() {
+fn replication_waits_during_guest_shutdown_and_the_timeout_error_clears_once_the_vm_is_off() {
     let Some(site) = site("a shutdown beside cycles", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let ((machine, mut oracle), p1) = (vm_ignoring_shutdown(&site, host, &r, &p, AGENT), p.first());

@@ -17,7 +17,7 @@ fn typed(node: &Node, line: &str) -> String {
 }
 
 #[test]
-fn failback_restores_snapshots_and_checkpoints_or_the_plan_warns_of_their_loss() {
+fn failback_restores_libvirt_snapshots_and_checkpoints_or_dry_run_warns_of_their_loss() {
     let Some(site) = site("snapshots and checkpoints return with their images", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000\nminute_ms = 40000");
@@ -71,7 +71,7 @@ fn failback_restores_snapshots_and_checkpoints_or_the_plan_warns_of_their_loss()
 }
 
 #[test]
-fn plans_list_the_snapshots_of_a_failed_over_vm() {
+fn restore_and_failback_dry_runs_warn_that_snapshots_taken_since_failover_will_be_lost() {
     let Some(site) = site("plans name the snapshots of a failed-over VM", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let (r, p) = sites(&site, "interval_ms = 1000");

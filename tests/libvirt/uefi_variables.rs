@@ -204,22 +204,22 @@ fn fail_over_and_back(home_format: &'static str, away_format: &str) {
 }
 
 #[test]
-fn boot_entries_in_raw_variables_survive_a_failover_and_a_failback() {
+fn boot_entries_in_raw_uefi_nvram_survive_a_failover_and_a_failback() {
     fail_over_and_back("raw", "raw");
 }
 
 #[test]
-fn boot_entries_and_snapshots_in_qcow2_variables_survive_a_failover_to_raw_firmware() {
+fn boot_entries_and_snapshots_in_qcow2_uefi_nvram_survive_a_failover_to_raw_firmware() {
     fail_over_and_back("qcow2", "raw");
 }
 
 #[test]
-fn boot_entries_in_raw_variables_survive_a_failover_to_qcow2_firmware() {
+fn boot_entries_in_raw_uefi_nvram_survive_a_failover_to_qcow2_firmware() {
     fail_over_and_back("raw", "qcow2");
 }
 
 #[test]
-fn qcow2_variables_written_after_an_internal_snapshot_reach_the_recovery_point() {
+fn qcow2_uefi_nvram_written_after_an_internal_snapshot_reaches_the_recovery_point() {
     let test = "qcow2 UEFI variables are flushed before they are read";
     let Some(site) = crate::site(test, &["p1", "r1"]) else { return };
     let [home, _] = site.hosts() else { panic!("two hosts") };

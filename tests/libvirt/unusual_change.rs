@@ -16,7 +16,7 @@ const MIB: usize = 1 << 20;
 const FLOOR_BYTES: usize = 1024;
 
 #[test]
-fn overwritten_data_is_recovered_after_its_points_expire_and_replication_is_disabled() {
+fn recovery_point_before_a_mass_overwrite_outlives_retention_and_disabling_replication() {
     let Some(site) = site("an unusual change", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let testing: toml::Table = "interval_ms = 500\npoint_interval_ms = 0\nday_ms = 4000".parse().unwrap();

@@ -82,7 +82,7 @@ fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported()
 }
 
 #[test]
-fn replication_survives_snapshots_backups_and_power_loss_and_disable_ends_tracking() {
+fn replication_survives_snapshots_backups_and_power_loss_and_disabling_ends_change_tracking() {
     let Some(site) = site("points go on through snapshots, backups and a power cut", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let ((machine, mut oracle), p1) = (small_vm(&site, host), p.first());

@@ -40,7 +40,7 @@ fn front_of(volume: &Volume, machine: &Machine<'_>) -> PathBuf {
 }
 
 #[test]
-fn volumes_with_and_without_a_qcow2_wrapper_are_tracked_and_failed_back() {
+fn plain_block_volumes_and_qcow2_data_file_volumes_get_change_tracking_and_fail_back() {
     let test = "volumes are replicated";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some((plain, wrapped)) = Volume::new(test, 4 << 20).zip(Volume::new(test, 4 << 20)) else { return };
@@ -68,7 +68,7 @@ fn volumes_with_and_without_a_qcow2_wrapper_are_tracked_and_failed_back() {
 }
 
 #[test]
-fn writes_through_another_hosts_qcow2_wrapper_reach_the_replica() {
+fn writes_to_a_shared_volume_through_another_hosts_qcow2_image_reach_the_replica() {
     const LOCAL: &str = "/var/lib/libvirt/front.qcow2";
     let test = "a front on each host";
     let Some(site) = site(test, &["p1", "p2", "r1"]) else { return };
@@ -142,7 +142,7 @@ fn failback_writes_shared_volumes_while_other_vms_are_blocked_from_them() {
 
 /// libvirt does so by default. The other tests turn it off, because not every machine allows it.
 #[test]
-fn paused_vms_volume_stays_tracked_when_qemu_has_a_private_mount_namespace() {
+fn paused_vms_volume_keeps_change_tracking_when_qemu_has_a_private_mount_namespace() {
     let test = "a paused VM on a volume";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 4 << 20) else { return };
@@ -190,7 +190,7 @@ fn volume_written_by_another_host_is_not_read_from_the_stale_page_cache() {
 }
 
 #[test]
-fn disabling_a_stopped_vm_does_not_write_its_qcow2_volume() {
+fn disabling_replication_of_a_stopped_vm_does_not_write_its_qcow2_volume() {
     let test = "bitmaps on a volume";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 16 << 20) else { return };
@@ -216,7 +216,7 @@ fn disabling_a_stopped_vm_does_not_write_its_qcow2_volume() {
 }
 
 #[test]
-fn encrypted_vm_restored_from_managedsave_while_paused_gets_points_and_resumes() {
+fn paused_encrypted_vm_restored_from_managedsave_gets_recovery_points_and_resumes() {
     let Some(site) = site("a paused encrypted VM", &["p1", "r1"]) else { return };
     let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
     let (machine, mut oracle) = encrypted(&site, &site.hosts()[..1], &r, &p);
@@ -279,7 +279,7 @@ fn encrypted_disk_fails_back_unencrypted_only_with_consent() {
 }
 
 #[test]
-fn failback_plan_asks_to_wait_until_an_encrypted_disk_has_been_opened() {
+fn failback_dry_run_asks_to_wait_until_the_size_of_an_encrypted_disk_is_known() {
     let Some(site) = site("a plan before a measurement", &["p1", "r1"]) else { return };
     let ([home, _], (r, p)) = (site.hosts(), sites(&site, "interval_ms = 1000")) else { panic!("two hosts") };
     encrypted(&site, &site.hosts()[..1], &r, &p);

@@ -117,7 +117,7 @@ fn traces(host: &Host) -> String {
 }
 
 #[test]
-fn scheduled_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
+fn scheduled_dr_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests() {
     let test = "a scheduled drill on two hosts";
     let Some(system) = System::made(test).filter(System::has_agent) else { return };
     let Some(site) = site(test, &["p1", "r1", "r2"]) else { return };

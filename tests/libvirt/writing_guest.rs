@@ -69,7 +69,7 @@ fn apply_changes(machine: &Machine<'_>, disk: &str, copy: &Path) {
 }
 
 #[test]
-fn record_checker_detects_missing_torn_and_out_of_order_records() {
+fn guest_write_verifier_detects_missing_torn_and_out_of_order_writes() {
     let mut disk = vec![0; 8 << 20];
     let write = |disk: &mut Vec<u8>, number: u64| {
         let mut block = [0; records::BLOCK];
@@ -98,7 +98,7 @@ fn record_checker_detects_missing_torn_and_out_of_order_records() {
 }
 
 #[test]
-fn full_scratch_file_pauses_the_guest_without_losing_writes() {
+fn full_backup_scratch_file_pauses_the_guest_without_losing_writes() {
     let test = "a full scratch file stops the guest and costs it nothing";
     let Some(system) = System::made(test) else { return };
     let Some(site) = site(test, &["h1"]) else { return };

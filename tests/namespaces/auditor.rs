@@ -185,7 +185,7 @@ fn agent(name: &str, socket: PathBuf, seen: &Mutex<Seen>, stop: &AtomicBool) {
 }
 
 #[test]
-fn auditor_flags_overlapping_leaders_but_not_consecutive_ones() {
+fn leadership_checker_flags_overlapping_raft_leaders_but_not_consecutive_ones() {
     let begun = Instant::now();
     let at = |ms: u64| begun + Duration::from_millis(ms);
     let said = |who: &str, term, ms| (who.to_owned(), term, at(ms), at(ms + 5));

@@ -58,7 +58,7 @@ fn promtool_accepts_the_metrics_alert_rules_and_dashboard_queries() {
 }
 
 #[test]
-fn check_and_upgrade_check_exit_codes_reflect_site_health() {
+fn health_check_and_upgrade_check_exit_codes_reflect_site_health() {
     let (r, _p) = clusters(&["r1", "r2", "r3"]);
     let exits = |words: &str, code| {
         eventually(LONG, &format!("{words} to exit with {code}"), || {

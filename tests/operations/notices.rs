@@ -15,7 +15,7 @@ use crate::stage::{LANDFALL, LONG, R_CAP, WORK, replicated};
 
 #[test]
 #[allow(clippy::zombie_processes, reason = "they end with their hosts")]
-fn unreachable_site_is_notified_once_with_its_remedy_and_again_on_recovery() {
+fn unreachable_site_triggers_one_alert_mail_with_a_fix_and_another_mail_on_recovery() {
     let (r, p, _) = replicated(&["r1", "r2", "r3"]);
     let (r1, sendmail) = (r.first(), r.folder().join("sendmail"));
     fs::write(&sendmail, "#!/bin/sh\n/bin/cat >>\"$0.box\"\n").unwrap();
@@ -59,7 +59,7 @@ fn unreachable_site_is_notified_once_with_its_remedy_and_again_on_recovery() {
 
 #[test]
 #[allow(clippy::zombie_processes, reason = "it ends with its host")]
-fn failing_hook_is_reported_and_retried_without_resending_mail() {
+fn failing_notification_hook_is_reported_and_retried_without_resending_mail() {
     let (r, p, _) = replicated(&["r1"]);
     let r1 = r.first();
     let hook = "#!/bin/sh\n[ -e \"$0.works\" ] && echo \"$LANDFALL_KIND $LANDFALL_VERDICT $1\" >>\"$0.box\"\n";

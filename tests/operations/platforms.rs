@@ -31,39 +31,39 @@ fn run(script: &str, home: &str, away: &str) {
 }
 
 #[test]
-fn guests_keep_their_data_on_the_oldest_libvirt() {
+fn guest_data_survives_failover_on_the_oldest_supported_libvirt() {
     run("story", OLDEST, OLDEST);
 }
 
 #[test]
-fn guests_keep_their_data_with_modular_daemons() {
+fn guest_data_survives_failover_with_modular_libvirt_daemons() {
     run("story", MODULAR, MODULAR);
 }
 
 #[test]
-fn guests_keep_their_data_from_the_oldest_libvirt_to_the_newest() {
+fn guest_data_survives_failover_from_the_oldest_libvirt_to_the_newest() {
     run("story", OLDEST, NEWEST);
 }
 
 #[test]
-fn guests_keep_their_data_from_the_newest_libvirt_to_the_oldest() {
+fn guest_data_survives_failover_from_the_newest_libvirt_to_the_oldest() {
     run("story", NEWEST, OLDEST);
 }
 
 #[test]
-fn definitions_from_the_oldest_libvirt_pass_on_the_oldest_and_the_newest() {
+fn vm_definitions_from_the_oldest_libvirt_pass_failover_checks_on_oldest_and_newest_libvirt() {
     run("definitions", OLDEST, OLDEST);
     run("definitions", OLDEST, NEWEST);
 }
 
 #[test]
-fn definitions_from_modular_daemons_pass_on_the_oldest_libvirt_and_the_newest() {
+fn vm_definitions_from_modular_libvirt_daemons_pass_failover_checks_on_oldest_and_newest_libvirt() {
     run("definitions", MODULAR, OLDEST);
     run("definitions", MODULAR, NEWEST);
 }
 
 #[test]
-fn definitions_from_the_newest_libvirt_pass_on_the_oldest_and_the_newest() {
+fn vm_definitions_from_the_newest_libvirt_pass_failover_checks_on_oldest_and_newest_libvirt() {
     run("definitions", NEWEST, OLDEST);
     run("definitions", NEWEST, NEWEST);
 }

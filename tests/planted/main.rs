@@ -55,7 +55,7 @@ fn try_one(suites: &Suites, found: &Found) -> (Duration, String, Option<String>)
 }
 
 #[test]
-fn every_planted_bug_is_found_by_its_test() {
+fn every_deliberately_injected_bug_makes_its_assigned_test_fail() {
     let (suites, table) = (Suites::build(), table());
     let mut results = each(&table, |found| try_one(&suites, found));
     results.sort_by_key(|(took, ..)| *took);
@@ -66,7 +66,7 @@ fn every_planted_bug_is_found_by_its_test() {
 
 /// Otherwise a test that always fails would appear to find every bug.
 #[test]
-fn every_test_that_finds_a_planted_bug_passes_without_it() {
+fn every_test_that_detects_an_injected_bug_passes_without_the_bug() {
     let (suites, mut table) = (Suites::build(), table());
     let mut seen = BTreeSet::new();
     table.retain(|found| seen.insert((found.shown(), found.seeds)));
@@ -79,7 +79,7 @@ fn every_test_that_finds_a_planted_bug_passes_without_it() {
 }
 
 #[test]
-fn table_lists_every_planted_bug_in_order_and_has_at_least_thirty() {
+fn mutation_test_table_lists_every_injected_bug_in_order_and_has_at_least_thirty() {
     let lines: Vec<Bug> = table().iter().map(|found| found.bug).collect();
     assert_eq!(lines, Bug::ALL, "the table has the order of the bugs");
     assert!(lines.len() >= 30, "{} bugs", lines.len());

@@ -18,7 +18,7 @@ fn cargo_tree(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn release_binary_is_built_without_the_planted_bug_feature() {
+fn release_binary_is_built_without_the_bug_injection_feature() {
     let shipped = features("normal,build,features");
     assert!(shipped.contains("landfall-proto"), "{shipped}");
     assert!(!shipped.contains("feature \"planted\""), "{shipped}");

@@ -8,7 +8,7 @@ use crate::content;
 use crate::replica::{Acked, Holder, epochs, vm};
 
 #[test]
-fn failed_over_vms_points_are_pruned_on_a_full_disk_despite_a_staged_change_set() {
+fn failed_over_vms_recovery_points_are_pruned_on_a_full_disk_despite_unapplied_changes() {
     let Some(disk) = PowerDisk::mount_or_skip("pruning on a full disk") else { return };
     let scratch = tempfile::tempdir().unwrap();
     for has_tried_to_commit in [false, true] {

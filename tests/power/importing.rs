@@ -46,7 +46,7 @@ fn check(holder: &mut Holder, location: &Path, shown: &str) -> bool {
 }
 
 #[test]
-fn import_survives_a_power_cut_at_every_step() {
+fn replica_import_survives_a_power_cut_at_every_file_operation() {
     let Some(mut disk) = PowerDisk::mount_or_skip("imports under power cuts") else { return };
     let mut holder = Holder::new();
     let lost = tempfile::tempdir().unwrap();

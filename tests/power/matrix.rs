@@ -119,12 +119,12 @@ impl Matrix {
 }
 
 #[test]
-fn listed_points_restore_after_a_power_cut_or_failed_sync_at_every_commit_step() {
+fn recovery_points_stay_restorable_after_power_cut_or_failed_fsync_while_applying_changes() {
     run(&CASES, 0);
 }
 
 #[test]
-fn listed_points_restore_after_a_power_cut_or_failed_sync_at_every_batch_step() {
+fn recovery_points_stay_restorable_after_power_cut_or_failed_fsync_in_a_batched_transfer() {
     run(&[("first content in parts", 1), ("parts above a point", 4)], 2);
 }
 

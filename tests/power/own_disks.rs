@@ -147,7 +147,7 @@ fn content(image: &Image) -> Vec<u8> {
 }
 
 #[test]
-fn vm_image_is_untouched_or_completable_after_a_power_cut_at_any_write_step() {
+fn overwrite_of_a_vm_image_interrupted_by_a_power_cut_can_be_completed_on_retry() {
     let Some(mut disk) = PowerDisk::mount_or_skip("power cuts under a VM's own image") else { return };
     let mut data = random_bytes(BYTES, 1);
     let mut change = |range: std::ops::Range<usize>, seed| {

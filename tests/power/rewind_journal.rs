@@ -90,7 +90,7 @@ impl Workload for Trailing {
 }
 
 #[test]
-fn rewind_points_survive_power_cuts_only_if_the_journal_is_synced() {
+fn journaled_recovery_points_survive_power_cuts_only_if_the_journal_is_fsynced() {
     let cuts = |unsynced| PowerCuts { cuts: crate::cuts(), operations: 1..=700, unsynced, ..PowerCuts::thirty(46) };
     let (test, mut trailing) = ("every tick survives the cuts", Trailing(Holder::new()));
     let Some(survived) = cuts(Unsynced::Nothing).run(test, &mut trailing).unwrap() else { return };

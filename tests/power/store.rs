@@ -217,7 +217,7 @@ fn without_the_extra_sync_acknowledged_batches_are_lost_on_ext4() {
 const FAILURE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[test]
-fn full_disk_fails_the_store_without_losing_acknowledged_batches() {
+fn key_value_store_reports_failure_on_a_full_disk_without_losing_acknowledged_writes() {
     let _alone = alone();
     for spare_pages in 0..12 {
         let Some(disk) = PowerDisk::mount_or_skip("a_full_disk_fails_the_store") else { return };

@@ -73,7 +73,7 @@ fn fail_over(node: &Node, vm: &str) -> PathBuf {
 }
 
 #[test]
-fn concurrent_space_reservations_never_overlap_or_use_the_state_reserve() {
+fn concurrent_disk_reservations_never_overlap_or_use_space_kept_for_cluster_state() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     let Some(_small) = small(path) else { return };
@@ -142,7 +142,7 @@ fn work_dir_lets_replication_and_restore_run_with_a_nearly_full_data_dir() {
 }
 
 #[test]
-fn points_made_after_failover_are_pruned_on_low_space_and_resume_when_it_is_freed() {
+fn recovery_points_made_after_failover_are_pruned_on_low_space_and_resume_once_space_is_free() {
     let p = cluster("P", &["p1"]).create();
     let r = cluster("R", &["r1", "r2"]).create();
     let storages = ["r1", "r2"].map(|name| r.node(name).storage_path());
@@ -174,7 +174,7 @@ fn points_made_after_failover_are_pruned_on_low_space_and_resume_when_it_is_free
 }
 
 #[test]
-fn low_disk_space_does_not_prune_a_point_that_is_held_after_an_unusual_change() {
+fn low_disk_space_does_not_prune_the_recovery_point_kept_from_before_a_mass_overwrite() {
     let p = cluster("P", &["p1"]).create();
     let r = cluster("R", &["r1"]).each(|spec| {
         let testing: toml::Table = "interval_ms = 300\npoint_interval_ms = 0\nday_ms = 10000".parse().unwrap();

@@ -70,7 +70,7 @@ fn wait_for_disk_full(node: &Node) {
 }
 
 #[test]
-fn changes_too_large_for_the_data_dir_harm_neither_the_agent_nor_its_state() {
+fn disk_changes_too_large_for_the_data_dir_neither_crash_the_agent_nor_corrupt_its_state() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).create();
     let node = p.first();
@@ -130,7 +130,7 @@ pub fn start(p: &Cluster) {
 }
 
 #[test]
-fn on_low_space_the_largest_primary_waits_while_the_smaller_one_replicates() {
+fn on_low_replica_storage_the_site_using_most_space_waits_while_a_smaller_site_replicates() {
     let r = cluster("R", &["r1"]).create();
     let storage = r.first().storage_path();
     let Some(small) = Small::mount(&storage) else {
@@ -164,7 +164,7 @@ fn on_low_space_the_largest_primary_waits_while_the_smaller_one_replicates() {
 }
 
 #[test]
-fn points_do_not_use_the_failover_reserve_and_can_be_removed_to_free_space() {
+fn recovery_points_leave_space_reserved_for_failover_free_and_can_be_removed_to_free_more() {
     let r = cluster("R", &["r1"]).create();
     let r1 = r.first();
     let storage = r1.storage_path();
@@ -227,7 +227,7 @@ fn points_do_not_use_the_failover_reserve_and_can_be_removed_to_free_space() {
 }
 
 #[test]
-fn second_copy_does_not_use_the_failover_reserve() {
+fn redundant_replica_does_not_use_disk_space_reserved_for_failover() {
     let r = cluster("R", &["r1", "r2"]).create();
     let storages = ["r1", "r2"].map(|name| r.node(name).storage_path());
     let [Some(_one), Some(_two)] = storages.each_ref().map(|storage| Small::mount(storage)) else {

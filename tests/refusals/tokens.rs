@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{LONG, SOON, cluster, refused};
 
 #[test]
-fn malformed_expired_revoked_used_and_foreign_tokens_are_rejected() {
+fn malformed_expired_revoked_used_and_foreign_cluster_join_tokens_are_rejected() {
     let a = cluster("A", &["a1"]).start();
     let b = cluster("B", &["b1"]).start();
     // Agents that belong to no cluster.
@@ -84,7 +84,7 @@ fn malformed_expired_revoked_used_and_foreign_tokens_are_rejected() {
 
 /// A standalone server has no CAP: it is known by the name that its file gives it.
 #[test]
-fn cluster_init_without_cap_uses_the_fqdn_or_is_refused_if_there_is_none() {
+fn cluster_init_without_a_cluster_address_uses_the_host_fqdn_or_is_refused_if_there_is_none() {
     let mut named = NodeSpec::new("s2");
     named.config.insert("fqdn".into(), "s2.branch.contoso.test".into());
     let free = cluster("Free", &["s1"]).spec(named).create();

@@ -34,7 +34,7 @@ fn pair_in_trust_group(r: &Cluster, p: &Cluster, group: &str) {
 }
 
 #[test]
-fn enable_rejects_bad_options_images_and_names_and_a_shrunk_disk_is_reported() {
+fn enabling_replication_rejects_bad_options_images_and_names_and_a_shrunk_disk_is_reported() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let node = p.first();
@@ -180,7 +180,7 @@ fn shrunk(r: &Cluster, node: &Node) {
 }
 
 #[test]
-fn disk_grown_while_disabled_is_replicated_at_its_new_size_after_enable() {
+fn disk_grown_while_replication_is_disabled_is_replicated_at_its_new_size_once_reenabled() {
     let (r, p) = (cluster("R", &["r1"]).start(), cluster("P", &["p1"]).start());
     let node = p.first();
     pair_in_trust_group(&r, &p, "T1");
@@ -199,7 +199,7 @@ fn disk_grown_while_disabled_is_replicated_at_its_new_size_after_enable() {
 }
 
 #[test]
-fn enable_stops_waiting_if_the_disk_has_shrunk_and_both_sites_report_it() {
+fn reenabling_replication_of_a_shrunk_disk_returns_an_error_and_both_sites_report_a_fault() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let node = p.first();
@@ -239,7 +239,7 @@ impl Drop for Small<'_> {
 }
 
 #[test]
-fn full_replica_storage_keeps_points_restorable_and_replication_resumes_with_space() {
+fn full_replica_storage_keeps_recovery_points_restorable_and_replication_resumes_with_space() {
     let outside = tempfile::tempdir().unwrap();
     let Some(_small) = Small::mount(outside.path()) else {
         say_skipped("a full disk", "only root can mount a small file system");

@@ -345,7 +345,7 @@ fn unexplained(settings: &[Entry<RegisterCall, RegisterAnswer>]) -> Vec<&Entry<R
 }
 
 #[test]
-fn checker_detects_revision_conflict_without_concurrent_write() {
+fn linearizability_checker_flags_a_failed_compare_and_swap_without_a_concurrent_write() {
     let entry = |call, began, answer| Entry { call, began, answer };
     let (read, refused) = (RegisterAnswer::Value(1), RegisterAnswer::Refused);
     let mut settings = vec![

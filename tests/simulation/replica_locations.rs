@@ -26,7 +26,7 @@ pub fn contradiction(asked: &[Asked]) -> Option<[&Asked; 2]> {
 }
 
 #[test]
-fn checker_detects_stale_replica_location_and_two_hosts_in_one_epoch() {
+fn checker_detects_stale_replica_host_lookups_and_two_hosts_for_one_assignment() {
     let told = |home, began, ended| Asked { call: (), began, answer: Some((home, ended)) };
     let (first, second) = (Some((3, 1)), Some((5, 2)));
     let fine = [told(None, 0, 1), told(first, 2, 9), told(second, 3, 4), told(second, 10, 11)];

@@ -93,7 +93,7 @@ fn replay(test: &str, seed: u64, long: Option<&str>, is_optimized: bool) -> Stri
 }
 
 #[test]
-fn replay_command_includes_seed_long_mode_and_optimization() {
+fn command_to_reproduce_a_simulation_includes_its_seed_and_long_and_optimized_flags() {
     assert_eq!(replay("a::b", 7, None, false), "LANDFALL_SEEDS=7..8 ./test --test simulation -- --exact a::b");
     assert!(replay("a::b", 7, Some("1"), true).starts_with("LANDFALL_LONG=1 LANDFALL_SEEDS=7..8 ./test --optimized "));
 }

@@ -95,7 +95,7 @@ impl Hosts for Simulated {
 }
 
 #[test]
-fn simulated_vm_service_passes_the_contract_tests() {
+fn simulated_backend_passes_the_shared_hypervisor_interface_tests() {
     landfall_kit::sim::run(async {
         let hosts = Simulated::new();
         Box::pin(contract::check(&hosts)).await;

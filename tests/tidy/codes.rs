@@ -85,7 +85,7 @@ pub fn page(tree: &Tree) -> String {
 }
 
 #[test]
-fn every_alerting_code_is_declared_in_the_decide_crate() {
+fn every_error_code_that_raises_an_alert_is_declared_in_the_decision_logic_crate() {
     for (word, alert) in [landfall_cli::codes::ALERTS, landfall_agent::codes::ALERTS].concat() {
         assert_eq!(landfall_decide::codes::declared_alert(word), Some(alert), "declare `{word}` in agent/decide");
     }

@@ -16,7 +16,7 @@ fn assert_states(tree: &Tree, page: &str, texts: &[String]) {
 }
 
 #[test]
-fn manual_states_the_same_limits_as_the_store() {
+fn manual_states_the_same_limits_as_the_storage_code() {
     let rows = [
         ("Hosts per site (including witnesses)", limits::MEMBERS),
         ("Paired sites per site", limits::PEERS),

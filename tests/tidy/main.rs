@@ -60,7 +60,7 @@ fn agent_modules_import_only_lower_modules() {
 }
 
 #[test]
-fn sender_stages_import_only_lower_stages() {
+fn replication_sender_modules_import_only_lower_layers() {
     hold(&rules::send_order(&Tree::here()));
     let breaches = |path, text| rules::send_order(&planted(path, text)).len();
     assert_eq!(breaches("agent/src/send/spool/a.rs", "use crate::send::transport::Transport;"), 1);
@@ -70,7 +70,7 @@ fn sender_stages_import_only_lower_stages() {
 }
 
 #[test]
-fn failover_parts_import_only_those_below_them() {
+fn failover_modules_import_only_lower_layers() {
     hold(&rules::failover_order(&Tree::here()));
     let breaches = |path, text| rules::failover_order(&planted(path, text)).len();
     assert_eq!(breaches("agent/src/failover/hosts/a.rs", "use crate::failover::failed_over::FailedOverVms;"), 1);
@@ -81,7 +81,7 @@ fn failover_parts_import_only_those_below_them() {
 }
 
 #[test]
-fn failover_part_adds_no_methods_to_a_type_of_another_part() {
+fn failover_module_adds_no_methods_to_a_type_of_another_failover_module() {
     hold(&rules::failover_extensions(&Tree::here()));
     let breaches = |path| {
         let files = [("agent/src/failover/hosts/mod.rs", "pub struct LocalVms {"), (path, "impl LocalVms {")];
@@ -92,7 +92,7 @@ fn failover_part_adds_no_methods_to_a_type_of_another_part() {
 }
 
 #[test]
-fn only_programs_that_start_a_vm_service_refer_to_its_implementation() {
+fn only_programs_that_start_a_hypervisor_backend_import_its_implementation() {
     hold(&rules::vm_services(&Tree::here()));
     let breaches = |path, text| rules::vm_services(&planted(path, text)).len();
     assert_eq!(breaches("agent/src/replica_host/a.rs", "use landfall_vm::libvirt::has_disk;"), 1);
@@ -133,7 +133,7 @@ fn sources_contain_no_markers_of_unfinished_work() {
 }
 
 #[test]
-fn decide_crate_uses_no_clock_io_tasks_or_hash_maps() {
+fn decision_logic_crate_uses_no_clock_io_tasks_or_hash_maps() {
     hold(&rules::decisions(&Tree::here()));
     for word in
         ["tokio::spawn(f)", "use std::time::Instant;", "HashMap::new()", "std::fs::read(p)", "SystemTime::now()"]
@@ -154,7 +154,7 @@ fn wrapped_dependencies_are_used_only_in_their_wrapper_modules() {
 }
 
 #[test]
-fn agent_holds_no_watch_channel_guard() {
+fn agent_source_code_never_holds_a_tokio_watch_channel_borrow() {
     hold(&rules::watch_guards(&Tree::here()));
     let breaches = |text| rules::watch_guards(&planted("agent/src/a.rs", text)).len();
     assert_eq!(breaches("let both = (states.borrow_and_update().clone(), node.state());"), 1);
@@ -210,7 +210,7 @@ fn every_module_has_a_doc_comment_and_a_specific_name() {
 }
 
 #[test]
-fn only_the_store_reads_the_failover_tables() {
+fn only_the_cluster_state_code_reads_the_failover_tables_directly() {
     hold(&rules::failover_tables(&Tree::here()));
     assert_eq!(rules::failover_tables(&planted("agent/src/a.rs", "state.promotions.get(&vm)")).len(), 1);
     assert!(rules::failover_tables(&planted("agent/src/a.rs", "primary.rivals.is_empty()")).is_empty());
@@ -238,7 +238,7 @@ fn error_code_reference_page_is_up_to_date() {
 }
 
 #[test]
-fn each_error_code_and_feature_level_is_declared_once() {
+fn each_error_code_and_protocol_version_is_declared_exactly_once() {
     hold(&codes::undeclared(&Tree::here()));
     codes::declared().windows(2).for_each(|pair| assert_ne!(pair[0].word, pair[1].word));
     for text in [r#"Refusal::new(Class::Refused, "new_one", "why")"#, r#"if note.code == "typo""#, "level >= Level(7)"]

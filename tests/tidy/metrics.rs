@@ -124,7 +124,7 @@ fn metrics_reference_page_is_up_to_date() {
 }
 
 #[test]
-fn new_metric_gets_a_reference_row_with_its_type_and_labels() {
+fn new_metric_is_listed_in_the_reference_docs_with_its_type_and_labels() {
     let source = r#"
         const TABLE: [Metric; 1] = [("c", "Third.", |vm| size(vm))];
         fn write() {

@@ -62,7 +62,7 @@ fn folder_order(tree: &Tree) -> Vec<Trespass> {
 }
 
 #[test]
-fn the_modules_of_a_replica_folder_import_and_call_only_those_below_them() {
+fn replica_storage_modules_import_and_call_only_lower_layers() {
     hold(&folder_order(&Tree::here()));
     let breaches = |text| folder_order(&planted("agent/replica/src/folder/damage/a.rs", text)).len();
     assert_eq!(breaches("use crate::folder::store::ReplicaStore;"), 1);

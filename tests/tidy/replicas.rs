@@ -25,7 +25,7 @@ fn replicas_order(tree: &Tree) -> Vec<Trespass> {
 }
 
 #[test]
-fn replica_stages_import_only_lower_stages_and_never_the_front() {
+fn replica_host_submodules_import_only_lower_layers_and_never_their_parent_type() {
     hold(&replicas_order(&Tree::here()));
     let breaches = |file: &str, text: &str| {
         replicas_order(&planted(&format!("agent/src/replica_host/replicas/{file}"), text)).len()

@@ -79,7 +79,7 @@ fn site_fails_back_between_versions_and_across_an_upgrade() {
 }
 
 #[test]
-fn frequency_of_5_seconds_is_refused_until_the_paired_site_is_upgraded() {
+fn replication_interval_of_5_seconds_is_refused_until_the_paired_site_is_upgraded() {
     let Some(old) = before_level_4("a frequency of seconds") else { return };
     let r = one(&old, "Cluster-R", "r.example.test", "r1");
     let p = one(Path::new(NEW), "Cluster-P", "p.example.test", "p1");
@@ -137,7 +137,7 @@ fn change_back(node: &Node) {
 }
 
 #[test]
-fn outside_address_is_sent_to_a_paired_site_once_that_site_is_upgraded() {
+fn external_host_address_is_sent_to_a_paired_site_once_that_site_is_upgraded() {
     let Some(old) = before_level_4("an outside address") else { return };
     let r = one(Path::new(NEW), "Cluster-R", "r.example.test", "r1");
     let p = one(&old, "Cluster-P", "p.example.test", "p1");

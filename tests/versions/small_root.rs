@@ -15,7 +15,7 @@ const TEST: &str = "an older holder and a small root";
 const BYTES: usize = 24 << 20;
 
 #[test]
-fn old_replica_host_gets_initial_replication_and_an_oversized_change_advises_upgrade() {
+fn old_version_replica_host_gets_initial_sync_but_oversized_changes_wait_for_its_upgrade() {
     let Some(old) = partners_below(feature::PARTS, TEST).pop() else { return };
     if !std::process::Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
         return say_skipped(TEST, "only root can mount a small file system");

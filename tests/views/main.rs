@@ -152,7 +152,7 @@ async fn story(folder: &Path) {
 }
 
 #[test]
-fn vm_read_through_nbd_views_is_replicated_with_and_without_change_tracking() {
+fn vm_read_through_nbd_exports_is_replicated_with_and_without_change_tracking() {
     if !has_qemu_nbd("VMs that are read in instants") {
         return;
     }

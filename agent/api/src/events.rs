@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_event_includes_peer_field_and_remedy() {
+    fn refused_connection_event_names_the_peer_the_invalid_field_and_the_fix() {
         let events = Events::new(Arc::new(MachineClock));
         let refusal = Refusal::new(Class::Refused, "untrusted", "the certificate has expired").field("certificate");
         events.turn_away("connection_refused", "p1", &refusal.remedy("compare the clocks"));

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn flooding_peer_is_logged_three_times_without_suppressing_other_peers() {
+    fn refusals_of_a_flooding_peer_are_logged_three_times_without_suppressing_other_peers() {
         let mut limit = RefusalLimit::default();
         let told: Vec<u64> = (0..10_000).filter_map(|_| limit.admit("verb_refused", "p1", at(1))).collect();
         assert_eq!(told, [0, 0, 0]);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_from_10000_addresses_keep_log_and_memory_bounded() {
+    fn refused_handshakes_from_10000_addresses_keep_log_and_memory_bounded() {
         let mut limit = RefusalLimit::default();
         let told = (0..10_000).filter(|n| limit.admit("handshake_refused", &format!("10.0.{n}"), at(1)).is_some());
         assert_eq!(told.count(), 10);
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_refusal_is_logged_or_counted_and_log_rate_is_bounded(
+        fn every_refused_request_is_logged_or_counted_and_log_rate_is_bounded(
             refused in prop::collection::vec((0u64..8, 0u64..3_000), 1..400),
         ) {
             let (mut limit, mut now, mut told, mut counted) = (RefusalLimit::default(), 0, 0, 0);

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_of_the_page_is_served() {
+    fn every_web_ui_asset_is_in_the_list_of_served_files() {
         for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/page")).unwrap() {
             let path = format!("/{}", entry.unwrap().file_name().to_str().unwrap());
             let is_served = STATIC_FILES.iter().any(|(served, ..)| *served == path);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_host_or_token_is_refused_before_the_body_arrives() {
+    async fn wrong_http_host_header_or_token_gets_403_before_the_body_arrives() {
         let wrong_token = answer_to(|_| post_without_body("localhost", "0")).await;
         assert!(wrong_token.starts_with("HTTP/1.1 403"), "{wrong_token}");
         let wrong_host = answer_to(|token| post_without_body("other.test", token)).await;

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_added_column_has_a_cell_in_each_row() {
+    fn column_added_to_a_table_is_printed_with_its_heading_and_value() {
         let mut table = Table::new(["POINT"]);
         table.row(["2".to_owned()]);
         table.add_column("KEPT FOR", &["a test".to_owned()]);

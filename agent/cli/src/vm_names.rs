@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_unique_plain_name_replaces_a_uuid() {
+    fn vm_uuid_in_messages_is_replaced_by_vm_name_only_if_unique_and_shell_safe() {
         let id = |number| VmId(uuid::Uuid::from_u128(number));
         let names = VmNames::default();
         names.store_names((1..).map(id).zip(["web", "db", "DB", "a; reboot", "--all"].map(String::from)));

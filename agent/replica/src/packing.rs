@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sample_stays_within_extent_and_compressed_size_limit_is_below_original(
+        fn compression_sample_stays_within_extent_and_output_limit_is_below_input_size(
             length in 1..=EXTENT_MAX,
             packed in 0usize..20_000,
         ) {

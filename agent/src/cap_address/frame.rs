@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn address_probe_makes_no_claim_and_uses_solicited_node_multicast() {
+    fn duplicate_ip_probe_does_not_announce_the_address_and_uses_solicited_node_multicast() {
         for ip in ["10.0.0.50", "fd00::12:3456"] {
             let ip = ip.parse().unwrap();
             assert_eq!(parse_claim(&probe(ME, ip), ip), None, "{ip}");
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_frames_are_parsed_without_panic() {
+    fn truncated_ethernet_frames_are_parsed_without_panic() {
         for ip in ["10.0.0.50", "fd00::50"] {
             let ip = ip.parse().unwrap();
             let frame = announcement(ME, ip);

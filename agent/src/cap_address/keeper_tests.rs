@@ -150,7 +150,7 @@ fn kinds(events: &Events) -> Vec<String> {
 }
 
 #[test]
-fn address_is_added_after_previous_lease_expires_and_removed_on_release() {
+fn floating_ip_is_added_after_previous_lease_expires_and_removed_on_release() {
     let model = Model::new();
     let (mut keeper, events) = keeper(&model);
     let hold = AddressLease { requested_at: at(10_000), not_before: at(10_300) };
@@ -170,7 +170,7 @@ fn address_is_added_after_previous_lease_expires_and_removed_on_release() {
 }
 
 #[test]
-fn late_lease_renewal_is_skipped_and_one_delayed_in_the_kernel_is_undone() {
+fn late_floating_ip_lease_renewal_is_skipped_or_undone_if_delayed_in_the_kernel() {
     let model = Model::new();
     let (mut keeper, _) = keeper(&model);
     let old = AddressLease { requested_at: at(9_500), not_before: at(0) };
@@ -191,7 +191,7 @@ fn late_lease_renewal_is_skipped_and_one_delayed_in_the_kernel_is_undone() {
 }
 
 #[test]
-fn interface_or_kernel_failure_drops_the_address_and_is_reported() {
+fn interface_or_kernel_failure_drops_the_floating_ip_and_is_reported() {
     for (spoil, word) in [
         (&(|state: &mut State| state.link = None) as &dyn Fn(&mut State), "no interface eth0"),
         (&|state: &mut State| state.link = Some(Link { up: false, ..GOOD }), "is down"),
@@ -216,7 +216,7 @@ fn interface_or_kernel_failure_drops_the_address_and_is_reported() {
 }
 
 #[test]
-fn eligibility_check_drops_address_on_link_loss_and_reports_unfit_host() {
+fn host_that_loses_its_link_drops_the_floating_ip_and_is_reported_as_ineligible() {
     let model = Model::new();
     let (mut holder, _) = keeper(&model);
     holder.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
@@ -235,7 +235,7 @@ fn eligibility_check_drops_address_on_link_loss_and_reports_unfit_host() {
 }
 
 #[test]
-fn address_conflict_is_reported_and_reannounced_without_releasing_the_address() {
+fn floating_ip_in_conflict_is_reported_and_reannounced_but_not_released() {
     let model = Model::new();
     let (mut keeper, events) = keeper(&model);
     keeper.renew(AddressLease { requested_at: at(10_000), not_before: at(0) });
@@ -261,7 +261,7 @@ impl Hosts for Model {
 }
 
 #[tokio::test]
-async fn address_left_by_previous_process_is_removed_at_startup() {
+async fn floating_ip_left_by_previous_process_is_removed_at_startup() {
     let model = Model::new();
     model.change(|state| state.has.insert("10.0.0.50".parse().unwrap(), at(99_000)));
     let text = "node = \"r1\"\ndata_dir = \"/x\"\nlisten = \"[::]:7443\"\nadvertise = \"10.0.0.11:7443\"\n\

@@ -361,7 +361,7 @@ mod tests {
     use crate::send::spool::record::PointContent;
 
     #[test]
-    fn a_point_is_not_final_while_its_disks_are_unknown() {
+    fn recovery_point_counts_as_complete_only_if_sender_state_lists_every_vm_disk() {
         let point = PointName { sequence: 7, root: Root([7; 32]) };
         let disks: Vec<DiskTarget> = vec!["vda".parse().unwrap(), "vdb".parse().unwrap()];
         let record_with = |disks: &[DiskTarget]| {

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_member_is_contacted_at_once_and_unreachable_member_every_five_seconds() {
+    fn gossip_contacts_overdue_member_at_once_and_unreachable_member_every_five_seconds() {
         let silent = |millis| Some(Duration::from_millis(millis));
         let members = || [(1, silent(400)), (2, silent(600)), (3, silent(5_001)), (4, silent(86_400_000)), (5, None)];
         let mut greeting = ContactSchedule::new(Duration::from_millis(500));

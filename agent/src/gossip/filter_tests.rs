@@ -115,7 +115,7 @@ fn gossip_with_out_of_range_versions_or_oversize_values_is_rejected() {
 }
 
 #[test]
-fn member_restarts_and_messages_are_rate_limited() {
+fn gossip_rate_limits_restarts_and_messages_of_a_member() {
     let mut fixture = Fixture::new();
     let refused =
         (51..1051).filter(|life| fixture.hear(BAD, &message(vec![known(id(BAD, *life), 1)], vec![])).is_err());
@@ -131,7 +131,7 @@ fn member_restarts_and_messages_are_rate_limited() {
 }
 
 #[test]
-fn restarted_member_is_accepted_even_if_its_clock_went_back() {
+fn gossip_from_restarted_member_is_accepted_even_if_its_clock_went_back() {
     let mut fixture = Fixture::new();
     let says = |life| message(vec![known(id(BAD, life), 3)], vec![news(id(BAD, life), 1, "new")]);
     assert_eq!(fixture.hear(BAD, &says(60)).unwrap().deltas.len(), 1);

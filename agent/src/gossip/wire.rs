@@ -298,7 +298,7 @@ mod tests {
 
     /// Chitchat decodes our encoding, and we decode its compressed blocks.
     #[test]
-    fn gossip_encoding_is_compatible_with_chitchat() {
+    fn gossip_encoding_is_compatible_with_the_chitchat_crate() {
         for message in messages() {
             let ours = message.encode();
             assert_eq!(Message::decode(&ours), Some(message.clone()));

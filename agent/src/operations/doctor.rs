@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_are_a_second_old_cause_no_warning() {
+    fn settings_change_counts_as_recent_after_one_second_but_not_after_a_minute() {
         let changed_at = UnixMillis(100_000);
         assert!(is_recent_change(changed_at, UnixMillis(101_000)));
         assert!(is_recent_change(changed_at, UnixMillis(99_000)), "the leader's clock may be ahead");

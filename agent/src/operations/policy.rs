@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusing_host_is_polled_again_until_it_leaves_the_cluster() {
+    async fn host_that_has_not_applied_a_change_is_polled_again_until_it_leaves_the_cluster() {
         let calls = Cell::new(0);
         let ask = |_: Duration| {
             calls.set(calls.get() + 1);

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_site_at_a_site_without_peers_says_that_none_is_paired() {
+    fn unknown_site_error_says_that_no_site_is_paired_if_there_are_no_peers() {
         let remedy = unknown_site_error(&State::default(), "Home").remedy.unwrap();
         assert!(remedy.starts_with("no site is paired"), "{remedy}");
     }

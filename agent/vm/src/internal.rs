@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_feature_notes_of_several_vms_merge_into_one_host_note() {
+    fn cpu_feature_warnings_of_several_vms_merge_into_one_host_warning() {
         let note = |vm: u128, code: &str| Note {
             vm: VmId(uuid::Uuid::from_u128(vm)),
             code: code.to_owned(),

@@ -106,7 +106,7 @@ mod tests {
     use crate::naming;
 
     #[test]
-    fn libvirt_vm_is_encoded_as_launch_command_naming_its_images() {
+    fn launch_command_distinguishes_libvirt_vms_from_directly_started_ones() {
         let images = [("vda", "/srv/web/vda.qcow2"), ("vdb", "/dev/vg/web"), ("machine", "/srv/machine/web")];
         let launch = launch(images.map(|(target, path)| (target.parse().unwrap(), path.to_owned())));
         assert!(is_libvirt(&launch.command) && launch.fits());

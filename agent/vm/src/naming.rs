@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_format_is_replaced_only_in_format_options_of_command() {
+    fn converting_command_to_qcow2_changes_format_options_but_not_file_names() {
         let command = |format: &str| {
             let parts =
                 ["-f", "F", "file=vmdk/a.vmdk,format=F,id=vmdk", r#"{"driver": "F"}"#, "qemu-io -f F vmdk", "vmdk"];

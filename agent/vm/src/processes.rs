@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn coalesced_read_is_never_older_than_its_request() {
+    fn process_list_read_shared_by_threads_is_never_older_than_the_request() {
         let (shared, clock) = (CoalescedRead::new(), AtomicU64::new(0));
         let ask = || {
             let now = clock.fetch_add(1, Ordering::SeqCst);

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retired_image_is_listed_until_it_is_modified() {
+    fn disk_left_behind_by_vm_moved_to_another_site_is_listed_until_modified() {
         let root = tempfile::tempdir().unwrap();
         let vm = VmId(uuid::Uuid::from_u128(1));
         let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE_FOLDER).join(REPLICAS_FOLDER));

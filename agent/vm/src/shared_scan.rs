@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_callers_share_the_next_scan_and_never_get_an_earlier_one() {
+    async fn concurrent_callers_share_the_next_scan_and_never_get_a_stale_result() {
         let shared = SharedScan::default();
         let count = AtomicU32::new(0);
         let scan = async || {

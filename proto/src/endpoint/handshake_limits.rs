@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unvalidated_address_gets_retry_under_load_and_none_is_accepted_at_limit() {
+    fn unvalidated_address_gets_quic_retry_under_load_and_no_handshake_is_accepted_at_limit() {
         let quiet = Load { handshakes: 0, from_address: 0, open: 0 };
         assert_eq!(decide_admission(quiet, false), Verdict::Accept);
         let busy = Load { handshakes: RETRY_ABOVE, ..quiet };
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn finished_handshake_releases_its_counters() {
+    fn finished_handshake_no_longer_counts_towards_concurrent_handshake_limits() {
         let gate = Arc::new(Gate::default());
         let address = IpAddr::from([127, 0, 0, 1]);
         let one = gate.enter(address);

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn virtual_address_maps_back_to_real_address_and_is_distinct_from_udp_addresses() {
+    fn synthetic_address_of_tcp_tunnel_maps_to_real_address_and_differs_from_udp_addresses() {
         for address in ["192.0.2.1:443", "[2001:db8::1]:443"].map(|text| text.parse().unwrap()) {
             let [one, other] = [NonZeroU32::MIN, NonZeroU32::MAX].map(|number| virtual_address(address, number));
             assert!(is_virtual(one) && one != other);

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_numbers_increase_and_identify_their_recovery_point() {
+    fn batch_numbers_of_split_transfer_increase_and_identify_their_recovery_point() {
         let first = tip(next_number(5, Some(tip(4))));
         let second = tip(next_number(5, Some(first)));
         let of_next_point = tip(next_number(6, Some(second)));
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_number_cannot_be_encoded_for_older_agent() {
+    fn batch_number_of_split_transfer_cannot_be_encoded_for_older_agent() {
         let part = tip(next_number(1, None));
         let mut bytes = encode(&part).unwrap();
         assert_eq!((level_of(&bytes), decode(&bytes).ok()), (feature::PARTS, Some(part)));

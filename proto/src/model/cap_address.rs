@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn cap_address_accepts_at_most_one_routable_address_per_ip_family() {
+    fn cluster_floating_ip_accepts_at_most_one_routable_address_per_ip_family() {
         let both = of(&["10.0.0.50/24", "fd00::50/64"]).unwrap();
         let dialled: Vec<String> = both.sockets().map(|socket| socket.to_string()).collect();
         assert_eq!(dialled, ["10.0.0.50:7443", "[fd00::50]:7443"]);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_rejects_cap_address_with_two_ipv4_addresses() {
+    fn decoding_rejects_cluster_floating_ip_with_two_ipv4_addresses() {
         let twice = UncheckedCapAddress {
             addresses: vec!["10.0.0.5/24".parse().unwrap(), "10.0.0.6/24".parse().unwrap()],
             interface: "eth0".parse().unwrap(),

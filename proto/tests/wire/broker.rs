@@ -222,7 +222,7 @@ async fn timeout_of_last_attempt_does_not_hide_earlier_error() {
 }
 
 #[tokio::test]
-async fn replica_location_with_stale_epoch_or_position_is_ignored() {
+async fn client_ignores_outdated_answer_about_which_host_stores_a_replica() {
     let setup = setup(90, 2);
     let old = Reaction::Answer(BrokerAnswer::Located(location(5, 20)));
     serve_script(&setup.agents[0], 0, &setup.received, vec![old]);
@@ -239,7 +239,7 @@ async fn replica_location_with_stale_epoch_or_position_is_ignored() {
 }
 
 #[tokio::test]
-async fn locate_newest_returns_highest_epoch_despite_unresponsive_agent() {
+async fn replica_host_lookup_returns_newest_answer_despite_unresponsive_agent() {
     let setup = setup(95, 3);
     let located = |epoch| vec![Reaction::Answer(BrokerAnswer::Located(location(epoch, 1)))];
     for (who, script) in [located(5), vec![Reaction::Hang], located(9)].into_iter().enumerate() {
@@ -251,7 +251,7 @@ async fn locate_newest_returns_highest_epoch_despite_unresponsive_agent() {
 }
 
 #[tokio::test]
-async fn probe_adds_reported_agent_addresses_and_keeps_initial_ones() {
+async fn client_adds_agent_addresses_reported_by_cluster_and_keeps_initial_ones() {
     let setup = setup(92, 1);
     let fresh: SocketAddr = "10.9.8.7:7443".parse().unwrap();
     let ready = BrokerAnswer::Ready { cap: setup.client.cap().clone(), agents: vec![fresh], authorized: Ok(()) };

@@ -112,7 +112,7 @@ async fn peer_that_missed_ca_rotations_verifies_chain_in_handshake() {
 }
 
 #[tokio::test]
-async fn ca_without_valid_succession_warrant_is_not_trusted() {
+async fn new_ca_without_valid_endorsement_by_previous_ca_is_not_trusted() {
     let mut r = Cluster::found("r", 66);
     let (r1, thief) = (r.member("r1", 1), r.member("thief", 2));
     [&r1, &thief].into_iter().for_each(|agent| {
@@ -165,7 +165,7 @@ async fn invitation_with_old_ca_fingerprint_works_after_rotation() {
 }
 
 #[test]
-fn ca_warrant_is_valid_only_for_its_site_successor_and_purpose() {
+fn endorsement_of_new_ca_is_valid_only_for_its_site_successor_and_purpose() {
     let (r, p) = (Cluster::found("r", 80), Cluster::found("p", 81));
     let next = ca(&r, 82);
     let good = step(&r.authority, &next, 40);

@@ -576,7 +576,7 @@ fn failover_types_match_golden_bytes() {
 }
 
 #[test]
-fn commands_and_outcomes_match_golden_bytes() {
+fn raft_commands_and_their_results_match_golden_bytes() {
     let proposal = |command| Proposal {
         request: Some(request()),
         at: UnixMillis(1_795_305_600_000),
@@ -617,7 +617,7 @@ fn commands_and_outcomes_match_golden_bytes() {
 }
 
 #[test]
-fn committed_state_types_match_golden_bytes() {
+fn raft_state_machine_types_match_golden_bytes() {
     // The site's format level is a field since level 2.
     check("member_list", &[list(), MemberList { level: Since(Level(2)), ..list() }]);
     check("peer", &[peer()]);
@@ -787,7 +787,7 @@ fn answers_of_level_3() -> Vec<ControlAnswer> {
 }
 
 #[test]
-fn statistics_for_older_agent_omit_level_3_fields() {
+fn statistics_for_older_agent_omit_fields_added_in_format_version_3() {
     let with = |consistency, reading| SenderFigures {
         acknowledged: Some(Point { consistency, ..point() }),
         reading: Since(reading),
@@ -811,7 +811,7 @@ fn statistics_for_older_agent_omit_level_3_fields() {
 }
 
 #[test]
-fn statistics_for_older_agent_omit_level_4_fields() {
+fn statistics_for_older_agent_omit_fields_added_in_format_version_4() {
     let new = Figures { read_back_at: Since(Some(UnixMillis(9))), ..Figures::default() };
     assert_eq!(codec::decode::<Figures>(&codec::encode_answer(&new, Level(3)).unwrap()).unwrap(), Figures::default());
     check("figures", &[new]);
@@ -849,7 +849,7 @@ fn staging_faults() -> StagingFaults {
 }
 
 #[test]
-fn probe_answer_with_maximum_number_of_errors_fits_in_frame() {
+fn liveness_reply_with_maximum_number_of_storage_errors_fits_in_one_frame() {
     let why = "ü".repeat(300);
     let storage = (0..300).map(|at| (format!("{at:0>63}").parse().unwrap(), why.clone()));
     let replicas = (0..300).map(|at| (VmId(uuid::Uuid::from_u128(at)), why.clone()));
@@ -1009,7 +1009,7 @@ fn data_messages_match_golden_bytes() {
 }
 
 #[test]
-fn copy_messages_match_golden_bytes() {
+fn replica_file_copy_messages_match_golden_bytes() {
     let runs = CopyRequest::Runs { form: Form, file: "head.qcow2".into(), offset: 1 << 33 };
     let reading = CopyRequest::Read { file: "head.qcow2".into(), offset: 9, length: 10 };
     let digests = CopyRequest::Digests { file: "head.qcow2".into(), offset: 1 << 16, count: 3 };
@@ -1027,7 +1027,7 @@ fn copy_messages_match_golden_bytes() {
 }
 
 #[test]
-fn pass_messages_match_golden_bytes() {
+fn messages_forwarding_disk_changes_between_replica_hosts_match_golden_bytes() {
     let change_set = ChangeSet {
         base: None,
         tip: tip(),
@@ -1056,7 +1056,7 @@ fn pass_messages_match_golden_bytes() {
 }
 
 #[test]
-fn leaf_messages_match_golden_bytes() {
+fn messages_fetching_one_block_of_a_recovery_point_match_golden_bytes() {
     let request = LeafRequest { point: tip(), disk: disk().target, offset: 1 << 30, length: 65_536 };
     check("leaf_request", &[request]);
     check_all("leaf_answer", &[LeafAnswer::Leaf((0..=255).collect()), LeafAnswer::Refused(refusal())]);

@@ -189,25 +189,25 @@ const STANDINGS: [Standing; 5] =
     [Standing::Current, Standing::Moved, Standing::Ended, Standing::Local, Standing::Unfinished];
 
 #[test]
-fn import_steps_match_golden_bytes() {
+fn replica_import_commands_match_golden_bytes() {
     check_all("import_step", &steps());
     check_all("standing", &STANDINGS);
     check_all("resumption", &[Resumption::Running, Resumption::Images, Resumption::Point(17, UnixMillis(60))]);
 }
 
 #[test]
-fn replica_record_json_of_released_version_parses_to_same_value() {
+fn replica_metadata_json_of_released_version_parses_to_same_value() {
     assert_eq!(serde_json::from_str::<ReplicaRecord>(RECORD_JSON).unwrap(), record());
 }
 
 #[test]
-fn replica_record_serializes_to_golden_json() {
+fn replica_metadata_serializes_to_golden_json() {
     assert_eq!(serde_json::to_string(&record()).unwrap(), String::from_iter(RECORD_JSON.split_whitespace()));
     assert_eq!(serde_json::to_string(&STANDINGS).unwrap(), r#"["current","moved","ended","local","unfinished"]"#);
 }
 
 #[test]
-fn replica_record_with_unknown_field_is_accepted() {
+fn replica_metadata_with_unknown_field_is_accepted() {
     let extended = RECORD_JSON.replacen('{', r#"{"later": [1],"#, 1);
     assert_eq!(serde_json::from_str::<ReplicaRecord>(&extended).unwrap(), record());
 }

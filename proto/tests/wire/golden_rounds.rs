@@ -19,7 +19,7 @@ fn disks() -> Vec<(DiskSpec, Root)> {
 }
 
 #[test]
-fn failback_steps_match_golden_bytes() {
+fn failback_commands_match_golden_bytes() {
     let contents = [HomeContent::Old, HomeContent::Logged(round()), HomeContent::Written(round()), HomeContent::Torn];
     check_all("home_content", &contents);
     let at_home = [
@@ -38,7 +38,7 @@ fn failback_steps_match_golden_bytes() {
 }
 
 #[test]
-fn failback_round_messages_match_golden_bytes() {
+fn failback_data_transfer_messages_match_golden_bytes() {
     let known = || vec![KnownLeaf { leaf: 7, entry: vec![1, 2, 3] }];
     let requests = [
         RoundRequest::Open(Some(point_name())),
@@ -87,7 +87,7 @@ pub fn choices() -> RunChoices {
 }
 
 #[test]
-fn restore_requests_and_steps_match_golden_bytes() {
+fn vm_restore_requests_and_commands_match_golden_bytes() {
     use RestoreRequest::{Finished, KeepNewest, Pin, Plan, Postpone, Release, Relist};
     let (point, until) = (point_name(), UnixMillis(5));
     check_all(

@@ -439,7 +439,7 @@ pub fn answers() -> Vec<ControlAnswer> {
 }
 
 #[test]
-fn site_changes_and_messages_match_golden_bytes() {
+fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     use RunStep::{
         Booted, Booting, Cancelled, Done, Failed, Finishing, LeftOut, Prepared, Protecting, Released, Starting,
         Stopped, Stopping, Waiting, Writing,
@@ -479,7 +479,7 @@ fn listing() -> RewindAnswer {
 }
 
 #[test]
-fn rewind_messages_match_golden_bytes() {
+fn point_in_time_recovery_messages_match_golden_bytes() {
     use RewindRequest::{Create, Find, List, Make, Plan};
     let (at, roots) = (UnixMillis(31), Vec::from_iter(disks().into_iter().map(|disk| (disk, point_name().root))));
     let (list, labelled) = (List(Window { from: at, to: UnixMillis(32), rows: 120 }), RewindRequest::Label(label()));

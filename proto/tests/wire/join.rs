@@ -21,7 +21,7 @@ async fn connected(stranger: &Agent, r1: &Agent, r: &Cluster) -> (Link, Link) {
 }
 
 #[tokio::test]
-async fn join_proof_is_bound_to_its_secret_ticket_and_connection() {
+async fn cluster_join_proof_is_valid_only_for_its_secret_token_id_and_connection() {
     let mut r = Cluster::found("r", 60);
     let r1 = r.member("r1", 1);
     r.update_trust(&r1, &[]);

@@ -122,7 +122,7 @@ async fn unpairing_a_site_closes_its_connections() {
 }
 
 #[tokio::test]
-async fn closing_by_caller_leaves_other_connections_open() {
+async fn closing_connections_of_one_remote_host_leaves_other_connections_open() {
     let mut r = Cluster::found("r", 8);
     let (r1, r2, r3) = (r.member("r1", 1), r.member("r2", 5), r.member("r3", 6));
     for agent in [&r1, &r2, &r3] {

@@ -72,7 +72,7 @@ async fn assert_transfers_data(from: &Link, to: &Link) {
 }
 
 #[tokio::test]
-async fn one_tcp_stream_per_role_carries_connections_in_both_directions() {
+async fn control_and_data_traffic_each_use_one_tcp_stream_for_both_directions() {
     let sites = Sites::new();
     let (Sites { hub, branch, .. }, port) = (&sites, sites.listen());
     for (from, to, alpn) in [(&branch.control, &hub.control, Alpn::Control), (&branch.data, &hub.data, Alpn::Data)] {

@@ -147,7 +147,7 @@ async fn transfer_message_from_former_leader_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfer_target_elected_in_later_term_waits_for_previous_lease() {
+async fn leadership_transfer_target_elected_in_later_term_waits_for_old_leaders_lease() {
     let (cluster, all) = TestCluster::with_three_voters(29, true).await;
     let [one, two, three] = all;
     cluster.wait_converged(&all).await;

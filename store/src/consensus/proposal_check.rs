@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn proposal_above_site_level_is_rejected_unless_it_raises_the_level() {
+    fn raft_proposal_in_format_newer_than_clusters_is_rejected_unless_it_is_the_upgrade() {
         let (old, new) = (Level::FIRST, Level(2));
         let list = |level| {
             let (cap, members) = ("r.example.test".parse().unwrap(), Vec::new());

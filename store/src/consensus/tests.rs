@@ -157,7 +157,7 @@ async fn reconnected_voter_is_never_elected_during_leader_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_vote_hold_reconnected_voter_is_elected_during_leader_lease() {
+async fn without_vote_delay_reconnected_voter_can_be_elected_during_leader_lease() {
     let mut won = 0;
     for seed in 0..12 {
         won += u32::from(second_leader_within_a_lease(seed, false).await);
@@ -220,7 +220,7 @@ async fn node_with_failed_sync_reports_error_and_stops_voting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn died_resolves_after_storage_failure_but_not_after_shutdown() {
+async fn raft_node_signals_fatal_error_after_storage_failure_but_not_after_shutdown() {
     let (cluster, [one, two, three]) = TestCluster::with_three_voters(7, true).await;
     cluster.kv(three).fail_sync_after(0);
     cluster.set(one, 5).await;
@@ -300,7 +300,7 @@ async fn replication_batches_fit_frame_limit_and_oversized_entry_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_recovery_starts_new_incarnation_with_single_node() {
+async fn forced_recovery_from_quorum_loss_starts_single_voter_cluster_with_same_settings() {
     let (mut cluster, [one, two, three]) = TestCluster::with_three_voters(10, true).await;
     cluster.set(one, 6).await;
     cluster.wait_converged(&[one, two, three]).await;
@@ -323,7 +323,7 @@ async fn cluster_recovery_starts_new_incarnation_with_single_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_during_cluster_recovery_leaves_old_or_new_incarnation_intact() {
+async fn crash_during_recovery_from_quorum_loss_leaves_old_or_new_cluster_state_intact() {
     let (mut cluster, [one, two, three]) = TestCluster::with_three_voters(12, true).await;
     cluster.set(one, 6).await;
     cluster.wait_converged(&[one, two, three]).await;

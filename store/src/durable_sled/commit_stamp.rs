@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digest_is_order_independent_and_distinguishes_keys_from_values() {
+    fn database_checksum_is_order_independent_and_distinguishes_keys_from_values() {
         let (mut one, mut other) = (Digest::default(), Digest::default());
         one.add(b"a", b"1");
         one.add(b"b", b"2");

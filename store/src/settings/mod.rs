@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn allowing_any_server_requires_default_storage_location() {
+    fn accepting_replication_from_any_server_requires_default_storage_location() {
         assert_eq!(set(&[("allowed_from_any_server", "true")]).unwrap_err().code, "incomplete");
         let both = [("allowed_from_any_server", "true"), ("default_storage_location", "default")];
         let values = set(&both).unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_newer_setting_requires_its_format_level() {
+    fn changing_newer_setting_requires_the_format_version_that_introduced_it() {
         let set = |keys: &[&str]| {
             let changes = keys.iter().map(|key| ((*key).to_owned(), None)).collect();
             level_of(&Command::Set { changes, expect: None, by: "root".to_owned() })

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resolved_defaults_match_declared_defaults() {
+    fn typed_settings_struct_has_the_expected_default_values() {
         let settings = Settings::default();
         assert!(!settings.replication_enabled);
         assert_eq!(settings.monitoring_interval, Duration::from_secs(12 * 3600));

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn time_zone_is_looked_up_on_request_but_only_syntax_checked_on_apply() {
+    fn time_zone_setting_must_name_known_zone_on_input_but_stored_name_needs_only_valid_syntax() {
         let ask = |name: &str| named([(TIME_ZONE.to_owned(), Some(name.to_owned()))].into());
         assert_eq!(ask("europe/berlin").unwrap()[TIME_ZONE].as_deref(), Some("Europe/Berlin"));
         for (wrong, right) in

@@ -248,7 +248,7 @@ fn forged_or_conflicting_successor_ca_of_peer_is_rejected() {
 }
 
 #[test]
-fn cluster_recovery_keeps_new_ca_only_if_survivor_has_renewed() {
+fn quorum_loss_recovery_keeps_new_ca_only_if_surviving_host_has_certificate_from_it() {
     for has_renewed in [true, false] {
         let (mut q, cas) = q();
         let mut p = paired(&cas[0]);

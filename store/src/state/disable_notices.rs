@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn disable_notice_is_pending_until_delivered_reenabled_or_unpaired() {
+    fn replication_disabled_notice_is_queued_until_delivered_reenabled_or_sites_unpaired() {
         let (mut bench, _) = Bench::ready();
         bench.enable(1);
         bench.enable(2);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_disable_notice_survives_snapshot() {
+    fn queued_replication_disabled_notice_survives_raft_snapshot() {
         let (mut bench, _) = Bench::ready();
         bench.enable(1);
         bench.ok(Command::Disable(vm(1).id));

@@ -69,14 +69,14 @@ fn excluded_disk_keeps_identity_only_while_its_image_stays_attached() {
 }
 
 #[test]
-fn disk_rewritten_in_place_keeps_identity_without_a_commit() {
+fn disk_rewritten_in_place_keeps_identity_without_a_raft_log_entry() {
     let site = site_with(&[seen("vda", "a", true)]);
     assert!(!site.state.are_new_disks(vm_id(), 9, &[seen("vda", "a", false)]));
     assert!(site.state.are_new_disks(vm_id(), 9, &[seen("vda", "b", true)]));
 }
 
 #[test]
-fn aborted_change_set_does_not_change_disk_identity() {
+fn aborted_replication_cycle_does_not_change_disk_identity() {
     let mut site = site_with(&[seen("vda", "a", true)]);
     site.ok(disks_command(5, &[seen("vda", "b", false)]));
     site.ok(disks_command(5, &[seen("vda", "a", true)]));
@@ -84,7 +84,7 @@ fn aborted_change_set_does_not_change_disk_identity() {
 }
 
 #[test]
-fn disk_history_over_limit_forgets_disks_of_oldest_points() {
+fn disk_history_over_limit_forgets_disks_of_oldest_recovery_points() {
     let mut site = site_with(&[seen("vda", "a", true)]);
     for point in 2..limits::DISK_CHANGES as u64 + 10 {
         site.ok(disks_command(point, &[seen("vda", &point.to_string(), false)]));

@@ -38,7 +38,7 @@ fn restart(site: &Bench, to: MemberId) -> Command {
 }
 
 #[test]
-fn failover_forks_point_history_once_and_cancel_forks_back() {
+fn failover_forks_recovery_point_history_once_and_cancelling_reverts_the_fork() {
     let (mut site, _) = failed_over();
     assert!(!site.state.makes_own_points(vm_id()));
     assert_eq!(site.refused(fork(&site, Some(9), 4, 8)), "run_moved_on");
@@ -58,7 +58,7 @@ fn failover_forks_point_history_once_and_cancel_forks_back() {
 }
 
 #[test]
-fn restart_after_host_loss_drops_its_copy_and_keeps_failover_id() {
+fn restarting_failed_over_vm_after_host_loss_marks_lost_host_stale_and_keeps_failover_id() {
     let (mut site, [lost, second, _]) = failed_over();
     site.ok(fork(&site, Some(1), 4, 8));
     let epoch = site.replica(VM).epoch;
@@ -76,14 +76,14 @@ fn restart_after_host_loss_drops_its_copy_and_keeps_failover_id() {
 }
 
 #[test]
-fn restart_before_fork_uses_original_failover_point() {
+fn failed_over_vm_without_newer_recovery_points_restarts_from_the_one_it_failed_over_to() {
     let (mut site, [_, second, _]) = failed_over();
     site.ok(restart(&site, second));
     assert_eq!(site.state.runs_from(vm_id()), Some(point(4)));
 }
 
 #[test]
-fn planned_restart_on_another_host_keeps_old_hosts_copy_in_sync() {
+fn planned_move_of_failed_over_vm_keeps_replica_on_previous_host_in_sync() {
     let (mut site, [first, second, _]) = failed_over();
     let plan = stay(StayStep::PlanRestart { id: id(2), to: second });
     assert_eq!(site.refused(plan.clone()), "site_run");
@@ -96,7 +96,7 @@ fn planned_restart_on_another_host_keeps_old_hosts_copy_in_sync() {
 }
 
 #[test]
-fn outdated_copy_is_used_only_after_host_loss_and_becomes_sole_copy() {
+fn failed_over_vm_restarts_on_out_of_sync_replica_only_after_host_loss() {
     let (mut site, [_, _, third]) = failed_over();
     site.ok(fork(&site, Some(1), 4, 8));
     assert_eq!(site.refused(stay(StayStep::PlanRestart { id: id(2), to: third })), "not_in_sync");
@@ -117,7 +117,7 @@ fn change(site: &Bench, change: StayChange) -> Command {
 }
 
 #[test]
-fn failed_over_vm_options_survive_host_loss_and_are_reset_by_cancel() {
+fn failed_over_vm_options_survive_host_loss_and_are_reset_when_failover_is_cancelled() {
     let (mut site, [_, second, _]) = upgraded();
     let before = site.replica(VM).clone();
     site.ok(Command::Adjust {
@@ -145,14 +145,14 @@ fn failed_over_vm_options_survive_host_loss_and_are_reset_by_cancel() {
 }
 
 #[test]
-fn cluster_recovery_keeps_history_fork_of_failed_over_vm() {
+fn quorum_loss_recovery_keeps_forked_recovery_point_history_of_failed_over_vm() {
     let (mut site, [host, _, _]) = upgraded();
     site.recover(site.state.clone(), host, &[]);
     assert!(site.state.has_forked(vm_id()), "a restart would take the point from before the outage");
 }
 
 #[test]
-fn timed_pause_expires_during_failover_that_is_later_cancelled() {
+fn timed_replication_pause_expires_during_failover_that_is_later_cancelled() {
     let (mut site, hosts) = Bench::ready();
     site.state.level = Level(7);
     let epoch = site.acknowledged(VM, hosts[0], &[]);
@@ -166,7 +166,7 @@ fn timed_pause_expires_during_failover_that_is_later_cancelled() {
 }
 
 #[test]
-fn cancelled_planned_restart_rejects_handover() {
+fn vm_handover_to_another_host_is_rejected_after_planned_move_is_cancelled() {
     let (mut site, [_, second, _]) = upgraded();
     site.ok(stay(StayStep::PlanRestart { id: id(2), to: second }));
     site.ok(stay(StayStep::RecallRestart(id(2))));
@@ -174,7 +174,7 @@ fn cancelled_planned_restart_rejects_handover() {
 }
 
 #[test]
-fn vm_handover_can_be_rolled_back_only_once_and_only_after_it_happened() {
+fn vm_handover_to_another_host_can_be_rolled_back_only_once_and_only_after_it_happened() {
     let (mut site, [first, second, _]) = upgraded();
     let give_back = |site: &Bench| change(site, StayChange::GiveBack(Box::new(Refusal::not_found("firmware", "OVMF"))));
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");
@@ -187,7 +187,7 @@ fn vm_handover_can_be_rolled_back_only_once_and_only_after_it_happened() {
 }
 
 #[test]
-fn lost_run_record_survives_cluster_recovery_until_its_host_confirms_stop() {
+fn vm_instance_on_lost_host_is_remembered_across_cluster_recovery_until_host_confirms_stop() {
     let (mut site, [lost, second, _]) = upgraded();
     let host = site.state.members.get(&lost).unwrap().node.clone();
     site.ok(restart(&site, second));
@@ -199,7 +199,7 @@ fn lost_run_record_survives_cluster_recovery_until_its_host_confirms_stop() {
 }
 
 #[test]
-fn cluster_recovery_marks_run_as_lost_only_after_operator_decision() {
+fn cluster_recovery_marks_vm_instance_on_dropped_host_as_lost_only_after_operator_decides() {
     let (mut site, [left_behind, second, _]) = upgraded();
     let host = site.state.members.get(&left_behind).unwrap().node.clone();
     site.recover(site.state.clone(), second, &[vm_id()]);

@@ -97,7 +97,7 @@ fn recovered() -> Vec<Bench> {
 }
 
 #[test]
-fn suspect_site_cannot_stop_or_take_over_recovered_vm() {
+fn possibly_compromised_site_cannot_stop_or_take_over_recovered_vm() {
     let abandon = FailoverStep::Abandon { id: id(1), decided_there: true };
     let give_up = FailoverStep::Resolve { id: id(2), keep: Side::There };
     for mut bench in recovered() {
@@ -125,7 +125,7 @@ fn suspect_site_cannot_stop_or_take_over_recovered_vm() {
 }
 
 #[test]
-fn branch_at_suspect_site_locks_vm_only_until_operator_resolves_it() {
+fn split_brain_with_possibly_compromised_site_fences_vm_only_until_operator_resolves_it() {
     let mut bench = recovered().remove(0);
     reverse(&mut bench, 1);
     bench.ok(rival(2, Some(id(1))));
@@ -137,7 +137,7 @@ fn branch_at_suspect_site_locks_vm_only_until_operator_resolves_it() {
 }
 
 #[test]
-fn rewind_of_primary_keeps_run_right_and_lineage() {
+fn primary_vm_reverted_to_older_recovery_point_may_still_run_and_keeps_failover_ancestry() {
     let mut bench = failed_over_by_site_run(RunOptions::default());
     reverse(&mut bench, 1);
     bench.ok(history(HistoryStep::Test { id: id(9), point: POINT, node: R1 }));
@@ -162,7 +162,7 @@ fn rewind_of_primary_keeps_run_right_and_lineage() {
 }
 
 #[test]
-fn unanswered_reverse_replication_does_not_block_rewind() {
+fn unanswered_reverse_replication_request_does_not_block_revert_to_older_recovery_point() {
     let mut bench = failed_over_by_site_run(RunOptions::default());
     bench.ok(step(FailoverStep::Complete { id: id(1) }));
     bench.ok(step(FailoverStep::Reverse { id: id(1) }));
@@ -175,7 +175,7 @@ fn unanswered_reverse_replication_does_not_block_rewind() {
 }
 
 #[test]
-fn site_failover_rewinds_vm_only_once_and_not_after_cancel() {
+fn site_failover_reverts_vm_to_older_recovery_point_only_once_and_not_after_cancel() {
     let go_back = |run, number| {
         let Command::Site(_, change) = rewind(number) else { unreachable!() };
         let SiteChange::History(_, _, HistoryStep::Rewind(rewind)) = *change else { unreachable!() };
@@ -200,7 +200,7 @@ fn site_failover_rewinds_vm_only_once_and_not_after_cancel() {
 }
 
 #[test]
-fn point_arrival_time_is_recorded_once_and_only_by_replica_host() {
+fn recovery_point_arrival_time_is_recorded_once_and_only_by_replica_host() {
     let mut bench = replica();
     let (epoch, other) = (bench.replica(VM).epoch, PointName { root: Root([1; 32]), ..POINT });
     let dated = |holder, point, at, drop| {

@@ -129,7 +129,7 @@ fn begin(goal: Goal) -> Command {
 }
 
 #[test]
-fn import_restores_kept_points_labels_boot_plan_addresses_and_lineage() {
+fn replica_import_restores_recovery_points_labels_boot_order_and_network_settings() {
     let lost = lost_site();
     let record = record_of(&lost);
     let site = site_after_import(&record, None);
@@ -152,7 +152,7 @@ fn import_restores_kept_points_labels_boot_plan_addresses_and_lineage() {
 }
 
 #[test]
-fn import_keeps_retention_hold_without_raising_warning() {
+fn replica_import_keeps_recovery_point_protected_from_expiry_without_raising_warning() {
     let lost = site_with_hold(4);
     let site = site_after_import(&record_of(&lost), None);
     let now = UnixMillis(site.at);
@@ -163,7 +163,7 @@ fn import_keeps_retention_hold_without_raising_warning() {
 }
 
 #[test]
-fn import_over_removed_replica_merges_holds_and_resets_change_baseline() {
+fn import_over_removed_replica_merges_retention_holds_and_resets_change_rate_baseline() {
     let mut site = site_with_hold(3);
     let measure = |since| {
         change(SiteChange::Changes(Form, vm_id(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
@@ -180,7 +180,7 @@ fn import_over_removed_replica_merges_holds_and_resets_change_baseline() {
 }
 
 #[test]
-fn import_resumes_running_failover_with_same_id() {
+fn replica_import_resumes_running_failover_with_same_id() {
     let record = failed_over_record();
     let site = site_after_import(&record, Some(Resumption::Running));
     assert_eq!(site.state.running(vm_id()).map(|run| (run.id, run.point)), Some((id(1), Some(point(4)))));
@@ -193,7 +193,7 @@ fn import_resumes_running_failover_with_same_id() {
 }
 
 #[test]
-fn imported_points_and_journals_keep_expiry_when_keep_days_is_zero() {
+fn imported_recovery_points_and_journals_keep_their_expiry_when_local_retention_is_zero() {
     let site = site_after_import(&record_of(&lost_site()), None);
     let state = &site.state;
     assert_eq!((state.resolved_settings().keep_days, state.rewind_span()), (0, None));
@@ -206,7 +206,7 @@ fn imported_points_and_journals_keep_expiry_when_keep_days_is_zero() {
 }
 
 #[test]
-fn imported_retention_is_capped_at_366_days() {
+fn retention_of_imported_recovery_points_is_capped_at_366_days() {
     let mut record = record_of(&site_with_hold(4));
     record.points.held[0].until = UnixMillis(u64::MAX);
     record.points.expiry.insert(3, UnixMillis(u64::MAX));
@@ -221,7 +221,7 @@ fn imported_retention_is_capped_at_366_days() {
 }
 
 #[test]
-fn home_site_cannot_remove_replica_until_imported_points_expire() {
+fn primary_site_cannot_remove_replica_until_imported_recovery_points_expire() {
     let mut record = record_of(&lost_site());
     record.points = PointsRecord { expiry: record.points.expiry, ..PointsRecord::default() };
     let mut site = site_after_import(&record, None);
@@ -234,7 +234,7 @@ fn home_site_cannot_remove_replica_until_imported_points_expire() {
 }
 
 #[test]
-fn import_does_not_change_settings_or_other_vms() {
+fn replica_import_does_not_change_settings_or_other_vms() {
     let other = vm(2).id;
     let mut record = record_of(&lost_site());
     assert!(record.settings.contains(&"keep_days=7".to_owned()));
@@ -272,7 +272,7 @@ fn import_replaces_empty_replica_but_not_live_replica_or_primary() {
 
 /// `Bench` asserts that a refused command leaves the state unchanged.
 #[test]
-fn imported_record_that_exceeds_limit_or_names_another_vm_is_rejected() {
+fn imported_replica_metadata_that_exceeds_limit_or_names_another_vm_is_rejected() {
     let valid = failed_over_record();
     let refused_field = |edit: &dyn Fn(&mut ReplicaRecord)| {
         let mut record = valid.clone();
@@ -312,7 +312,7 @@ fn partially_failed_import_leaves_no_replica() {
 }
 
 #[test]
-fn trusting_home_site_covers_new_points_but_not_imported_ones() {
+fn trusting_primary_site_trusts_vm_definition_of_new_recovery_points_but_not_imported_ones() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     let trusted = Amendment { trusted: Some(true), ..Amendment::default() };
     site.ok(Command::Amend(Form, name(cap('p').as_str()), Box::new(trusted)));
@@ -323,7 +323,7 @@ fn trusting_home_site_covers_new_points_but_not_imported_ones() {
 }
 
 #[test]
-fn trusting_import_covers_imported_points_but_not_new_ones() {
+fn trusting_an_import_trusts_vm_definition_of_imported_recovery_points_but_not_new_ones() {
     assert_eq!(new_site().refused(import_step(ImportStep::Trust)), "not_found");
     let mut site = site_after_import(&record_of(&lost_site()), None);
     assert!(!is_definition_trusted(&site.state, site.replica(VM)));
@@ -334,7 +334,7 @@ fn trusting_import_covers_imported_points_but_not_new_ones() {
 }
 
 #[test]
-fn imported_replica_takes_trust_group_of_first_authorization() {
+fn imported_replica_joins_trust_group_that_its_primary_site_is_first_authorized_with() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     let terms = |site: &Bench| (site.replica(VM).trust_group.to_string(), site.replica(VM).stopped.clone());
     site.set(&[("replication_enabled", "true")]);
@@ -377,14 +377,14 @@ fn imported_vm_stopped_by_operator_stays_off_until_started_explicitly() {
 }
 
 #[test]
-fn unpaired_home_site_allows_drill_but_not_site_move() {
+fn imported_replica_without_paired_primary_site_allows_drill_but_not_planned_failover() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     assert_eq!(site.refused(begin(Goal::Move)), "not_found");
     site.ok(begin(Goal::Drill));
 }
 
 #[test]
-fn unknown_lineage_is_confirmed_once_and_only_by_home_site() {
+fn unknown_failover_ancestry_of_imported_vm_is_set_once_and_only_by_its_primary_site() {
     let mut record = ReplicaRecord { lineage: LineageRecord::default(), ..failed_over_record() };
     record.failover.as_mut().unwrap().promotion.parent = None;
     let mut site = site_after_import(&record, Some(Resumption::Running));
@@ -402,7 +402,7 @@ fn unknown_lineage_is_confirmed_once_and_only_by_home_site() {
 }
 
 #[test]
-fn unknown_home_site_is_set_only_once_and_never_to_local_site() {
+fn unknown_primary_site_of_imported_replica_is_set_only_once_and_never_to_local_site() {
     let record = ReplicaRecord { home: name(UNKNOWN_HOME), ..record_of(&lost_site()) };
     let mut site = site_after_import(&record, None);
     for (home, expected) in [('r', name(UNKNOWN_HOME)), ('p', cap('p')), ('q', cap('p'))] {
@@ -412,7 +412,7 @@ fn unknown_home_site_is_set_only_once_and_never_to_local_site() {
 }
 
 #[test]
-fn replica_record_changes_on_kept_point_but_not_on_ordinary_cycle() {
+fn replica_metadata_changes_for_retained_recovery_point_but_not_for_every_replication_cycle() {
     let mut site = lost_site();
     let before = record_of(&site);
     site.at += HOUR;
@@ -423,7 +423,7 @@ fn replica_record_changes_on_kept_point_but_not_on_ordinary_cycle() {
 }
 
 #[test]
-fn snapshot_stores_import_in_table_55_at_level_9() {
+fn replica_import_state_survives_raft_snapshot_with_stable_table_id_and_format_version() {
     let site = site_after_import(&failed_over_record(), Some(Resumption::Images));
     assert!(site.state.site.rows().any(|row| codec::encode(&row).unwrap().starts_with(&[9, 55])));
     assert_eq!(State::from_archive(&site.state.archive().unwrap()).unwrap().site, site.state.site);

@@ -48,7 +48,7 @@ fn abandoned(site: &Bench) -> Vec<u64> {
 }
 
 #[test]
-fn failover_from_older_point_abandons_later_points_and_keeps_disk_identity() {
+fn failover_to_older_recovery_point_marks_later_ones_abandoned_and_keeps_disk_identity() {
     let mut site = site();
     fail_over(&mut site, 1, 3);
     assert_eq!(abandoned(&site), Vec::from_iter(4..=12));
@@ -59,7 +59,7 @@ fn failover_from_older_point_abandons_later_points_and_keeps_disk_identity() {
 }
 
 #[test]
-fn cancelled_failover_abandons_no_points() {
+fn cancelled_failover_marks_no_recovery_points_as_abandoned() {
     let mut site = site();
     fail_over(&mut site, 1, 3);
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
@@ -68,7 +68,7 @@ fn cancelled_failover_abandons_no_points() {
 }
 
 #[test]
-fn failover_from_abandoned_point_makes_its_lineage_current() {
+fn failover_to_recovery_point_on_abandoned_timeline_makes_that_timeline_current() {
     let mut site = site();
     fail_over(&mut site, 1, 3);
     fail_back(&mut site, 1, 7);

@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn log_mark_never_decreases_survives_snapshot_and_is_removed_with_member() {
+    fn members_raft_log_high_water_mark_never_decreases_and_is_removed_with_the_member() {
         let mut bench = Bench::founded();
         let (r2, stranger) = (bench.join("r2", 2), MemberId::from_number(77));
         bench.ok(Command::Mark([(R1, mark(3, 40)), (r2, mark(3, 35)), (stranger, mark(3, 40))].into()));
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_recovery_clears_log_marks() {
+    fn quorum_loss_recovery_clears_raft_log_high_water_marks() {
         let mut bench = Bench::founded();
         bench.ok(Command::Mark([(R1, mark(9, 900))].into()));
         let state = bench.state.clone();

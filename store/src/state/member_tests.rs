@@ -6,7 +6,7 @@ use landfall_proto::model::{Command, Outcome, Ticket, TicketKind};
 use super::fixture::{Bench, HOUR, JOIN, R1, member, node, replaces};
 
 #[test]
-fn join_ticket_admits_one_key_until_it_expires() {
+fn cluster_join_token_admits_only_one_host_key_and_only_until_it_expires() {
     let mut bench = Bench::founded();
     bench.ticket(1, JOIN);
     let Outcome::Joined(id) = bench.ok(bench.join_command(1, "r2", 2)) else { panic!() };
@@ -29,7 +29,7 @@ fn join_ticket_admits_one_key_until_it_expires() {
 }
 
 #[test]
-fn removed_host_cannot_rejoin_with_old_ticket() {
+fn removed_host_cannot_rejoin_with_its_already_used_join_token() {
     let mut bench = Bench::founded();
     bench.join("r2", 2);
     let r3 = bench.join("r3", 3);
@@ -40,7 +40,7 @@ fn removed_host_cannot_rejoin_with_old_ticket() {
 }
 
 #[test]
-fn joining_with_existing_host_name_requires_replacement_ticket() {
+fn joining_under_an_existing_host_name_requires_a_replacement_join_token() {
     let mut bench = Bench::founded();
     let old = bench.join("r2", 2);
     bench.ticket(11, JOIN);
@@ -56,7 +56,7 @@ fn joining_with_existing_host_name_requires_replacement_ticket() {
 }
 
 #[test]
-fn leader_and_last_data_host_cannot_be_removed() {
+fn leader_and_last_non_witness_host_cannot_be_removed_from_the_cluster() {
     let mut bench = Bench::founded();
     bench.witness("rw", 9);
     assert_eq!(bench.refused(Command::Remove(R1)), "last_node");
@@ -66,7 +66,7 @@ fn leader_and_last_data_host_cannot_be_removed() {
 }
 
 #[test]
-fn member_list_changes_only_if_new_address_differs() {
+fn updating_a_host_address_changes_the_member_list_only_if_the_address_differs() {
     let mut bench = Bench::founded();
     let same = member(R1, "r1", 1);
     let before = bench.state.members_changed;

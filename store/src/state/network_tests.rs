@@ -204,7 +204,7 @@ fn move_here(bench: &mut Bench, number: u128) {
 }
 
 #[test]
-fn only_home_site_remembers_addresses_of_vm_running_elsewhere() {
+fn only_the_original_site_remembers_the_ip_addresses_of_a_failed_over_vm() {
     let with = |addresses: &[&str]| {
         let mut vm = spec(1);
         vm.adapters[0].network = given(addresses, &[], &[]);
@@ -273,7 +273,7 @@ fn failover_addresses_and_subnet_rules_survive_snapshot() {
 }
 
 #[test]
-fn vm_definition_is_retained_only_at_home_site_and_deleted_with_replica() {
+fn definition_of_a_failed_over_vm_is_kept_only_at_its_original_site_until_replica_removal() {
     use landfall_proto::model::{HOME_DEFINITION_MAX, HomeDefinition};
     let of = |bytes| HomeDefinition { left_by: PromotionId(1), node: "r1".parse().unwrap(), xml: "x".repeat(bytes) };
     let retain =

@@ -41,7 +41,7 @@ fn old_sites(bench: &Bench) -> Vec<Fqdn> {
 }
 
 #[test]
-fn vm_keeps_home_site_and_old_copy_in_any_order_of_steps() {
+fn failed_over_vm_remembers_its_original_site_after_any_sequence_of_replication_commands() {
     let steps = [
         history(HistoryStep::Redirect(cap('s'))),
         step(FailoverStep::Complete { id: id(1) }),
@@ -63,7 +63,7 @@ fn vm_keeps_home_site_and_old_copy_in_any_order_of_steps() {
 }
 
 #[test]
-fn rehoming_forgets_old_copy_and_disable_notifies_site_of_spare_replica() {
+fn third_site_replica_is_kept_when_replication_returns_to_the_original_site_until_disabled() {
     let mut bench = away();
     bench.ok(history(HistoryStep::Redirect(cap('s'))));
     bench.ok(step(FailoverStep::Reversed { id: id(1) }));
@@ -76,7 +76,7 @@ fn rehoming_forgets_old_copy_and_disable_notifies_site_of_spare_replica() {
 }
 
 #[test]
-fn second_failover_inherits_home_and_old_copy_only_from_vms_primary_site() {
+fn vm_failed_over_twice_remembers_which_earlier_sites_still_have_its_stale_disks() {
     let mut bench = bench();
     bench.acknowledged(VM, R1, &[]);
     let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
@@ -93,7 +93,7 @@ fn second_failover_inherits_home_and_old_copy_only_from_vms_primary_site() {
 }
 
 #[test]
-fn third_site_can_lock_vm_only_if_in_trust_group_of_its_replica_site() {
+fn third_site_can_report_a_failover_of_a_vm_only_if_in_the_trust_group_of_its_replica_site() {
     let mut bench = bench();
     bench.enable(VM);
     let rival = Rival {
@@ -116,7 +116,7 @@ fn third_site_can_lock_vm_only_if_in_trust_group_of_its_replica_site() {
 }
 
 #[test]
-fn known_old_copy_is_kept_when_primary_site_omits_it() {
+fn known_location_of_a_stale_vm_copy_is_kept_when_the_primary_site_omits_it() {
     let mut bench = bench();
     bench.state.level = Level(6);
     bench.acknowledged(VM, R1, &[]);
@@ -129,7 +129,7 @@ fn known_old_copy_is_kept_when_primary_site_omits_it() {
 }
 
 #[test]
-fn branch_can_be_claimed_only_within_trust_group_and_before_resolution() {
+fn third_site_can_take_over_one_side_of_a_split_brain_only_if_unresolved_and_in_trust_group() {
     let mut bench = bench();
     bench.state.level = Level(6);
     bench.enable(VM);
@@ -151,7 +151,7 @@ fn branch_can_be_claimed_only_within_trust_group_and_before_resolution() {
 }
 
 #[test]
-fn home_site_paired_with_different_ca_is_detected_as_reinstalled() {
+fn original_site_paired_again_with_a_different_ca_is_detected_as_reinstalled() {
     let mut bench = away();
     bench.ok(Command::Unpair(cap('p')));
     let mut same = bench.clone();

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_idempotent_on_primary_and_on_replica() {
+    fn pausing_replication_is_idempotent_at_the_primary_and_replica_sites() {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.place(1, r1);
         enable(&mut bench, None).unwrap();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_pauses_expire_at_latest_end_time() {
+    fn overlapping_replication_pauses_expire_at_the_latest_end_time() {
         let (mut bench, _) = Bench::ready();
         bench.state.level = feature::TIMED_PAUSES;
         enable(&mut bench, None).unwrap();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_stays_paused_when_placed_again() {
+    fn replica_stays_paused_when_the_primary_repeats_its_replica_creation_request() {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.place(1, r1);
         bench.ok(Command::Pause(vm(1).id));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn resync_request_records_its_log_position() {
+    fn resync_request_records_its_raft_log_position() {
         let (mut bench, _) = Bench::ready();
         enable(&mut bench, None).unwrap();
         bench.ok(Command::Resync(vm(2).id));

@@ -26,7 +26,7 @@ fn pairing_rejects_duplicate_ca_or_site_name() {
 }
 
 #[test]
-fn pairing_code_works_for_one_key_until_it_expires() {
+fn site_pairing_code_is_reusable_only_by_the_same_public_key_and_only_until_it_expires() {
     let mut bench = Bench::founded();
     bench.ticket(1, TicketKind::Pair);
     let pair =
@@ -39,7 +39,7 @@ fn pairing_code_works_for_one_key_until_it_expires() {
 }
 
 #[test]
-fn authorizing_pairing_code_authorizes_once_and_keeps_existing_entries() {
+fn pairing_code_that_grants_replication_does_so_once_and_keeps_existing_authorizations() {
     let mut bench = Bench::founded();
     let pair = |id, letter| Command::Pair { peer: Box::new(peer(letter, 1)), ticket: Some((id, Fingerprint([5; 32]))) };
     bench.ticket(1, TicketKind::Pair);

@@ -7,7 +7,7 @@ use landfall_proto::model::{Command, DiskSpec, Outcome, Stop};
 use super::fixture::{Bench, cap, peer, vm};
 
 #[test]
-fn sending_host_changes_only_after_release_or_when_down() {
+fn host_that_sends_a_vms_changes_is_replaced_only_after_it_releases_the_vm_or_goes_down() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     bench.enable(1);
     let Outcome::SenderEpoch(first) = bench.ok(bench.claims(1, r1, SenderEpoch::default(), false)) else { panic!() };

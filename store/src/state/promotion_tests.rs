@@ -309,7 +309,7 @@ proptest! {
 }
 
 #[test]
-fn cancel_racing_with_handover_leaves_vm_at_exactly_one_site() {
+fn cancel_racing_with_a_planned_failover_leaves_the_vm_runnable_at_exactly_one_site() {
     for taken_first in [true, false] {
         let mut sites = Sites::new();
         sites.p.ok(step(FailoverStep::Depart { id: id(1) }));

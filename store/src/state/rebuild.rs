@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn rebuild_empties_replica_and_lists_kept_points_as_lost_until_they_expire() {
+    fn replica_rebuild_lists_long_term_recovery_points_as_lost_until_they_expire() {
         let (mut bench, [r1, r2, _]) = Bench::ready();
         bench.ok(Command::Raise(Form, Level::OWN));
         let epoch = bench.acknowledged(1, r1, &[r2]);

@@ -36,7 +36,7 @@ fn new_replica_gets_trust_group_and_storage_of_matching_authorization() {
 }
 
 #[test]
-fn invalid_placement_is_rejected_with_field_and_remedy() {
+fn invalid_replica_creation_request_is_rejected_with_field_and_remedy() {
     let (mut bench, [r1, ..]) = Bench::ready();
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
     let refusal = bench.run(bench.place_command(1, 'q', r1)).unwrap_err();
@@ -88,7 +88,7 @@ fn vm_with_invalid_disks_or_adapters_is_rejected() {
 }
 
 #[test]
-fn placing_existing_replica_moves_it_only_if_empty_and_epoch_matches() {
+fn repeated_replica_creation_changes_the_host_only_if_replica_is_empty_and_request_is_current() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let first = bench.place(1, r1);
     let outcome = bench.ok(place_again(1, 'p', r2, None));
@@ -106,7 +106,7 @@ fn placing_existing_replica_moves_it_only_if_empty_and_epoch_matches() {
 }
 
 #[test]
-fn changing_primary_site_requires_same_trust_group() {
+fn changing_the_primary_site_of_a_replica_requires_the_same_trust_group() {
     let (mut bench, [r1, r2, _]) = Bench::ready();
     bench.place(1, r1);
     bench.ok(Command::Pair { peer: Box::new(peer('q', 1)), ticket: None });
@@ -135,7 +135,7 @@ fn two_primaries() -> (Bench, [MemberId; 3]) {
 }
 
 #[test]
-fn from_level_2_replica_changes_primary_site_only_by_explicit_takeover() {
+fn in_an_upgraded_cluster_a_replica_changes_primary_site_only_by_explicit_takeover() {
     let (mut bench, [r1, r2, _]) = two_primaries();
     let mut older = bench.clone();
     bench.ok(Command::Raise(Form, Level(2)));
@@ -201,7 +201,7 @@ fn removing_authorization_stops_replicas_that_depend_on_it() {
 }
 
 #[test]
-fn replica_commands_with_stale_epoch_are_rejected() {
+fn replica_commands_issued_before_the_replica_changed_hosts_are_rejected_as_stale() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let old = bench.acknowledged(1, r1, &[r2]);
     bench.ok(Command::Assign { vm: vm(1).id, epoch: old, to: r2 });
@@ -239,7 +239,7 @@ fn new_replica_host_must_be_in_sync() {
 }
 
 #[test]
-fn host_joins_in_sync_set_only_through_current_copy_request() {
+fn host_joins_the_in_sync_replica_set_only_through_its_latest_copy_request() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.place(1, r1);
@@ -273,7 +273,7 @@ fn host_joins_in_sync_set_only_through_current_copy_request() {
 }
 
 #[test]
-fn replica_move_is_immediate_to_in_sync_host_and_otherwise_drops_old_copy() {
+fn replica_move_is_immediate_to_an_in_sync_host_and_otherwise_drops_the_source_hosts_copy() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.acknowledged(1, r1, &[r2]);
@@ -315,7 +315,7 @@ fn only_one_replica_move_runs_at_a_time() {
 }
 
 #[test]
-fn seeding_host_replaces_in_sync_set_at_first_complete_point() {
+fn reseeded_host_becomes_the_only_in_sync_copy_at_its_first_complete_recovery_point() {
     let (mut bench, [r1, r2, r3]) = Bench::ready();
     let id = vm(1).id;
     let epoch = bench.acknowledged(1, r1, &[r2]);

@@ -44,7 +44,7 @@ fn labelled(bench: &Bench, text: &str, time: UnixMillis) -> Vec<u64> {
 }
 
 #[test]
-fn restore_pins_are_limited_and_evict_no_other_label() {
+fn only_two_newest_restore_targets_stay_protected_and_they_evict_no_labelled_recovery_point() {
     let mut bench = replica_site();
     for sequence in 1..=8 {
         bench.ok(label(sequence, sequence > 5));
@@ -57,7 +57,7 @@ fn restore_pins_are_limited_and_evict_no_other_label() {
 }
 
 #[test]
-fn relisting_point_requires_pin_and_abandons_no_points() {
+fn republishing_an_old_recovery_point_requires_it_be_a_restore_target_and_keeps_newer_ones() {
     let mut bench = replica_site();
     assert_eq!(bench.refused(relist(&bench, 2, 5)), "run_moved_on");
     bench.ok(pin(2));
@@ -71,7 +71,7 @@ fn relisting_point_requires_pin_and_abandons_no_points() {
 }
 
 #[test]
-fn replica_site_admin_can_release_restore_pin() {
+fn replica_site_admin_can_unprotect_a_recovery_point_reserved_for_a_restore() {
     let mut bench = replica_site();
     bench.ok(pin(2));
     bench.ok(pin(3));
@@ -86,7 +86,7 @@ fn keep(sequence: u64, until: UnixMillis) -> Command {
 }
 
 #[test]
-fn last_point_before_restore_is_kept_after_its_other_labels_expire() {
+fn last_recovery_point_before_a_restore_is_kept_after_its_other_labels_expire() {
     let mut bench = replica_site();
     bench.ok(label(5, false));
     bench.ok(pin(5));
@@ -98,7 +98,7 @@ fn last_point_before_restore_is_kept_after_its_other_labels_expire() {
 }
 
 #[test]
-fn restore_at_undo_label_limit_succeeds_and_keeps_existing_labels() {
+fn restore_succeeds_at_the_limit_of_undo_recovery_points_and_keeps_the_existing_ones() {
     let mut bench = replica_site();
     for sequence in 1..=5 {
         bench.ok(keep(sequence, LATER));

@@ -15,7 +15,7 @@ fn begin(goal: Goal, token: u128, number: u128, progress: &Progress) -> Command 
 }
 
 #[test]
-fn restore_is_cancellable_until_first_write_and_locks_half_restored_vm() {
+fn restore_is_cancellable_until_the_first_disk_write_and_a_half_restored_vm_cannot_start() {
     use RunStep::{Released, Starting, Stopped, Stopping, Waiting};
     let ((mut bench, [sender, other, _]), id) = (Bench::ready(), vm(1).id);
     bench.state.level = Level(5);
@@ -52,7 +52,7 @@ fn restore_is_cancellable_until_first_write_and_locks_half_restored_vm() {
 }
 
 #[test]
-fn user_labels_and_undo_labels_have_separate_limits_and_are_never_evicted() {
+fn user_labelled_and_undo_recovery_points_have_separate_limits_and_are_never_evicted() {
     let ((mut bench, [holder, ..]), id) = (Bench::ready(), vm(1).id);
     bench.state.level = Level(5);
     bench.acknowledged(1, holder, &[]);
@@ -75,7 +75,7 @@ fn user_labels_and_undo_labels_have_separate_limits_and_are_never_evicted() {
 }
 
 #[test]
-fn half_restored_vm_stays_locked_after_host_loss_and_disable() {
+fn half_restored_vm_stays_blocked_from_starting_after_host_loss_and_disabling_replication() {
     let ((mut bench, [survivor, sender, _]), id) = (Bench::ready(), vm(1).id);
     bench.state.level = Level(6);
     bench.enable(1);

@@ -24,7 +24,7 @@ fn end_replica(home: &mut Bench) {
 }
 
 #[test]
-fn home_site_remembers_departed_vm_after_replica_is_removed() {
+fn original_site_remembers_a_failed_over_vm_after_its_replica_is_removed() {
     let mut home = home();
     end_replica(&mut home);
     assert!(home.state.awaits_unreplicated(vm_id()) && home.state.homes.contains(&vm_id()));
@@ -34,7 +34,7 @@ fn home_site_remembers_departed_vm_after_replica_is_removed() {
 }
 
 #[test]
-fn departed_vms_images_are_released_only_after_replica_is_removed() {
+fn original_images_of_a_failed_over_vm_can_be_unlocked_only_after_its_replica_is_removed() {
     let unbar = || Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm_id())));
     let mut home = home();
     assert_eq!(home.refused(unbar()), "vm_is_replica");

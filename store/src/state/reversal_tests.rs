@@ -76,7 +76,7 @@ fn reverse_replication_requires_completed_failover_and_cannot_be_cancelled() {
 }
 
 #[test]
-fn former_primary_accepts_reverse_replication_only_after_releasing_vm() {
+fn former_primary_accepts_reverse_replication_only_after_giving_up_the_right_to_run_the_vm() {
     let mut p = primary();
     let blockers = |p: &Bench, number, parent| -> Vec<String> {
         p.state
@@ -110,7 +110,7 @@ fn former_primary_accepts_reverse_replication_only_after_releasing_vm() {
 }
 
 #[test]
-fn half_restored_disks_reused_as_replica_are_not_startable_until_next_point() {
+fn half_restored_disks_reused_as_a_replica_are_not_startable_until_the_next_recovery_point() {
     let mut p = primary();
     p.state.level = landfall_proto::feature::TORN_IMPORTS;
     p.ok(step(FailoverStep::Depart { id: id(1) }));
@@ -125,7 +125,7 @@ fn half_restored_disks_reused_as_replica_are_not_startable_until_next_point() {
 }
 
 #[test]
-fn replica_placed_again_takes_lineage_from_its_primary() {
+fn repeated_replica_creation_takes_the_id_of_the_last_failover_from_the_primary_site() {
     let mut r = replica();
     let placed = |r: &Bench, lineage: Option<PromotionId>| {
         let mut command = r.place_command(VM, 'p', R1);
@@ -153,7 +153,7 @@ fn replica_placed_again_takes_lineage_from_its_primary() {
 }
 
 #[test]
-fn only_completed_failover_can_be_detached_and_detached_vm_rejects_replica() {
+fn failed_over_vm_can_leave_replication_only_after_completion_and_then_rejects_a_new_replica() {
     let mut r = replica();
     let epoch = r.replica(VM).epoch;
     r.ok(step(FailoverStep::Promote {
@@ -184,7 +184,7 @@ fn only_completed_failover_can_be_detached_and_detached_vm_rejects_replica() {
 }
 
 #[test]
-fn split_brain_blocks_failover_until_resolved_and_stale_branch_is_rejected() {
+fn split_brain_blocks_failover_until_resolved_and_a_stale_split_brain_report_is_rejected() {
     let mut p = primary();
     assert_eq!(p.refused(rival(5, Some(id(4)))), "other_promotion");
     p.ok(rival(5, None));

@@ -75,7 +75,7 @@ fn take(bench: &mut Bench, number: u128, order: u64) {
 }
 
 #[test]
-fn cluster_recovery_keeps_one_member_and_advances_all_terms_and_epochs() {
+fn recovery_from_quorum_loss_keeps_one_member_and_advances_all_terms_and_fencing_tokens() {
     let (mut bench, [_, r2, r3]) = replica_side();
     bench.place(8, R1);
     bench.acknowledged(9, R1, &[]);
@@ -111,7 +111,7 @@ fn cluster_recovery_keeps_one_member_and_advances_all_terms_and_epochs() {
 }
 
 #[test]
-fn witness_or_non_member_cannot_recover_cluster() {
+fn witness_or_non_member_cannot_recover_the_cluster_from_quorum_loss() {
     let (mut bench, _) = Bench::ready();
     let witness = bench.witness("rw", 9);
     for (member, code) in [(witness, "witness"), (MemberId::from_number(40_000), "not_a_member")] {
@@ -123,7 +123,7 @@ fn witness_or_non_member_cannot_recover_cluster() {
 }
 
 #[test]
-fn recovered_site_rejects_failover_steps_until_run_right_is_known() {
+fn site_recovered_from_quorum_loss_rejects_failover_until_it_knows_which_site_may_run_the_vm() {
     let (mut r, [_, r2, _]) = replica_side();
     let state = r.state.clone();
     r.recover(state, r2, &[vm_id()]);
@@ -159,7 +159,7 @@ fn recovered_site_rejects_failover_steps_until_run_right_is_known() {
 }
 
 #[test]
-fn handover_from_old_incarnation_is_declined_once_recovered_site_has_queried() {
+fn planned_failover_sent_before_the_primary_sites_quorum_recovery_is_declined_afterwards() {
     let (mut r, _) = replica_side();
     let epoch = r.replica(VM).epoch;
     assert_eq!(query_right(&mut r, 'p', Position::new(1, 0), false), Right::NotTaken);
@@ -169,7 +169,7 @@ fn handover_from_old_incarnation_is_declined_once_recovered_site_has_queried() {
 }
 
 #[test]
-fn declined_handover_stays_declined_after_recovery_loses_that_commit() {
+fn declined_planned_failover_stays_declined_after_quorum_recovery_loses_that_raft_entry() {
     let (mut p, (mut r, [_, r2, _])) = (primary_side(), replica_side());
     p.ok(step(FailoverStep::Depart { id: id(1) }));
     p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
@@ -189,7 +189,7 @@ fn declined_handover_stays_declined_after_recovery_loses_that_commit() {
 }
 
 #[test]
-fn recovered_primary_that_lost_handover_commit_learns_vm_has_moved() {
+fn primary_site_that_lost_the_raft_entry_of_a_planned_failover_learns_the_vm_has_moved() {
     let (mut p, (mut r, _)) = (primary_side(), replica_side());
     let before = p.state.clone();
     p.ok(step(FailoverStep::Depart { id: id(1) }));
@@ -206,7 +206,7 @@ fn recovered_primary_that_lost_handover_commit_learns_vm_has_moved() {
 }
 
 #[test]
-fn operator_resolves_handover_left_open_by_cluster_recovery() {
+fn operator_resolves_a_planned_failover_left_undecided_by_recovery_from_quorum_loss() {
     let released = Right::Released { id: id(1), order: Position::new(0, 50), point: POINT };
     let recovered = || {
         let (mut r, [_, r2, _]) = replica_side();
@@ -255,7 +255,7 @@ fn vm_on_lost_host_starts_elsewhere_only_after_operator_decision() {
 }
 
 #[test]
-fn operator_decision_contradicted_by_other_site_creates_two_branches() {
+fn operator_choice_of_where_a_vm_runs_becomes_a_split_brain_if_the_other_site_contradicts_it() {
     let (mut p, (mut r, _)) = (primary_side(), replica_side());
     let before = p.state.clone();
     take(&mut r, 1, 50);
@@ -399,7 +399,7 @@ proptest! {
     /// Messages are lost, duplicated and reordered. Either site may lose its latest commits and be recovered at any
     /// time.
     #[test]
-    fn at_most_one_site_may_run_vm_despite_lost_commits(
+    fn at_most_one_site_may_run_a_vm_despite_the_loss_of_committed_raft_entries(
         moves in prop::collection::vec((0u8..28, any::<usize>(), any::<bool>()), 1..200)
     ) {
         let mut sites = Sites::new();

@@ -38,7 +38,7 @@ fn start(run: u64, step: FailoverStep) -> Command {
 }
 
 #[test]
-fn site_failover_ends_drill_and_starts_no_vm_after_cancel() {
+fn site_failover_ends_a_running_dr_drill_and_starts_no_vm_once_cancelled() {
     let (mut bench, [holder, ..]) = Bench::ready();
     bench.state.level = Level(4);
     let epoch = bench.acknowledged(1, holder, &[]);
@@ -62,7 +62,7 @@ fn site_failover_ends_drill_and_starts_no_vm_after_cancel() {
 }
 
 #[test]
-fn kept_points_survive_snapshot_and_block_replica_removal_by_primary_site() {
+fn long_term_recovery_points_survive_a_raft_snapshot_and_block_replica_removal_by_the_primary() {
     let (mut bench, [holder, ..]) = Bench::ready();
     bench.state.level = Level(4);
     let (vm, epoch) = (vm(1).id, bench.acknowledged(1, holder, &[]));

@@ -115,7 +115,7 @@ fn has_rows(bench: &Bench) -> bool {
 }
 
 #[test]
-fn peer_can_place_only_one_small_selftest_vm_at_a_time() {
+fn peer_site_can_create_only_one_small_selftest_replica_at_a_time() {
     let (mut bench, _) = replica_site();
     bench.ok(place(selftest(1), 'p'));
     bench.at += 30 * 60_000;
@@ -140,7 +140,7 @@ fn peer_can_place_only_one_small_selftest_vm_at_a_time() {
 }
 
 #[test]
-fn selftest_id_prefix_has_no_effect_below_level_9() {
+fn selftest_vm_id_prefix_has_no_effect_until_the_cluster_is_upgraded_to_support_selftests() {
     let (mut bench, _) = Bench::ready();
     bench.state.level = Level(8);
     bench.ok(place(selftest(1), 'p'));
@@ -149,7 +149,7 @@ fn selftest_id_prefix_has_no_effect_below_level_9() {
 }
 
 #[test]
-fn real_site_run_aborts_selftest_failback_at_any_step() {
+fn real_site_failover_drill_or_failback_aborts_a_selftest_failback_in_any_phase() {
     for goal in [Goal::Failover, Goal::Drill, Goal::Move, Goal::Failback] {
         for reached in [RunStep::Waiting, RunStep::Stopping, RunStep::Released] {
             let mut bench = failed_over();
@@ -164,7 +164,7 @@ fn real_site_run_aborts_selftest_failback_at_any_step() {
 }
 
 #[test]
-fn real_restore_or_move_aborts_selftest_restore() {
+fn real_restore_or_planned_site_failover_aborts_a_selftest_restore() {
     for goal in [Goal::Restore, Goal::Move] {
         let mut bench = home_site();
         bench.ok(begin(1, Goal::Restore, true, &[selftest(1)]));
@@ -174,7 +174,7 @@ fn real_restore_or_move_aborts_selftest_restore() {
 }
 
 #[test]
-fn selftest_is_rejected_during_another_run_or_together_with_real_vms() {
+fn selftest_is_rejected_during_another_site_operation_or_together_with_real_vms() {
     let mut bench = failed_over();
     assert_eq!(bench.refused(begin(1, Goal::Failover, true, &[vm(1), selftest(1)])), codes::INVALID_VALUE);
     bench.ok(begin(1, Goal::Drill, true, &[vm(1)]));
@@ -190,7 +190,7 @@ fn selftest_is_rejected_during_another_run_or_together_with_real_vms() {
 }
 
 #[test]
-fn many_selftests_do_not_prune_real_run_from_history() {
+fn many_selftests_do_not_evict_a_real_dr_drill_from_the_operation_history() {
     let mut bench = failed_over();
     bench.ok(begin(1, Goal::Drill, true, &[vm(1)]));
     bench.ok(site(SiteChange::End(1)));
@@ -203,7 +203,7 @@ fn many_selftests_do_not_prune_real_run_from_history() {
 }
 
 #[test]
-fn home_site_can_remove_its_selftest_vm_in_every_phase() {
+fn original_site_can_remove_the_replica_of_its_selftest_vm_in_every_failover_phase() {
     let (mut retained, epoch) = replica_site();
     retained.set(&[("rewind", "8h")]);
     retained.ok(site(SiteChange::Arrived { vm: selftest_id(1), epoch, point: POINT, keep: true, drop: Vec::new() }));
@@ -223,7 +223,7 @@ fn home_site_can_remove_its_selftest_vm_in_every_phase() {
 }
 
 #[test]
-fn disabling_selftest_vm_at_home_works_in_every_phase_and_queues_notice() {
+fn disabling_a_selftest_vm_at_its_original_site_works_in_every_phase_and_notifies_the_peer() {
     let mut restoring = home_site();
     restoring.ok(begin(1, Goal::Restore, true, &[selftest(1)]));
     restoring.ok(advance(1, RunStep::Released));
@@ -248,7 +248,7 @@ fn disabling_selftest_vm_at_home_works_in_every_phase_and_queues_notice() {
 }
 
 #[test]
-fn selftest_vm_disabled_by_replica_site_cannot_be_placed_again() {
+fn selftest_vm_disabled_by_the_replica_site_cannot_get_a_replica_again() {
     let mut bench = failed_over();
     bench.ok(Command::Disable(selftest_id(1)));
     assert!(!has_rows(&bench));

@@ -205,7 +205,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_reversals_and_branches_never_let_both_sites_run_vm_or_orphan_it(
+    fn random_reversals_and_split_brains_never_let_both_sites_run_a_vm_or_leave_it_ownerless(
         moves in prop::collection::vec((0u8..29, any::<usize>(), any::<bool>()), 1..300)
     ) {
         let mut pair = Pair::new();

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn recreated_replica_uses_moved_storage_location_until_request_is_withdrawn() {
+    fn recreated_replica_uses_the_storage_location_it_was_moved_to_until_that_choice_is_reset() {
         let (mut bench, [r1, r2, _]) = moving();
         apply(&mut bench, StorageStep::Arrived(r1, name("large")));
         apply(&mut bench, StorageStep::Arrived(r2, name("large")));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_that_finishes_moving_after_cancel_is_moved_back() {
+    fn replica_copy_that_finishes_a_storage_move_after_cancellation_is_moved_back() {
         let (mut bench, [r1, ..]) = moving();
         assert_eq!(apply(&mut bench, StorageStep::Request(name("default"))), ("default".into(), false));
         assert_eq!(apply(&mut bench, StorageStep::Arrived(r1, name("large"))), ("default".into(), true));

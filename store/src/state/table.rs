@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changed_since_returns_exactly_the_added_removed_and_replaced_rows(
+        fn state_table_diff_returns_exactly_the_keys_of_added_removed_and_replaced_entries(
             first in prop::collection::btree_map(0u8..12, 0u8..3, 0..12),
             edits in prop::collection::vec((0u8..12, prop::option::of(0u8..3)), 0..8),
         ) {

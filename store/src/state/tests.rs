@@ -70,7 +70,7 @@ fn duplicate_request_is_applied_once_and_expired_request_is_rejected() {
 }
 
 #[test]
-fn requests_of_one_session_may_arrive_out_of_order() {
+fn requests_of_one_raft_client_session_may_arrive_out_of_order() {
     let mut bench = Bench::founded();
     let request = |sequence| Some(RequestId { session: 5, sequence });
     for sequence in [2, 1, 4, 3] {
@@ -94,7 +94,7 @@ fn stale_term_error_is_not_cached_as_request_result() {
 }
 
 #[test]
-fn least_recently_used_session_is_evicted_first() {
+fn least_recently_used_raft_client_session_is_evicted_first() {
     let mut bench = Bench::founded();
     for session in 0..limits::SESSIONS as u128 {
         bench.propose(Some(RequestId { session, sequence: 1 }), Command::Probe).unwrap();
@@ -106,7 +106,7 @@ fn least_recently_used_session_is_evicted_first() {
 }
 
 #[test]
-fn ticket_authorization_and_member_tables_enforce_size_limits() {
+fn numbers_of_join_tokens_authorizations_and_cluster_members_are_limited() {
     let mut bench = Bench::founded();
     for id in 0..limits::TICKETS as u64 {
         bench.ticket(id, TicketKind::Pair);

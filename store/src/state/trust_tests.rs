@@ -22,7 +22,7 @@ fn is_trusted(bench: &Bench, letter: char) -> bool {
 }
 
 #[test]
-fn trust_flag_leaves_authorization_unchanged_and_is_removed_with_it() {
+fn marking_a_site_trusted_leaves_its_authorization_unchanged_and_ends_with_that_authorization() {
     let (mut bench, _) = Bench::ready();
     let before = bench.state.permit(&cap('p')).unwrap();
     assert!(!is_trusted(&bench, 'p'));
@@ -38,7 +38,7 @@ fn trust_flag_leaves_authorization_unchanged_and_is_removed_with_it() {
 }
 
 #[test]
-fn primary_matched_by_wildcard_keeps_trust_group_and_has_own_trust_flag() {
+fn site_authorized_by_wildcard_keeps_its_trust_group_and_can_be_marked_trusted_individually() {
     let (mut bench, _) = Bench::ready();
     bench.ok(Command::Deauthorize(name(P)));
     bench.ok(Command::Authorize(entry("*.contoso.com", "domain")));
@@ -65,7 +65,7 @@ fn allowing_any_server_trusts_no_site_without_explicit_entry() {
 }
 
 #[test]
-fn primary_limits_persist_until_lifted_and_are_inherited_from_wildcard() {
+fn quota_and_network_limits_of_a_site_persist_until_lifted_and_are_inherited_from_a_wildcard() {
     let (mut bench, _) = Bench::ready();
     let limits = Allowance { quota: Quota(Some(1 << 30)), networks: "br1".parse().unwrap() };
     let quota = |quota| Amendment { quota: Some(quota), ..Amendment::default() };

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn later_warning_does_not_evict_existing_hold() {
+    fn later_unusual_write_warning_does_not_evict_a_recovery_point_kept_by_an_earlier_one() {
         let mut bench = with_replica();
         for sequence in [3, 3, 4, 5] {
             warn(&mut bench, sequence);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_warning_keeps_its_hold_in_state_and_replica_record() {
+    fn acknowledging_an_unusual_write_warning_keeps_the_preceding_recovery_point_protected() {
         let mut bench = with_replica();
         warn(&mut bench, 3);
         step(&mut bench, ChangeStep::Acknowledge);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_hold_survives_replica_removal() {
+    fn retention_hold_on_a_recovery_point_survives_replica_removal() {
         let mut bench = with_replica();
         warn(&mut bench, 3);
         bench.ok(Command::RemoveReplica { vm: vm(1).id, primary: None });
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn change_history_of_removed_vm_is_deleted_once_its_holds_expire() {
+    fn write_volume_history_of_a_removed_vm_is_deleted_once_its_retention_holds_expire() {
         let (mut bench, [r1, ..]) = Bench::ready();
         bench.ok(Command::Raise(Form, Level::OWN));
         [1, 2].into_iter().for_each(|number| _ = bench.acknowledged(number, r1, &[]));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn change_history_keeps_daily_maximum_for_recent_days() {
+    fn write_volume_history_keeps_the_daily_maximum_for_recent_days() {
         let mut history = ChangeHistory::default();
         for day in 0..100 {
             history.measure(day, 7);

@@ -24,7 +24,7 @@ fn part(long: u64, share: &str) -> u64 {
 }
 
 #[test]
-fn fraction_of_the_long_form_runs_at_least_one_round() {
+fn scaling_a_long_test_by_a_fraction_runs_at_least_one_iteration_and_rejects_bad_fractions() {
     assert_eq!(["1", "0.5", "0.001"].map(|share| part(300, share)), [300, 150, 1]);
     for wrong in ["", "yes", "0", "-1", "2", "NaN"] {
         assert!(std::panic::catch_unwind(|| part(300, wrong)).is_err(), "{wrong}");

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratio_above_one_means_worse_than_baseline_for_times_and_rates() {
+    fn benchmark_ratio_above_one_means_worse_than_baseline_for_both_times_and_rates() {
         let time = Row::figure("locate", Unit::Micros, 150.0).over(75.0).aim(Aim::TimesFloor(1.5));
         let rate = Row::figure("copy", Unit::MibPerSecond, 500.0).over(1000.0).aim(Aim::Value(400.0));
         assert_eq!((time.ratio(), rate.ratio()), (Some(2.0), Some(2.0)));

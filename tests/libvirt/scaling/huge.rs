@@ -92,7 +92,7 @@ fn cycle_of_an_8_tib_thin_disk_costs_the_same_as_a_small_disk() {
 }
 
 #[test]
-fn disk_over_the_size_limit_is_refused_and_huge_disk_preparation_is_shown() {
+fn oversized_disk_is_refused_and_vm_list_shows_replica_host_preparing_for_a_64_tib_disk() {
     let Some(site) = crate::site(TEST, &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let r = one_host(&site, away, R_CAP, [GIB, 64 * GIB]);

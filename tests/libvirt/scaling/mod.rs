@@ -267,17 +267,17 @@ fn assert_proportional_cost(data: u64) {
 }
 
 #[test]
-fn io_and_disk_space_are_proportional_to_the_changed_data() {
+fn replication_io_and_disk_space_are_proportional_to_the_changed_data() {
     assert_proportional_cost(DATA);
 }
 
 #[test]
-fn same_changes_cost_no_more_on_disks_with_four_times_the_data() {
+fn replicating_the_same_changes_costs_no_more_on_disks_with_four_times_the_data() {
     assert_proportional_cost(4 * DATA);
 }
 
 #[test]
-fn disk_grown_during_a_batched_transfer_can_be_restored_to_an_earlier_point() {
+fn disk_grown_during_a_batched_transfer_can_be_restored_to_an_earlier_recovery_point() {
     costs_of(DATA, |story| {
         let home = story.home.node;
         story.type_for_each(&format!("vm enable VM --to {R_CAP} --recovery-points 1"));

@@ -35,7 +35,7 @@ fn measure(device: &str, sync: &dyn Fn(), work: impl FnOnce()) -> ([f64; 2], f64
 }
 
 #[test]
-fn cycle_needs_few_write_requests_and_syncs_on_the_replica_host() {
+fn replication_cycle_needs_few_write_requests_and_syncs_on_the_replica_host() {
     let Some(site) = crate::site(TEST, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(TEST, 8 << 30) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };

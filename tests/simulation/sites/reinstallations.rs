@@ -152,7 +152,7 @@ fn no_write_is_lost_when_the_replica_site_is_reinstalled_in_further_histories() 
 }
 
 #[test]
-fn imported_failover_is_reported_until_site_failover_starts_its_vms() {
+fn failed_over_vms_found_stopped_after_reinstall_are_reported_and_started_by_site_failover() {
     run_scenario(2, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             let failover = format!("site failover {} --yes", cap(HOME));

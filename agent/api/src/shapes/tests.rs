@@ -27,7 +27,7 @@ fn merge_objects(mut into: Value, more: Value) -> Value {
 }
 
 #[test]
-fn cluster_and_broker_json_is_stable() {
+fn cluster_status_and_replica_broker_json_format_is_stable() {
     let address = json!({
         "addresses": ["10.0.0.50/24", "fd00::50/64"], "port": 7443, "interface": "eth0", "holder": "r1", "fault": null,
         "foreign": null,
@@ -295,7 +295,7 @@ fn recovery_point_diff_json_is_stable() {
 }
 
 #[test]
-fn seed_json_is_stable() {
+fn offline_initial_replication_result_json_format_is_stable() {
     golden(
         &samples::seeded(),
         &json!({

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn config_check_treats_only_directory_or_vm_toml_as_vm_config() {
+    fn config_check_treats_only_a_directory_or_a_file_named_vm_toml_as_vm_config() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("vm.toml");
         assert_eq!(vm_file(folder.path()), Some(file.clone()));

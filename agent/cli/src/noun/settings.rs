@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_zone_is_shown_only_next_to_time_windows() {
+    fn settings_output_shows_time_zone_only_next_to_time_of_day_ranges() {
         let shown = |zone: Option<&str>, limit: &str| {
             let mut settings = BTreeMap::from([
                 ("auto_resync".to_owned(), json!("18:30-06:00")),

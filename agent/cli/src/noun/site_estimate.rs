@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn estimate_without_vms_shows_notes_but_no_totals() {
+    fn capacity_estimate_without_vms_prints_warnings_but_no_zero_totals() {
         let mut estimate = SiteEstimate::default();
         estimate.notes.push("p1 does not answer".to_owned());
         let text = estimate.text(&Style::default());
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn estimate_verdict_names_disk_space_and_bandwidth_shortages() {
+    fn capacity_estimate_reports_disk_space_and_bandwidth_shortages() {
         let result = |free_bytes, line_kbit| {
             let host = HostEstimate {
                 is_here: false,

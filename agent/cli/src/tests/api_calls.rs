@@ -265,7 +265,7 @@ fn networks() -> Vec<CommandCase> {
 }
 
 #[test]
-fn every_command_calls_its_operation_and_prints_the_json_response() {
+fn every_cli_command_calls_the_matching_api_method_and_prints_the_json_response() {
     let agent = Agent::start();
     for (line, operation, arguments, printed) in
         [reads(), cluster_inits(), cluster_changes(), vm_changes(), failovers(), networks()].concat()
@@ -294,7 +294,7 @@ fn frequency_flag_accepts_common_notations_of_supported_intervals() {
 }
 
 #[test]
-fn doctor_prints_findings_and_exits_with_1() {
+fn doctor_command_prints_detected_problems_and_exits_with_1() {
     let agent = Agent::start();
     let done = agent.ask(&["doctor", "-o", "json"]);
     assert_eq!((done.code, done.err.as_str()), (1, ""));

@@ -39,7 +39,7 @@ fn confirmation_is_skipped_for_scripts_json_output_and_yes_flag() {
 }
 
 #[test]
-fn confirmation_is_still_required_if_older_agent_has_no_preview() {
+fn authorization_removal_still_prompts_if_older_agent_cannot_list_affected_vms() {
     let agent = Agent::start();
     let older = Refusal::new(landfall_proto::Class::Usage, "wrong_method", "it does not take GET");
     *agent.fake.refusal.lock().unwrap() = Some(older);

@@ -9,7 +9,7 @@ use super::*;
 const ADDRESS: &str = "10.1.0.12:7443";
 
 #[test]
-fn connect_authenticates_by_key_and_sends_address_without_secret() {
+fn cluster_and_peer_connect_commands_authenticate_by_key_without_a_join_secret() {
     let agent = Agent::start();
     let status = samples::cluster_status();
     assert_eq!(agent.ask(&["cluster", "connect", ADDRESS]).code, 0);

@@ -12,7 +12,7 @@ fn run_with_hooks(faults: Vec<Refusal>, arguments: &[&str]) -> (Vec<String>, Com
 }
 
 #[test]
-fn daemon_demo_and_guest_commands_call_their_hooks() {
+fn daemon_demo_and_guest_subcommands_are_dispatched_with_their_arguments() {
     for (arguments, call) in [
         (&["agent", "--config", "r1.toml"][..], "agent r1.toml"),
         (&["vm-service", "--config", "r1.toml"], "vm-service r1.toml"),

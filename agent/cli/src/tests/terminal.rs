@@ -52,7 +52,7 @@ fn next(need: Need, sentence: &str) -> Option<NextStep> {
 }
 
 #[test]
-fn changes_print_short_summary_on_terminal_and_wide_matches_piped_output() {
+fn modifying_commands_print_short_summary_on_terminal_and_piped_format_with_wide_flag() {
     let agent = Agent::start();
     for (line, expected) in CHANGES.split(['\n', '|']).filter_map(|entry| entry.split_once(": ")) {
         let shown = agent.ask_as(Reader::Terminal, &words(line));
@@ -65,7 +65,7 @@ fn changes_print_short_summary_on_terminal_and_wide_matches_piped_output() {
 }
 
 #[test]
-fn point_list_prints_each_point_once_on_a_terminal_and_in_a_pipe() {
+fn recovery_point_list_has_no_duplicate_lines_on_a_terminal_or_in_a_pipe() {
     let (agent, line) = (Agent::start(), words("point list web"));
     let (out, err) = (Stream::default(), Stream::default());
     let mut console =
@@ -102,7 +102,7 @@ fn peer_name_is_accepted_case_insensitively_in_place_of_dns_name() {
 }
 
 #[test]
-fn vm_show_prints_bandwidth_as_rate_and_does_not_repeat_advice() {
+fn vm_show_prints_bandwidth_in_kbit_per_second_and_a_suggested_fix_only_once() {
     let mut vm = samples::vm_detail();
     // 3 MiB in ten minutes.
     vm.status.last_point_at = Some(Utc(UnixMillis(samples::at().0.0 + 600_000)));
@@ -119,7 +119,7 @@ fn vm_show_prints_bandwidth_as_rate_and_does_not_repeat_advice() {
 }
 
 #[test]
-fn failover_status_shows_only_the_next_step_reported_by_agent() {
+fn failover_status_suggests_a_next_action_only_if_the_agent_reports_one() {
     let mut status = samples::failover_status();
     status.next = None;
     let shown = status.text(&terminal());
@@ -130,7 +130,7 @@ fn failover_status_shows_only_the_next_step_reported_by_agent() {
 }
 
 #[test]
-fn vms_are_counted_and_listed_by_their_phase() {
+fn status_summary_counts_vms_by_replication_and_failover_state() {
     let vm = |phase| {
         let mut vm = samples::vm_status();
         (vm.phase, vm.state) = (phase, ReplicationState::Replicating);
@@ -147,7 +147,7 @@ fn vms_are_counted_and_listed_by_their_phase() {
 }
 
 #[test]
-fn a_recovery_time_is_shown_only_for_a_drill_or_failover_and_not_above_a_prompt() {
+fn recovery_time_is_shown_only_for_test_or_real_failover_and_not_before_confirmation() {
     let shows_time = |run: &RunStatus| run.text(&terminal()).contains("Recovery time: 50s.");
     let run = |goal| RunStatus { goal, ..samples::run_status() };
     let goals = [Goal::Drill, Goal::Failover, Goal::Move, Goal::Failback, Goal::Restore];
@@ -156,7 +156,7 @@ fn a_recovery_time_is_shown_only_for_a_drill_or_failover_and_not_above_a_prompt(
 }
 
 #[test]
-fn a_long_data_loss_is_given_in_days_and_only_once_if_both_estimates_read_the_same() {
+fn failover_status_shows_long_data_loss_in_days_and_omits_an_equal_second_estimate() {
     let mut status = samples::failover_status();
     status.loss_seconds = Some(961 * 3600 + 20);
     status.loss_if_died = Some(LossIfDied { at: samples::at(), seconds: 961 * 3600 });
@@ -168,7 +168,7 @@ fn a_long_data_loss_is_given_in_days_and_only_once_if_both_estimates_read_the_sa
 }
 
 #[test]
-fn site_protect_reports_unchanged_vms_and_end_of_wait() {
+fn site_protect_command_reports_already_replicated_vms_and_when_nothing_is_left_to_wait_for() {
     let agent = Agent::start();
     let output = |line| words(&agent.ask_as(Reader::Terminal, &words(line)).out).join(" ");
     let shown = output("site protect --yes");

@@ -68,7 +68,7 @@ rw    9   witness  suspect  0.1.0    2      10.0.0.13:7443
 }
 
 #[test]
-fn vm_show_and_point_export_print_file_locations() {
+fn vm_show_and_recovery_point_export_print_file_locations() {
     let agent = Agent::start();
     let vm = agent.ask(&["vm", "show", "web"]).out;
     assert!(vm.contains("/srv/replicas/6f1c2a52") && vm.contains("/vms/old/disk.raw on r1: no longer in use"), "{vm}");

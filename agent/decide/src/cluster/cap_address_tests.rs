@@ -95,7 +95,7 @@ proptest! {
 }
 
 #[test]
-fn default_lease_gives_expected_renewal_expiry_and_takeover_times() {
+fn default_leader_lease_gives_expected_floating_ip_renewal_expiry_and_takeover_times() {
     assert_eq!(renewal_deadline(at(10_000), L), at(10_500));
     assert_eq!(latest_expiry(at(10_000), L), at(12_500));
     // 2 s - 3/4 L, drift and margin.
@@ -106,12 +106,12 @@ fn default_lease_gives_expected_renewal_expiry_and_takeover_times() {
 }
 
 #[test]
-fn lease_request_time_is_derived_from_lease_end() {
+fn leader_lease_request_time_can_be_computed_back_from_its_expiry_time() {
     assert_eq!(lease_requested_at(lease::ends_at(at(12_345), L), L), at(12_345));
 }
 
 #[test]
-fn address_is_renewed_within_quarter_lease_and_not_before_takeover_time() {
+fn floating_ip_is_renewed_within_a_quarter_of_leader_lease_and_not_before_takeover_time() {
     let from = earliest_takeover(at(9_000), L);
     assert_eq!(decide_renewal(at(9_100), from, L, at(9_200)), Renewal::Wait(from));
     assert_eq!(decide_renewal(at(10_000), from, L, at(10_499)), Renewal::Send);
@@ -123,7 +123,7 @@ fn address_is_renewed_within_quarter_lease_and_not_before_takeover_time() {
 }
 
 #[test]
-fn address_announcements_repeat_and_missed_ones_are_coalesced() {
+fn floating_ip_announcements_repeat_and_missed_ones_are_coalesced() {
     let mut announcements = Announcements::new(at(1000));
     assert_eq!(announcements.next_due(), Some(at(1000)));
     assert!(announcements.is_due(at(1000)) && !announcements.is_due(at(1050)));
@@ -134,7 +134,7 @@ fn address_announcements_repeat_and_missed_ones_are_coalesced() {
 }
 
 #[test]
-fn address_conflict_alarms_once_and_is_answered_at_limited_rate() {
+fn floating_ip_conflict_alarms_once_per_mac_and_reannouncements_are_rate_limited() {
     let mut rival = AddressConflict::default();
     assert_eq!(rival.record_claim("aa", at(0)), ConflictResponse { alarm: true, announce: true });
     assert_eq!(rival.record_claim("aa", at(1000)), ConflictResponse::default());
@@ -148,7 +148,7 @@ fn address_conflict_alarms_once_and_is_answered_at_limited_rate() {
 }
 
 #[test]
-fn each_interface_problem_has_a_specific_message() {
+fn each_reason_a_nic_cannot_carry_the_floating_ip_has_a_specific_message() {
     let interface: InterfaceName = "eth0".parse().unwrap();
     let link = Link { index: 2, up: true, running: true };
     let well = HostState { link: Some(link), permitted: true, static_address: None };

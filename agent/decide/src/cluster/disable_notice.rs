@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disable_notice_is_retried_after_transient_errors_only() {
+    fn telling_peer_site_that_replication_is_disabled_is_retried_only_after_transient_errors() {
         let of = |class, code: &str| classify_response(&Err(Refusal::new(class, code, "why")));
         assert_eq!(
             (classify_response(&Ok(())), of(Class::NotFound, "not_found")),

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_for_move_or_copy_in_progress() {
+    fn host_drain_waits_for_replica_move_or_copy_in_progress() {
         let all = [candidate(1), candidate(2), candidate(3)];
         let handover = Some(Handover { to: id(3), since: UnixMillis(0), begun: Position::default() });
         assert_eq!(

@@ -169,7 +169,7 @@ mod tests {
     const B: &str = "10.0.0.66:40000";
 
     #[test]
-    fn key_used_from_two_addresses_alarms_but_address_change_does_not() {
+    fn node_key_used_from_two_ips_at_once_raises_alarm_but_an_ip_change_does_not() {
         assert_eq!(alarm(&[&[A], &[A], &[], &[A], &[A]]), None, "silent for a while");
         assert_eq!(
             alarm(&[&[A], &[A, B], &[B], &[B]]),

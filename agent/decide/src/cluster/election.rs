@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn witness_campaigns_after_three_leases_without_log_entry() {
+    fn witness_starts_election_only_after_raft_log_is_idle_for_three_lease_periods() {
         let witness = |still| PreVote { witness: true, log_idle: still, ..pre_vote(3, &[(2, false)]) };
         assert_eq!(should_campaign(&witness(LEASE * 3 - Duration::from_millis(1)), LEASE), Some(false));
         assert_eq!(should_campaign(&witness(LEASE * 3), LEASE), Some(true));

@@ -135,7 +135,7 @@ fn removed_or_never_seen_node_is_not_quarantined() {
 }
 
 #[test]
-fn quarantine_finding_gives_cause_and_remedy() {
+fn quarantined_node_warning_gives_failure_count_and_command_to_restore_the_node() {
     let held = QuarantineReport { member: id(3), losses: 4, steady_seconds: 600, until: None };
     let found = findings(&[("r3".parse().unwrap(), held)]);
     assert_eq!((found[0].code.as_str(), found[0].about.as_str()), (codes::NODE_QUARANTINED, "r3"));

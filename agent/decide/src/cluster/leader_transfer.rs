@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn ineligible_successor_is_refused_with_reason() {
+    fn leadership_transfer_to_ineligible_node_is_refused_with_reason() {
         let bad = [
             ("witness", LeaderCandidate { witness: true, ..candidate(2) }),
             ("drained", LeaderCandidate { drained: true, ..candidate(2) }),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_with_least_lag_is_preferred_as_successor() {
+    fn leadership_transfer_prefers_the_voter_with_least_log_lag() {
         let (learner, late, near) = (
             LeaderCandidate { is_voter: false, ..candidate(2) },
             LeaderCandidate { lag: Some(3), ..candidate(3) },
@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chosen_successor_is_eligible_and_no_better_candidate_exists(
+        fn leadership_transfer_picks_an_eligible_node_preferring_unquarantined_voters(
             candidates in prop::collection::vec(any_candidate(), 0..6),
         ) {
             let able: Vec<&LeaderCandidate> = candidates.iter().filter(|candidate| check_can_lead(candidate).is_ok()).collect();

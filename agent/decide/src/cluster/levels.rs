@@ -77,7 +77,7 @@ mod tests {
     const NEW: Level = Level::OWN;
 
     #[test]
-    fn cluster_level_rises_only_when_all_members_are_connected_and_upgraded() {
+    fn cluster_feature_version_rises_only_when_all_members_are_connected_and_upgraded() {
         assert_eq!(raised_level(OLD, [Some(NEW), Some(NEW)]), Some(NEW));
         assert_eq!(raised_level(OLD, [Some(NEW), Some(OLD)]), None, "one is old");
         assert_eq!(raised_level(OLD, [Some(NEW), None]), None, "one is not connected");

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_is_refused_while_its_member_list_is_older_than_a_day() {
+    fn peer_site_is_refused_while_its_member_list_is_unconfirmed_for_over_a_day() {
         let mut peer = peer(1_000);
         assert_eq!(expired_error(&peer, UnixMillis(1_000 + DAY)), None);
         let refused = expired_error(&peer, UnixMillis(1_001 + DAY)).unwrap();
@@ -77,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn clock_set_back_does_not_expire_peer_list() {
+    fn clock_set_back_does_not_expire_member_list_of_peer_site() {
         assert_eq!(expired_error(&peer(10 * DAY), UnixMillis(0)), None);
     }
 
     proptest! {
         #[test]
-        fn expired_peer_list_stays_expired_until_confirmed(
+        fn expired_member_list_of_peer_site_stays_expired_until_confirmed_again(
             confirmed in 0u64..10 * DAY,
             now in 0u64..10 * DAY,
             later in 0u64..10 * DAY,

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_accepted_only_from_authorized_proposers() {
+    fn every_raft_command_is_accepted_only_from_authorized_proposers() {
         let words: Vec<&str> = TABLE.split_whitespace().collect();
         let whose: std::collections::BTreeMap<&str, &str> = words.chunks(2).map(|pair| (pair[0], pair[1])).collect();
         let commands: Vec<Command> = golden(include_bytes!("../../../../proto/tests/golden/command.bin"));
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn order_from_stale_term_is_refused() {
+    fn request_with_a_stale_fencing_term_is_refused() {
         let term = |index| Term(Position::new(0, index));
         assert_eq!((check_term(None, term(7)), check_term(Some(term(7)), term(7))), (Ok(()), Ok(())));
         assert_eq!(check_term(Some(term(7)), term(9)), Ok(()), "this host may be behind");
@@ -312,7 +312,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_is_accepted_only_if_its_term_is_current_or_newer(
+        fn request_is_accepted_only_if_its_fencing_term_is_current_or_newer(
             newest in prop::option::of((0u16..3, 0u64..5)),
             ordered in (0u16..3, 0u64..5),
         ) {

@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn recovery_has_no_blockers_only_for_isolated_host_without_quorum(
+        fn forced_cluster_recovery_is_allowed_only_on_isolated_non_witness_host_without_quorum(
             witness in any::<bool>(),
             quorate in any::<bool>(),
             others in 0usize..5,

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_time_corrects_1970_clock_but_cannot_expire_certificates() {
+    fn time_from_raft_log_corrects_1970_clock_but_cannot_expire_certificates() {
         let floor_of = |committed| time_lower_bound(Some(UnixMillis(committed)), expiry_if_issued_days_ago(1));
         assert_eq!(floor_of(NOW), UnixMillis(NOW));
         assert_eq!(time_lower_bound(None, expiry_if_issued_days_ago(1)), UnixMillis(0));

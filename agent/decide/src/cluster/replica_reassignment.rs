@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn in_sync_copy_takes_over_at_once_but_reseeding_waits_for_timeout() {
+    fn replica_of_down_host_moves_at_once_to_in_sync_host_but_full_resend_waits_for_timeout() {
         let nodes = |up: &[u64], down: &[(u64, u64)]| NodeConditions {
             up: up.iter().map(|n| id(*n)).collect(),
             down: down.iter().map(|(n, since)| (id(*n), at(*since))).collect(),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn host_that_cannot_stage_a_replica_does_not_take_it_over() {
+    fn host_that_cannot_define_the_replica_vm_does_not_take_over_the_replica() {
         let two = replica(1, &[1, 2], None, true);
         let mut unable = StagingFailures::default();
         unable.update(&faults(&[], &[7]), at(0));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantined_host_takes_over_only_if_no_other_has_the_data() {
+    fn quarantined_host_takes_over_a_replica_only_if_no_other_live_host_is_in_sync() {
         let three = replica(1, &[1, 2, 3], None, true);
         let mut nodes = NodeConditions {
             up: BTreeSet::from([id(2), id(3)]),

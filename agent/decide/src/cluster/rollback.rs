@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn node_behind_its_position_recorded_by_peers_is_rolled_back() {
+    fn node_whose_raft_log_is_behind_what_peers_saw_is_detected_as_rolled_back() {
         let verdict = |answer: RecordedPosition| detect_rollback(&rollback_check(&[(4, answer)]), LEASE);
         assert_eq!(verdict(recorded(5, 101)), Verdict::RolledBack(mark(5, 101)));
         assert_eq!(verdict(recorded(6, 100)), Verdict::RolledBack(mark(6, 100)), "it has forgotten a vote");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn rollback_check_passes_with_all_answers_or_majority_after_half_lease() {
+    fn raft_log_counts_as_intact_once_all_peers_confirm_or_a_majority_does_after_a_wait() {
         let late = |rollback_check: RollbackCheck| RollbackCheck { waited: LEASE / 2, ..rollback_check };
         let (two, three, four) = ((2, recorded(5, 100)), (3, RecordedPosition::default()), (4, recorded(1, 1)));
         assert_eq!(detect_rollback(&rollback_check(&[]), LEASE), Verdict::Open);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn rollback_message_gives_log_positions_and_remedy() {
+    fn lost_raft_log_entries_message_gives_log_positions_and_rejoin_commands() {
         let loss = LogLoss { kept: mark(5, 100), had: Some(mark(7, 180)) };
         let told = message_with_remedy(&"r3".parse().unwrap(), &loss);
         for word in ["r3", "entry 180 in vote term 7", "entry 100 in vote term 5", "leave --force", "--replaces r3"] {
@@ -215,7 +215,7 @@ mod tests {
     proptest! {
         /// An admitted node has at least what each that answered has seen committed, and a majority has answered.
         #[test]
-        fn rollback_check_never_passes_if_a_peer_recorded_a_later_position(
+        fn raft_log_never_counts_as_intact_if_a_peer_saw_the_node_commit_further(
             kept in (0u64..4, 0u64..4), answers in proptest::collection::btree_map(2u64..6, (0u64..4, 0u64..4), 0..5),
             asked in 0u64..2_000
         ) {

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn new_ca_key_survives_loss_of_any_minority_of_issuers() {
+    fn ca_rotation_requires_a_majority_of_signing_nodes_to_have_the_new_key() {
         assert!(check_issuers(1, &[]).is_ok());
         assert!(check_issuers(2, &names(&["r2"])).is_err());
         assert!(check_issuers(3, &names(&["r3"])).is_ok());
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn no_step_is_due_without_ca_rotation() {
+    fn ca_rotation_takes_no_action_unless_one_was_started() {
         assert_eq!(next_step(&State::default(), UnixMillis(0)), Step::None);
     }
 

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn vms_that_start_on_one_host_share_its_memory() {
+    fn vms_starting_on_one_host_must_fit_its_memory_together_unless_overcommit_is_allowed() {
         let mut verdict = Verdict::default();
         verdict.demand.bytes = 6 * GIB;
         verdict.supply.bytes = Some(10 * GIB);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_preflight_check_blocks_start_but_unsupported_one_only_warns() {
+    fn pending_preflight_check_blocks_vm_start_but_unsupported_one_only_warns() {
         let mut together = GroupAdmission::new(true);
         assert_eq!(code(&mut together, "r1", &Verdict::pending("busy")), "trial_pending");
         let mut verdict = Verdict::default();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn host_change_warns_that_snapshots_will_be_lost() {
+    fn moving_vm_to_another_host_is_allowed_with_warning_that_snapshots_will_be_lost() {
         let code = codes::SNAPSHOTS_END_WITH_MOVE.to_owned();
         let note = Note { vm: Note::HOST, code, message: "snapshots end".to_owned(), remedy: String::new() };
         let mut verdict = Verdict::default();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn new_host_may_lack_only_networks_that_current_host_also_lacks() {
+    fn vm_may_move_to_a_host_missing_a_network_only_if_current_host_also_lacks_it() {
         let lacks = |network: &str| Note {
             vm: Note::HOST,
             code: codes::ADAPTER_UNCONNECTED.to_owned(),

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_reports_during_boot_do_not_replace_recorded_addresses() {
+    fn partial_guest_agent_reports_during_boot_do_not_replace_recorded_ip_addresses() {
         let booted = with_adapters(&[1, 2]);
         let mut without_gateway = booted.clone();
         without_gateway.adapters[0].fixed.gateways.clear();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn unstable_guest_reports_eventually_replace_recorded_addresses() {
+    fn constantly_changing_guest_agent_reports_eventually_replace_recorded_ip_addresses() {
         let recorded = with_adapters(&[1]);
         let mut answers = GuestNetworkReports::default();
         let changing = [with_adapters(&[2]), with_adapters(&[2, 3])].into_iter().cycle().take(11);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn address_removal_needs_three_reports_and_silent_guest_keeps_addresses() {
+    fn guest_ip_is_forgotten_after_three_reports_without_it_but_kept_if_guest_agent_is_silent() {
         let recorded = with_adapters(&[1, 2]);
         let third = |answer: GuestNetwork| {
             let mut answers = GuestNetworkReports::default();

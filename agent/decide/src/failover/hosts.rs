@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_over_vm_is_never_stopped_because_a_record_is_missing() {
+    fn failed_over_vm_is_not_stopped_if_its_failover_may_have_been_lost_from_cluster_state() {
         let (state, replica) = (State::default(), replica(&[1]));
         let promotion = |state| Promotion {
             id: PromotionId(1),

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn low_log_space_warns_and_far_too_little_is_refused() {
+    fn restore_warns_if_disk_space_for_its_changes_is_low_and_is_refused_if_far_too_low() {
         let host = "p1".parse().unwrap();
         let judged = |gibibytes: u64| {
             let warned = space_warning(&host, Some(gibibytes << 30), Path::new("/srv"), 40 << 30);
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn log_space_warning_says_when_change_size_is_unknown() {
+    fn restore_disk_space_warning_says_when_amount_of_changed_data_is_unknown() {
         let warning = space_warning(&"p1".parse().unwrap(), None, Path::new("/srv"), 1 << 20).unwrap();
         assert!(warning.starts_with("the size of the changes is not known in advance, and p1"), "{warning}");
     }

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn final_point_must_be_captured_after_vm_stopped() {
+    fn planned_failover_uses_only_a_recovery_point_captured_after_vm_stopped() {
         assert_eq!(final_point(5, None, None), None);
         assert_eq!(final_point(5, None, Some(&point(6, Consistency::Off))), None);
         assert_eq!(final_point(5, None, Some(&point(7, Consistency::Crash))), None);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn data_loss_is_point_age_and_size_of_later_points() {
+    fn data_loss_estimate_is_age_of_chosen_recovery_point_and_size_of_later_ones() {
         let points: Vec<Point> = (1..=4).map(|sequence| point(sequence, Consistency::Crash)).collect();
         assert_eq!(estimate_loss(&points, &points[1], 9_500), Loss { millis: 7_500, bytes: 200 });
         assert_eq!(estimate_loss(&points, &points[3], 0), Loss { millis: 0, bytes: 0 });
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn handover_response_never_repeats_a_completed_step() {
+    fn planned_failover_does_not_repeat_a_completed_transition_on_reply_from_replica_site() {
         let (id, point) = (PromotionId(1), PointName { sequence: 1, root: Root([0; 32]) });
         assert_eq!(request_for_state(DepartureState::Preparing), None);
         assert_eq!(step_after_response(id, DepartureState::Released(point), HandOff::Open), None);

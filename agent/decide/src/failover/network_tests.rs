@@ -31,7 +31,7 @@ fn origins(plan: &AdapterPlan) -> [Origin; 2] {
 }
 
 #[test]
-fn explicit_addresses_override_subnet_rules_per_address_family() {
+fn explicit_failover_ips_override_subnet_mapping_per_address_family() {
     let primary = network(&["10.1.0.5/16", "fd00:1::5/64"], &["10.1.0.1", "fe80::1"], &["10.1.0.53", "192.0.2.1"]);
     let rules = [rule("10.1.0.0/16", "10.9.0.0/16"), rule("fd00:1::/48", "fd00:9::/48")];
     let synthetic = || adapter(AdapterKind::Synthetic, primary.clone());
@@ -57,7 +57,7 @@ fn explicit_addresses_override_subnet_rules_per_address_family() {
 }
 
 #[test]
-fn failback_restores_original_addresses_unless_setting_or_rule_applies() {
+fn failback_restores_original_ips_unless_explicit_ips_or_subnet_mapping_apply() {
     let away = || adapter(AdapterKind::Synthetic, network(&["10.9.0.5/24", "fd00:9::5/64"], &["10.9.0.1"], &[]));
     let back = |home: Addresses, set: &Addresses, rules: &[SubnetRule]| {
         let set = [("eth0", set)].into_iter().filter(|(_, set)| !set.is_empty()).collect();
@@ -83,7 +83,7 @@ fn failback_restores_original_addresses_unless_setting_or_rule_applies() {
 }
 
 #[test]
-fn longest_prefix_rule_wins_and_gateway_follows_its_address() {
+fn subnet_mapping_with_longest_prefix_wins_and_gateway_is_mapped_like_the_guest_ip() {
     let rules =
         [rule("10.0.0.0/8", "11.0.0.0/8"), rule("10.1.0.0/16", "10.9.0.0/16"), rule("10.1.0.128/25", "192.0.2.128/25")];
     let of = |addresses: &[&str], gateways: &[&str], dns: &[&str]| {
@@ -129,7 +129,7 @@ fn cases() -> impl Strategy<Value = (HostAddress, SubnetRule)> {
 
 proptest! {
     #[test]
-    fn subnet_rule_keeps_host_bits_and_is_reversible((address, (from, to)) in cases()) {
+    fn subnet_mapping_keeps_host_bits_and_is_reversible((address, (from, to)) in cases()) {
         let primary = Addresses { addresses: vec![address], ..Addresses::default() };
         let there = plan_single_adapter(adapter(AdapterKind::Synthetic, primary.clone()), None, &[(from, to)]).planned_adapter();
         let moved = there.network.addresses[0];
@@ -158,7 +158,7 @@ fn reported(kind: AdapterKind, fixed: Addresses, leased: &[&str]) -> (State, Rep
 }
 
 #[test]
-fn cloud_init_keeps_reported_address_only_if_known_to_be_static() {
+fn cloud_init_keeps_guest_reported_ip_only_if_known_to_be_static() {
     let given = |fixed: Addresses, leased: &[&str]| {
         let (state, replica) = reported(AdapterKind::Synthetic, fixed, leased);
         let plan = plan_for_replica(&state, &replica).remove(0);
@@ -172,7 +172,7 @@ fn cloud_init_keeps_reported_address_only_if_known_to_be_static() {
 }
 
 #[test]
-fn emulated_adapter_covered_by_subnet_rule_gets_warning() {
+fn emulated_nic_covered_by_failover_subnet_mapping_gets_warning() {
     let warnings = |kind, address| {
         let (state, replica) = reported(kind, network(&[address], &[], &[]), &[]);
         emulated_adapter_warnings(&state, &replica).len()

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn vm_start_is_blocked_before_planned_failover_proceeds() {
+    fn planned_failover_first_blocks_the_primary_vm_from_starting() {
         let free = HostFacts { is_locked: Some(false), ..HostFacts::default() };
         assert_eq!(due(&Sites::new().states[0], free), []);
         let [home, _] = Sites::new().given(0, Action::Planned).unwrap().states;
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn task_error_is_not_cleared_by_success_of_unrelated_task() {
+    fn reverse_replication_error_is_not_cleared_by_success_of_unrelated_background_task() {
         for other in [Task::Lock, Task::Watch, Task::BringUpTest, Task::Upkeep] {
             assert!(!other.replaces_fault_of(Task::Reverse, false), "{other:?}");
         }

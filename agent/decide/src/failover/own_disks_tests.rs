@@ -58,7 +58,7 @@ fn images_on_one_file_system_must_fit_together_with_headroom() {
 }
 
 #[test]
-fn restore_writes_only_disks_in_the_point_and_lists_skipped_ones() {
+fn restore_writes_only_disks_in_the_recovery_point_and_lists_skipped_ones() {
     let added = changed("vdb", |disk, _| disk.wanted = None);
     let gone = changed("vdb", |disk, _| disk.image = None);
     let excluded = changed("vdc", |disk, _| disk.is_excluded = true);
@@ -70,7 +70,7 @@ fn restore_writes_only_disks_in_the_point_and_lists_skipped_ones() {
 }
 
 #[test]
-fn unwritable_image_is_replaced_only_on_failback_of_locally_defined_vm() {
+fn unwritable_disk_image_is_replaced_only_on_failback_of_a_libvirt_defined_vm() {
     let used = changed("vda", |_, found| found.write_blocker = Some(unusable_image_error("it is in use".to_owned())));
     let plan = planned(Purpose::Homecoming, &[used.clone(), disk("vdb", 0)]).unwrap();
     assert_eq!(
@@ -88,7 +88,7 @@ fn unwritable_image_is_replaced_only_on_failback_of_locally_defined_vm() {
 }
 
 #[test]
-fn plan_warns_if_scattered_changes_might_not_fit() {
+fn disk_overwrite_warns_if_scattered_writes_might_allocate_more_than_the_free_space() {
     const MIB: u64 = 1 << 20;
     let image = Image { bytes: 1000 * MIB, ..disk("vda", 0).0.image.unwrap() };
     let overlap = Overlap { kept_bytes: 0, differing_bytes: 100 * LEAF_BYTES, new_bytes: 0 };
@@ -104,7 +104,7 @@ fn plan_warns_if_scattered_changes_might_not_fit() {
 }
 
 #[test]
-fn unmeasured_disk_is_retried_but_unreadable_disk_does_not_block_planning() {
+fn vm_disk_of_not_yet_known_size_gives_retryable_error_but_unusable_image_does_not() {
     let report = |code: &str| VmReport {
         vm: VmSpec {
             id: VmId(uuid::Uuid::nil()),

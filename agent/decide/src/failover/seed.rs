@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn unmapped_adapter_keeps_static_address_reported_by_guest() {
+    fn nic_without_failover_ip_keeps_its_guest_reported_static_ip_in_cloud_init_config() {
         let adapters = ["changed", "fixed", "leased"].map(|name| adapter(name, &[], &[], &[]));
         let set = adapter("", &["10.9.0.5/24"], &[], &[]).network;
         let mut plans = plan_adapters(&adapters, &[("changed", &set)].into(), &[], &[]);

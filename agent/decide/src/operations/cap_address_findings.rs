@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn each_floating_ip_problem_gives_one_finding() {
+    fn each_floating_ip_problem_is_reported_once_with_severity_and_suggested_fix() {
         assert_eq!(findings(&healthy()), []);
         assert_eq!(findings(&CapAddressFact { owner: None, ..healthy() }), [], "that nobody owns it is told elsewhere");
         let unfit = vec![("r2".to_owned(), "there is no interface eth0".to_owned())];
@@ -126,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn floating_ip_finding_count_equals_problem_count(
+        fn any_combination_of_floating_ip_problems_gives_one_diagnostic_per_problem(
             held in any::<bool>(),
             foreign in any::<bool>(),
             unannounced in any::<bool>(),

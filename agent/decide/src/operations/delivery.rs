@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failing_channel_logs_one_event_and_stays_a_finding_until_it_works() {
+    fn failing_alert_channel_logs_one_event_and_is_reported_until_it_works_again() {
         let mut deliveries = Deliveries::default();
         let mut record = |channel, error: Option<&str>| {
             let event = deliveries.record(&DeliveryAttempt::new(channel, error.map(str::to_owned)), UnixMillis(1));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_mail_or_a_recent_hook_gets_advice() {
+    fn host_without_alert_email_or_recently_run_alert_script_is_advised_to_set_up_alerts() {
         let mut deliveries = Deliveries::default();
         assert!(deliveries.recipient_advice("r1", false, UnixMillis(0)).is_some());
         assert!(deliveries.recipient_advice("r1", true, UnixMillis(0)).is_none());

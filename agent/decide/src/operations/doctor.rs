@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_cluster_has_no_findings() {
+    fn health_check_reports_no_problems_for_a_healthy_cluster() {
         assert_eq!(findings(&healthy()), []);
         assert!(healthy().check_count() > 10);
         let alone = ClusterFact { voters: 1, live_voters: 1, ..healthy().cluster };
@@ -353,7 +353,7 @@ mod tests {
     type Mutation = Box<dyn FnOnce(&mut Facts)>;
 
     #[test]
-    fn each_problem_gives_one_finding_with_expected_severity() {
+    fn health_check_reports_each_problem_once_with_expected_severity() {
         use Level::{Critical, Warning};
         let detail = |severity| HealthDetail {
             code: "point_late".into(),
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_problem_without_a_remedy_does_not_refer_to_doctor_itself() {
+    fn doctor_command_does_not_suggest_running_itself_for_a_vm_problem_without_known_fix() {
         let detail = HealthDetail {
             code: "cannot_send".into(),
             severity: Health::Critical,
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_are_sorted_by_severity() {
+    fn health_check_results_are_sorted_by_severity() {
         let mut facts = healthy();
         facts.timed_out = vec!["a".into()];
         facts.nodes[1].live = false;

@@ -8,7 +8,7 @@ fn leftover(kind: LeftoverKind, location: &str, name: &str) -> Leftover {
 }
 
 #[test]
-fn a_folder_of_another_installation_gets_advice_to_import_and_never_to_delete() {
+fn health_check_advises_importing_never_deleting_replica_files_of_another_installation() {
     for kind in [LeftoverKind::Importable, LeftoverKind::Stale, LeftoverKind::Duplicate] {
         let Finding { message, remedy, .. } = findings(&[leftover(kind, "r1:default", "web")]).remove(0);
         assert!(remedy.contains("landfall storage import"), "{remedy}");
@@ -18,7 +18,7 @@ fn a_folder_of_another_installation_gets_advice_to_import_and_never_to_delete() 
 }
 
 #[test]
-fn leftover_replica_finding_warns_of_only_copy_before_offering_removal() {
+fn leftover_replica_warning_says_it_may_be_the_only_copy_before_suggesting_removal() {
     let folder = Leftover { has_writes: true, ..leftover(LeftoverKind::Ended, "r1:default", "web") };
     let Finding { message, remedy, .. } = findings(&[folder]).remove(0);
     assert!(message.contains("including branches"), "{message}");
@@ -26,7 +26,7 @@ fn leftover_replica_finding_warns_of_only_copy_before_offering_removal() {
 }
 
 #[test]
-fn doctor_groups_leftovers_by_kind_and_storage_location() {
+fn health_check_groups_leftover_replica_folders_by_kind_and_storage_location() {
     let leftovers = vec![
         leftover(LeftoverKind::Ended, "r1:default", "old"),
         leftover(LeftoverKind::Importable, "r1:default", "web"),
@@ -42,7 +42,7 @@ fn doctor_groups_leftovers_by_kind_and_storage_location() {
 }
 
 #[test]
-fn a_finding_names_at_most_eight_vms() {
+fn leftover_replica_warning_names_at_most_eight_vms() {
     let leftovers = ["i", "h", "g", "f", "e", "d", "c", "b", "a"]
         .map(|name| leftover(LeftoverKind::Importable, "r1:default", name));
     let message = findings(&leftovers).remove(0).message;

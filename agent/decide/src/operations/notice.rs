@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn short_or_damaged_rewind_journal_alerts_despite_warning_severity() {
+    fn short_or_damaged_point_in_time_journal_sends_alert_despite_warning_severity() {
         let warned = |code| notices(10, 0, |_| vec![Finding { level: Level::Warning, ..finding(code, 1) }]).len();
         assert_eq!(["trail_short", "trail_damaged", "slow_line"].map(warned), [1, 1, 0]);
     }

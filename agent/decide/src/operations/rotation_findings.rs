@@ -86,7 +86,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_pending_host_and_peer_is_reported_after_one_minute(nodes in 0usize..5, peers in 0usize..5, waited in 0u64..120_000) {
+        fn each_host_and_peer_site_delaying_ca_rotation_is_reported_after_one_minute(nodes in 0usize..5, peers in 0usize..5, waited in 0u64..120_000) {
             let fact = RotationFact {
                 begun_at: UnixMillis(1_000),
                 ends_by: "2026-12-07".to_owned(),

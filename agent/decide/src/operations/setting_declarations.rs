@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unit_belongs_to_a_setting_whose_description_names_it() {
+    fn description_of_every_setting_with_a_unit_of_measure_names_that_unit() {
         let all = describe_all();
         for (key, unit) in UNITS {
             let setting = all.iter().find(|setting| setting.key == key).unwrap();

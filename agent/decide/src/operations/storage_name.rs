@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn storage_name_is_refused_only_after_all_hosts_reported_their_storage() {
+    fn unknown_storage_location_is_refused_only_after_all_hosts_reported_their_storage() {
         let name = |text: &str| text.parse::<StorageName>().unwrap();
         let told = [host("r1", Some(&["default"])), host("r2", Some(&["default", "ssd"]))];
         assert_eq!(alternatives_if_unknown(&name("ssd"), &told), None);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_storage_finding_gives_command_to_fix_the_reference() {
+    fn unknown_storage_location_warning_gives_command_to_fix_the_setting_that_names_it() {
         let named = |by: &str| UnknownStorage {
             referenced_by: by.to_owned(),
             name: "ssd".parse().unwrap(),

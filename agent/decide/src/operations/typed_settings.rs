@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rewind_value_off_clears_the_setting() {
+    fn value_off_clears_the_point_in_time_rewind_setting() {
         assert_eq!(normalize([("rewind".to_owned(), Some("Off".to_owned()))].into())["rewind"], None);
     }
 

@@ -44,7 +44,7 @@ fn before(state: &State, points: &[Point], time: u64) -> Option<u64> {
 }
 
 #[test]
-fn points_are_selected_by_arrival_time_despite_false_capture_time() {
+fn recovery_points_are_selected_by_arrival_time_despite_false_capture_time() {
     let (mut state, points) = (away(), [point(1, 1, 100), point(2, 2, 1), point(3, 3, u64::MAX)]);
     date(&mut state, &[arrived(&points[0], 100), arrived(&points[1], 200), arrived(&points[2], 300)], 300);
     assert_eq!([50, 150, 250, 350].map(|time| before(&state, &points, time)), [None, Some(1), Some(2), Some(3)]);
@@ -52,7 +52,7 @@ fn points_are_selected_by_arrival_time_despite_false_capture_time() {
 }
 
 #[test]
-fn reused_point_number_does_not_inherit_arrival_time() {
+fn recovery_point_with_reused_sequence_number_does_not_inherit_old_arrival_time() {
     let (mut state, first, again) = (away(), [point(1, 1, 1), point(2, 2, 1)], [point(1, 1, 1), point(2, 9, 1)]);
     date(&mut state, &[arrived(&first[0], 100), arrived(&first[1], 200)], 200);
     assert_eq!(before(&state, &again, 500), Some(1));
@@ -62,7 +62,7 @@ fn reused_point_number_does_not_inherit_arrival_time() {
 }
 
 #[test]
-fn arrival_times_from_older_version_apply_only_to_same_replica() {
+fn recovery_point_arrival_times_survive_upgrade_unless_they_predate_the_replica() {
     let (mut state, points) = (away(), [point(5, 5, 0), point(7, 7, 0)]);
     // The replica was made at 1: the VM has left and come back since number 9 was the newest.
     state.site.arrive(VM, (5, UnixMillis(0)), None, &[]);
@@ -74,7 +74,7 @@ fn arrival_times_from_older_version_apply_only_to_same_replica() {
 }
 
 #[test]
-fn arrival_times_of_short_lived_points_are_not_committed() {
+fn arrival_times_of_short_lived_recovery_points_are_not_written_to_the_raft_log() {
     let (mut state, first) = (away(), arrived(&point(1, 1, 0), 0));
     assert!(date(&mut state, &[first], 0));
     let head = |sequence: u64| arrived(&Point { stays: false, ..point(sequence, 2, 0) }, sequence * 5000);

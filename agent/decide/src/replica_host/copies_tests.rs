@@ -69,7 +69,7 @@ impl TestCluster {
 }
 
 #[test]
-fn missing_copy_is_added_according_to_placement_rules() {
+fn missing_redundant_replica_copy_is_created_only_on_an_eligible_host() {
     let mut cluster = TestCluster::of(4);
     cluster.candidates[1].witness = true;
     cluster.candidates[2].locations[0].free_bytes = 0;
@@ -87,7 +87,7 @@ fn missing_copy_is_added_according_to_placement_rules() {
 }
 
 #[test]
-fn no_copy_starts_before_first_point_or_during_replica_move() {
+fn no_redundant_replica_copy_starts_before_initial_replication_ends_or_during_a_move() {
     let cluster = TestCluster::of(3);
     let not = |change: &dyn Fn(&mut Replica)| {
         let mut replica = replica(&[1]);
@@ -101,7 +101,7 @@ fn no_copy_starts_before_first_point_or_during_replica_move() {
 }
 
 #[test]
-fn failed_over_replica_keeps_its_copies_and_gets_no_new_ones() {
+fn failed_over_replica_keeps_its_redundant_copies_and_gets_no_new_ones() {
     let cluster = TestCluster::of(3);
     let TestCluster { candidates, down, unfit, resting } = &cluster;
     let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
@@ -113,7 +113,7 @@ fn failed_over_replica_keeps_its_copies_and_gets_no_new_ones() {
 }
 
 #[test]
-fn down_copy_leaves_in_sync_set_unless_replica_host_is_down_too() {
+fn down_host_leaves_in_sync_replica_set_unless_the_receiving_host_is_down_too() {
     let mut cluster = TestCluster::of(3);
     cluster.down = set(&[2]);
     assert_eq!(cluster.next(&replica(&[1, 2]), 2), Some(Step::Leave(id(2))));
@@ -125,7 +125,7 @@ fn down_copy_leaves_in_sync_set_unless_replica_host_is_down_too() {
 }
 
 #[test]
-fn unfit_copy_is_removed_only_after_its_replacement_is_in_sync() {
+fn replica_copy_on_unhealthy_host_is_removed_only_after_its_replacement_is_in_sync() {
     let mut cluster = TestCluster::of(3);
     cluster.candidates[1].vm_service_fault = Some("is stopped".to_owned());
     cluster.unfit = set(&[2]);
@@ -136,7 +136,7 @@ fn unfit_copy_is_removed_only_after_its_replacement_is_in_sync() {
 }
 
 #[test]
-fn copy_in_progress_is_aborted_if_host_is_down_drained_or_not_needed() {
+fn replica_copy_in_progress_is_aborted_if_target_host_is_down_drained_or_not_needed() {
     let mut cluster = TestCluster::of(3);
     let joining = Replica { joiner: Some(Joiner { member: id(2), begun: Position::default() }), ..replica(&[1]) };
     assert_eq!(cluster.next(&joining, 2), None);
@@ -149,7 +149,7 @@ fn copy_in_progress_is_aborted_if_host_is_down_drained_or_not_needed() {
 }
 
 #[test]
-fn removed_host_gets_cooldown_and_host_is_unfit_only_after_delay() {
+fn host_that_lost_its_replica_copy_gets_no_new_one_during_a_cooldown() {
     let at = |seconds| Time(Duration::from_secs(seconds));
     let (mut ledger, one) = (CopyHistory::default(), replica(&[1, 2]));
     let vm = one.vm.id;
@@ -184,7 +184,7 @@ fn removed_host_gets_cooldown_and_host_is_unfit_only_after_delay() {
 proptest! {
     /// The in-sync set never loses the replica host or a needed healthy host, and never gains an ineligible one.
     #[test]
-    fn copy_management_never_removes_a_needed_healthy_copy(
+    fn replica_redundancy_management_never_removes_a_needed_healthy_copy(
         count in 1u64..6, members in 0u8..32, down in 0u8..32, unfit in 0u8..32, faults in 0u8..32, wanted in 1usize..3,
         seed in any::<u64>(),
     ) {

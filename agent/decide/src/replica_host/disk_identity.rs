@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_without_identity_match_by_name_unless_missing_in_between() {
+    fn disks_without_id_match_across_recovery_points_by_name_unless_absent_in_between() {
         let both = [("vda", 9), ("vdb", 9)];
         assert_eq!(same_by_name(&[point(1, &both), point(3, &both)], 0), ["vda", "vdb"]);
         assert_eq!(same_by_name(&[point(1, &both), point(2, &both[..1]), point(3, &both)], 0), ["vda"]);

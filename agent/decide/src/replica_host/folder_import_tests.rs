@@ -93,7 +93,7 @@ fn mentions(notes: &[String], text: &str) -> bool {
 }
 
 #[test]
-fn a_folder_without_a_record_gets_defaults_and_keeps_its_points_for_35_days() {
+fn replica_import_without_metadata_uses_defaults_and_keeps_recovery_points_for_35_days() {
     let facts = FolderFacts { former_name: Some("web".to_owned()), journal_seconds: Some(3_600), ..folder(None, &[]) };
     let (import, notes) = plan(&facts);
     assert_eq!(import.record.points.rewind_seconds, Some(3_600));
@@ -107,7 +107,7 @@ fn a_folder_without_a_record_gets_defaults_and_keeps_its_points_for_35_days() {
 }
 
 #[test]
-fn the_store_accepts_the_defaults_of_a_folder_without_a_record() {
+fn replica_import_without_metadata_is_accepted_by_the_cluster_state_machine() {
     let [_, mut away] = Sites::new().states;
     commit(&mut away, Command::RemoveReplica { vm: VM, primary: None }).unwrap();
     away.level = Level(9);
@@ -118,7 +118,7 @@ fn the_store_accepts_the_defaults_of_a_folder_without_a_record() {
 }
 
 #[test]
-fn import_keeps_holds_only_on_existing_points_for_one_to_seven_days() {
+fn replica_import_keeps_pruning_protection_of_existing_recovery_points_for_1_to_7_days() {
     let hold = |point, at, until| ChangeHold { point, arrived_at: UnixMillis(at), until: UnixMillis(until) };
     let other_content = PointName { root: Root([1; 32]), ..point(5) };
     let mut record = record(false);
@@ -133,7 +133,7 @@ fn import_keeps_holds_only_on_existing_points_for_one_to_seven_days() {
 }
 
 #[test]
-fn a_damaged_record_is_reported_and_replaced_by_defaults() {
+fn replica_import_reports_damaged_metadata_and_uses_defaults() {
     let damage = Refusal::new(Class::Failed, "bad_record", "the record is damaged");
     let (import, notes) = plan(&FolderFacts { record: Err(damage), ..folder(None, &[]) });
     assert_eq!(import, plan(&folder(None, &[])).0);
@@ -141,13 +141,13 @@ fn a_damaged_record_is_reported_and_replaced_by_defaults() {
 }
 
 #[test]
-fn a_folder_without_points_is_refused() {
+fn import_of_replica_folder_without_recovery_points_is_refused() {
     let facts = FolderFacts { manifest: Manifest::empty(VM), ..folder(Some(record(false)), &[]) };
     assert_eq!(plan_for(&request(), &facts).unwrap_err().code, "not_found");
 }
 
 #[test]
-fn a_failover_continues_from_its_images_and_a_running_vm_is_not_restarted() {
+fn imported_failed_over_vm_resumes_from_its_disk_images_and_is_not_restarted_if_running() {
     let resumption =
         |defined| plan(&FolderFacts { defined, ..folder(Some(record(true)), &[stored_run()]) }).0.resumption;
     assert_eq!(resumption(Some((RUN, true))), Some(Resumption::Running));
@@ -156,7 +156,7 @@ fn a_failover_continues_from_its_images_and_a_running_vm_is_not_restarted() {
 }
 
 #[test]
-fn a_failover_without_usable_images_continues_from_a_point_with_a_warning() {
+fn imported_failed_over_vm_without_usable_images_resumes_from_recovery_point_with_warning() {
     let unusable = [
         StoredRun { id: PromotionId(9), ..stored_run() },
         StoredRun { base: Some(2), ..stored_run() },
@@ -171,7 +171,7 @@ fn a_failover_without_usable_images_continues_from_a_point_with_a_warning() {
 }
 
 #[test]
-fn vm_whose_disks_moved_out_of_folder_resumes_from_its_newest_point() {
+fn imported_vm_whose_disks_left_the_replica_folder_resumes_from_newest_recovery_point() {
     let resumption = |path: &str| {
         let mut record = record(true);
         record.points.fork = Some(ForkRecord { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
@@ -184,7 +184,7 @@ fn vm_whose_disks_moved_out_of_folder_resumes_from_its_newest_point() {
 }
 
 #[test]
-fn started_images_imply_a_failover_only_if_folder_has_no_record() {
+fn replica_import_infers_failover_from_booted_disk_images_only_if_metadata_is_missing() {
     let (import, _) = plan(&folder(None, &[stored_run()]));
     let failover = import.record.failover.unwrap();
     assert_eq!((failover.promotion.id, failover.run_point, failover.is_home_suspect), (RUN, Some(POINT), true));
@@ -195,7 +195,7 @@ fn started_images_imply_a_failover_only_if_folder_has_no_record() {
 }
 
 #[test]
-fn importing_record_with_start_command_requires_trust() {
+fn importing_replica_metadata_with_a_vm_start_command_requires_explicit_trust() {
     let program = VmSpec { launch: Launch { command: vec!["guest".into()], images: Vec::new() }, ..record(true).vm };
     let mut records = [record(true), record(true), record(true)];
     records[0].vm = program.clone();
@@ -209,7 +209,7 @@ fn importing_record_with_start_command_requires_trust() {
 }
 
 #[test]
-fn the_start_command_of_the_home_site_replaces_the_stored_one() {
+fn replica_import_prefers_vm_start_command_from_primary_site_over_the_stored_one() {
     let mut stored = record(false);
     stored.vm.launch.command = vec!["stored".into()];
     let mut placed = stored.vm.clone();
@@ -221,7 +221,7 @@ fn the_start_command_of_the_home_site_replaces_the_stored_one() {
 }
 
 #[test]
-fn import_drops_labels_of_missing_points_and_extends_expired_ones_by_a_day() {
+fn import_drops_labels_of_missing_recovery_points_and_extends_expired_labels_by_a_day() {
     let mut record = record(false);
     let marked = [point(2), point(3), PointName { sequence: 4, root: Root([1; 32]) }];
     record.points.kept = marked.map(|point| KeptRecord { point, at: UnixMillis(1), vm: None }).into();
@@ -237,7 +237,7 @@ fn import_drops_labels_of_missing_points_and_extends_expired_ones_by_a_day() {
 }
 
 #[test]
-fn an_undated_point_is_dated_between_its_predecessor_and_now() {
+fn imported_recovery_point_without_arrival_time_is_dated_between_its_predecessor_and_now() {
     let mut record = record(false);
     record.points.dates = vec![(point(3), UnixMillis(DAY))];
     let mut facts = folder(Some(record), &[]);
@@ -247,7 +247,7 @@ fn an_undated_point_is_dated_between_its_predecessor_and_now() {
 }
 
 #[test]
-fn a_stale_folder_keeps_its_points_for_35_days_and_continues_no_failover() {
+fn import_of_stale_replica_keeps_recovery_points_for_35_days_and_resumes_no_failover() {
     let mut record = record(true);
     record.points.fork = Some(ForkRecord { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
     record.points.stays = vec![StayRecord { from: 3, since: UnixMillis(7), next: None }];
@@ -261,7 +261,7 @@ fn a_stale_folder_keeps_its_points_for_35_days_and_continues_no_failover() {
 }
 
 #[test]
-fn import_resumes_reversed_vm_only_if_its_images_are_in_the_folder() {
+fn import_resumes_reverse_replicated_vm_only_if_its_disk_images_are_in_the_replica_folder() {
     let resumption = |runs: &[StoredRun]| {
         plan(&FolderFacts { standing: Standing::Local, ..folder(Some(record(true)), runs) }).0.resumption
     };
@@ -269,7 +269,7 @@ fn import_resumes_reversed_vm_only_if_its_images_are_in_the_folder() {
 }
 
 #[test]
-fn import_does_not_resume_failover_if_primary_site_has_vm_back() {
+fn replica_import_does_not_resume_failover_if_vm_has_failed_back_to_primary_site() {
     let resumption = |standing, lineage| {
         let request = ImportRequest { placed: Some((record(true).vm, lineage)), ..request() };
         plan_for(&request, &FolderFacts { standing, ..folder(Some(record(true)), &[stored_run()]) })
@@ -286,7 +286,7 @@ fn import_does_not_resume_failover_if_primary_site_has_vm_back() {
 }
 
 #[test]
-fn import_resumes_from_point_if_record_names_external_snapshot() {
+fn imported_vm_resumes_from_recovery_point_if_its_disk_is_an_external_snapshot() {
     let resumption = |file: &str| {
         let (mut record, mut run) = (record(true), stored_run());
         let path = format!("/srv/{VM}/run-{RUN}/images/{file}");
@@ -300,7 +300,7 @@ fn import_resumes_from_point_if_record_names_external_snapshot() {
 }
 
 #[test]
-fn an_oversize_record_loses_its_oldest_specifications_until_it_fits_a_log_entry() {
+fn oversized_imported_metadata_drops_oldest_vm_definitions_until_it_fits_a_raft_entry() {
     let mut record = record(false);
     let large = VmSpec { launch: libvirt_launch(&"x".repeat(2000)), ..record.vm.clone() };
     let kept = |sequence| KeptRecord { point: point(sequence), at: UnixMillis(1), vm: Some(large.clone()) };

@@ -48,7 +48,7 @@ fn assert_wins(better: FoundFolder, worse: FoundFolder) {
 }
 
 #[test]
-fn folder_copies_rank_by_status_then_epoch_then_images_then_point_number() {
+fn import_prefers_current_replica_folder_then_later_generation_then_one_with_vm_images() {
     let later_epoch = Epoch::from_number(11);
     assert_wins(folder(4, 4), FoundFolder { standing: Standing::Moved, epoch: later_epoch, ..folder(5, 5) });
     assert_wins(FoundFolder { epoch: later_epoch, ..folder(4, 4) }, FoundFolder { has_images: true, ..folder(5, 5) });
@@ -57,20 +57,20 @@ fn folder_copies_rank_by_status_then_epoch_then_images_then_point_number() {
 }
 
 #[test]
-fn copies_of_different_installations_rank_by_capture_time() {
+fn import_prefers_latest_captured_data_among_replica_folders_of_different_installations() {
     let older = FoundFolder { epoch: Epoch::from_number(99), has_images: true, ..folder(99, 4) };
     assert_wins(FoundFolder { installation: Some(2), ..folder(1, 5) }, older.clone());
     assert_wins(FoundFolder { installation: None, ..folder(1, 5) }, older);
 }
 
 #[test]
-fn a_readable_copy_wins_over_a_damaged_one() {
+fn import_prefers_a_readable_replica_folder_over_a_damaged_one() {
     let damaged = FoundFolder { newest: Err("damaged".to_owned()), has_images: true, ..folder(5, 5) };
     assert_wins(FoundFolder { standing: Standing::Moved, ..folder(4, 4) }, damaged);
 }
 
 #[test]
-fn status_of_own_folder_comes_from_committed_state() {
+fn cluster_state_decides_whether_own_replica_folder_is_current_moved_or_ended() {
     let [_, away] = Sites::new().states;
     let record = record_of(&away);
     assert_eq!(standing(&away, HOLDER, VM, Some(&record)), Standing::Current);
@@ -82,7 +82,7 @@ fn status_of_own_folder_comes_from_committed_state() {
 }
 
 #[test]
-fn the_folder_of_a_failed_over_vm_that_became_a_primary_is_local() {
+fn replica_folder_of_failed_over_vm_that_became_primary_is_classed_as_local_vm_storage() {
     // Both sites of the fixture have one cluster ID, so the home site stands in for the other after a reversal.
     let [primary, mut away] = Sites::new().states;
     assert_eq!(standing(&primary, HOLDER, VM, Some(&record_of(&away))), Standing::Ended);
@@ -94,7 +94,7 @@ fn the_folder_of_a_failed_over_vm_that_became_a_primary_is_local() {
 }
 
 #[test]
-fn status_of_foreign_folder_comes_from_its_record() {
+fn replica_folder_of_another_installation_is_current_or_ended_as_its_metadata_says() {
     let [_, away] = Sites::new().states;
     for recorded in [Standing::Current, Standing::Ended] {
         let record = ReplicaRecord { installation: Some(1), standing: recorded, ..record_of(&away) };
@@ -103,14 +103,14 @@ fn status_of_foreign_folder_comes_from_its_record() {
 }
 
 #[test]
-fn a_folder_without_a_record_is_current_unless_the_state_knows_its_vm() {
+fn replica_folder_without_metadata_counts_as_current_unless_its_vm_is_on_another_host() {
     let [_, away] = Sites::new().states;
     assert_eq!(standing(&away, OTHER_HOST, VmId(uuid::Uuid::from_u128(8)), None), Standing::Current);
     assert_eq!(standing(&away, OTHER_HOST, VM, None), Standing::Moved);
 }
 
 #[test]
-fn a_folder_is_foreign_only_if_another_installation_wrote_points_into_it() {
+fn replica_folder_counts_as_foreign_only_with_recovery_points_from_another_installation() {
     let [_, away] = Sites::new().states;
     let own = record_of(&away);
     assert!(!is_foreign(&away, &own, Some(5)));
@@ -120,7 +120,7 @@ fn a_folder_is_foreign_only_if_another_installation_wrote_points_into_it() {
 }
 
 #[test]
-fn after_an_import_only_newer_or_unrelated_copies_remain_foreign() {
+fn after_import_only_newer_or_unrelated_replica_folders_still_count_as_not_imported() {
     let [_, away] = Sites::new().states;
     let record = ReplicaRecord { installation: Some(1), epoch: Epoch::from_number(10), ..record_of(&away) };
     let mut state = without_replica(away);

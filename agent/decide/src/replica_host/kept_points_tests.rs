@@ -49,7 +49,7 @@ fn ages(site: &SiteState, now: u64) -> Vec<u64> {
 }
 
 #[test]
-fn retention_keeps_daily_then_weekly_points_regardless_of_sender_clock() {
+fn retention_keeps_daily_then_weekly_recovery_points_regardless_of_sender_clock() {
     for claimed in [0, u64::MAX] {
         let mut site = SiteState::default();
         offered(&mut site, 35, (0..=200 * DAY).step_by(10), claimed);
@@ -59,7 +59,7 @@ fn retention_keeps_daily_then_weekly_points_regardless_of_sender_clock() {
 }
 
 #[test]
-fn clock_jump_prunes_only_two_points_and_zero_keep_days_prunes_all() {
+fn clock_jump_prunes_only_two_recovery_points_and_zero_day_retention_prunes_all() {
     let mut site = SiteState::default();
     offered(&mut site, 35, (0..=40 * DAY).step_by(100), 0);
     let before = site.kept_of(VM).count();
@@ -70,7 +70,7 @@ fn clock_jump_prunes_only_two_points_and_zero_keep_days_prunes_all() {
 }
 
 #[test]
-fn points_are_still_retained_after_sequence_numbers_restart() {
+fn recovery_points_are_still_retained_after_sequence_numbers_restart() {
     let (mut site, keeping) = (SiteState::default(), RetentionPolicy { days: 35, day_ms: DAY });
     offered(&mut site, 35, [DAY].into_iter(), 0);
     let keeps =

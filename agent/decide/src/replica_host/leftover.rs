@@ -172,7 +172,7 @@ mod tests {
         ReplicaFiles { epoch: Epoch::from_number(10), registered: false, in_use: false, has_branches: false };
 
     #[test]
-    fn leftover_files_are_kept_unless_superseded_on_another_host() {
+    fn leftover_replica_files_are_kept_unless_superseded_on_another_host() {
         assert_eq!(keep_reason(Some(&moved_replica()), ME, FILES), None);
         assert_eq!(keep_reason(None, ME, FILES), Some(KeepReason::Unknown));
         let kept = |change: &dyn Fn(&mut Replica)| {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_for_leftover_files_ends_after_one_day() {
+    fn leftover_replica_files_become_deletable_only_after_a_one_day_grace_period() {
         let since = Time(Duration::from_secs(500));
         assert!(!is_grace_over(since, since));
         assert!(!is_grace_over(since, since.after(GRACE_PERIOD - Duration::from_millis(1))));
@@ -237,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn files_are_deleted_only_if_another_host_has_all_acknowledged_data(
+        fn replica_files_are_deleted_only_if_another_host_has_all_acknowledged_data(
             holder in 2u64..5,
             in_sync in prop::collection::btree_set(2u64..5, 0..4),
             acknowledged in prop::bool::weighted(0.9),

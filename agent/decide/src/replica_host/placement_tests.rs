@@ -45,7 +45,7 @@ fn seed(request: u64) -> [u8; 32] {
 }
 
 #[test]
-fn ineligible_host_is_never_chosen_and_its_reason_is_reported() {
+fn replica_placement_never_chooses_an_ineligible_host_and_reports_why() {
     let bad: [(&str, Candidate); 9] = [
         ("witness", Candidate { witness: true, ..candidate(2) }),
         ("down", Candidate { state: NodeState::Down, ..candidate(3) }),
@@ -92,7 +92,7 @@ fn thin_disk_needs_space_for_data_plus_growth_up_to_its_size() {
 }
 
 #[test]
-fn replica_size_is_recommitted_before_growth_allowance_is_used_up() {
+fn recorded_replica_size_is_updated_before_space_reserved_for_growth_is_used_up() {
     for committed in [0, 1 << 20, 10 << 30, 1 << 40] {
         let counted = add_growth_allowance(committed);
         assert!(!is_size_outdated(Some(committed), committed) && is_size_outdated(Some(committed), counted));
@@ -106,7 +106,7 @@ fn replica_size_is_recommitted_before_growth_allowance_is_used_up() {
 }
 
 #[test]
-fn quarantined_host_is_last_resort_and_only_for_existing_replicas() {
+fn replica_placement_uses_quarantined_host_only_as_last_resort_for_existing_replicas() {
     let held = Candidate { quarantine: Some("was lost 3 times".to_owned()), ..candidate(2) };
     let even = PlacementRequest { allow_quarantined: true, ..placement_request() };
     for request in 0..50 {
@@ -128,7 +128,7 @@ fn quarantined_host_is_last_resort_and_only_for_existing_replicas() {
 }
 
 #[test]
-fn space_is_reserved_only_for_incoming_replicas() {
+fn disk_space_is_reserved_only_for_replicas_still_being_copied_to_the_host() {
     let (here, other) = (MemberId::from_number(1), MemberId::from_number(2));
     let storage: StorageName = "default".parse().unwrap();
     let vm = |number: u128| VmId(uuid::Uuid::from_u128(number));
@@ -199,7 +199,7 @@ fn placement_is_uniform_by_chi_square_test() {
 
 proptest! {
     #[test]
-    fn placement_is_deterministic_per_seed_and_explains_unchosen_hosts(
+    fn replica_placement_is_deterministic_per_random_seed_and_explains_unchosen_hosts(
         count in 0u64..8, down in any::<u8>(), request in any::<u64>()
     ) {
         let candidates: Vec<Candidate> = (0..count)

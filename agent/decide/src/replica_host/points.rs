@@ -93,7 +93,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn point_is_retained_once_per_interval_with_half_cycle_tolerance() {
+    fn one_recovery_point_is_retained_per_interval_even_if_half_a_replication_cycle_early() {
         let stays = |since: u64, frequency: u64| {
             should_retain(Some(Duration::from_secs(since)), HOUR, Duration::from_secs(frequency))
         };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_is_intact_only_if_it_lists_the_same_point_undamaged() {
+    fn host_has_intact_copy_of_a_recovery_point_only_if_it_lists_the_same_hash_undamaged() {
         let (damaged, listed) = (PointState::Damaged, PointState::Listed);
         let other_content = Point { root: Root([2; 32]), ..point(3, listed) };
         let copies = [
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn rpo_is_measured_from_newest_recoverable_point() {
+    fn rpo_is_measured_from_newest_undamaged_and_reachable_recovery_point() {
         let lost = |states: &[PointState]| {
             let points: Vec<Point> = (1..).zip(states).map(|(sequence, state)| point(sequence, *state)).collect();
             recoverable_rpo(&points, UnixMillis(200_000))
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn estimated_point_age_is_clamped_between_zero_and_interval() {
+    fn estimated_recovery_point_age_is_clamped_between_zero_and_retention_interval() {
         let at = |seconds: u64| UnixMillis(seconds * 1000);
         assert_eq!(estimated_age(at(5000), at(4000), HOUR), Duration::from_secs(1000));
         assert_eq!(estimated_age(at(50_000), at(4000), HOUR), HOUR);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn verification_is_due_after_one_interval_and_overdue_after_two() {
+    fn replica_integrity_check_is_due_after_one_interval_and_overdue_after_two() {
         let (vm, hours) = (|number| VmId(uuid::Uuid::from_u128(number)), |hours: u64| UnixMillis(hours * 3_600_000));
         let read = [(1, 9), (2, 5), (3, 10), (4, 99)].map(|(number, at)| (vm(number), hours(at)));
         assert_eq!(due_for_verification(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);

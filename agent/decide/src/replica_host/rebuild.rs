@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_are_sent_again_only_if_every_copy_is_known_to_be_missing() {
+    fn vm_disks_are_resent_in_full_only_if_every_replica_copy_is_known_to_be_missing() {
         let [holder, second] = [1, 2].map(MemberId::from_number);
         let step = |first, other| choose_step(holder, &[(holder, first), (second, other)]);
         let down = || Unknown("down".to_owned());

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failover_reserve_scales_with_storage_size_unless_configured() {
+    fn disk_space_reserved_for_failover_scales_with_storage_size_unless_configured() {
         assert_eq!([100 << 30, 10 << 40].map(|bytes| reserve_bytes(&Values::new(), bytes)), [5 << 30, 20 << 30]);
         let set = |value: &str| Values::from([("failover_reserve".to_owned(), value.to_owned())]);
         assert_eq!([reserve_bytes(&set("0"), 1 << 40), reserve_bytes(&set("300"), 1 << 40)], [0, 300 << 30]);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn primary_counts_as_sending_until_its_points_are_late_by_its_own_fault() {
+    fn primary_counts_as_active_until_replication_is_overdue_by_its_own_fault() {
         assert!(is_still_sending(Some(false), false, false), "its line is down for a moment");
         assert!(!is_still_sending(Some(true), false, true), "the VM has left a site that lives");
         assert!(is_still_sending(Some(true), true, true), "it waits for its quota");
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn point_of_replaced_primary_is_retained_for_a_week() {
+    fn recovery_point_from_a_replaced_primary_is_retained_for_a_week() {
         let day = |number: u64| UnixMillis(number * 86_400_000);
         assert_eq!(retained_until(day(10)), day(17));
     }

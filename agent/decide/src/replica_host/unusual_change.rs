@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_month_of_dumps_weekly_jobs_and_pauses_raises_no_warning() {
+    fn regular_weekly_write_peaks_and_replication_pauses_raise_no_change_rate_warning() {
         let mut vm = Vm::new(RULE);
         for _ in 0..5 {
             vm.work(3, 2 * GIB);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_rewritten_over_a_saturated_link_warns_once_even_after_a_smaller_backlog() {
+    fn disk_rewritten_over_saturated_link_raises_one_change_rate_warning_despite_earlier_backlog() {
         let mut vm = Vm::new(RULE);
         vm.work(8, 2 * GIB);
         vm.backlog(5);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_transfer_still_warns_and_outage_excuses_only_its_own_backlog() {
+    fn change_rate_warning_fires_for_slow_bulk_transfer_but_not_for_backlog_after_outage() {
         let mut vm = Vm::new(RULE);
         vm.work(8, 2 * GIB);
         vm.receive(600, 20 * GIB, false);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn change_rate_warning_and_held_point_survive_reverse_replication() {
+    fn change_rate_warning_and_the_recovery_point_it_protects_survive_reverse_replication() {
         let [_, mut away] = Sites::new().states;
         away.level = feature::UNUSUAL_CHANGE;
         let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), PromotionId(1));
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn held_point_precedes_unusual_change_by_an_hour_or_is_the_oldest() {
+    fn write_spike_protects_a_recovery_point_from_an_hour_earlier_or_else_the_oldest() {
         let points =
             [10, 11, 12].map(|hour| (PointName { sequence: hour, root: Root([0; 32]) }, UnixMillis(hour * HOUR)));
         let held = |since| RULE.point_to_hold(&points, UnixMillis(since)).map(|(point, _)| point.sequence);

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_point_stops_a_sender_unless_another_host_may_have_sent_it() {
+    fn unknown_recovery_point_on_replica_stops_replication_unless_another_host_may_have_sent_it() {
         let listed = [point(3, 3), point(4, 9)];
         for (saved, now, expected) in [
             (since(term(5, false)), term(5, false), Some(4)),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_acknowledgements_and_relisted_points_do_not_stop_a_sender() {
+    fn lost_acknowledgements_and_renumbered_recovery_points_do_not_stop_replication() {
         let saved = Continuity { dropped: Some(Root([7; 32])), ..since(term(5, true)) };
         for newest in [point(4, 4), point(9, 3), point(4, 7), point(2, 2)] {
             assert_eq!(newer(saved, term(5, true), std::slice::from_ref(&newest)), None, "{newest:?}");
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn advised_restore_point_is_intact_and_stable_until_operator_decides() {
+    fn recovery_point_suggested_to_outdated_primary_is_undamaged_and_does_not_change_later() {
         let now = term(5, true);
         let damaged = Point { state: PointState::Damaged, ..point(9, 9) };
         assert_eq!(newer(since(now), now, &[point(8, 8), damaged]), Some(8));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_resync_request_counts_as_operator_decision() {
+    fn outdated_primary_may_overwrite_replica_only_after_a_new_resync_request() {
         let requested = |index| SenderTerm { resync: Some(Position::new(0, index)), ..term(5, true) };
         assert!(!is_resync_chosen(&since(requested(7)), requested(7), None));
         assert!(is_resync_chosen(&since(requested(7)), requested(9), None));

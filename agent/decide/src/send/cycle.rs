@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_cycle_counts_as_missed_and_never_overlaps() {
+    fn overlong_replication_cycle_counts_skipped_cycles_as_missed_and_never_overlaps_the_next() {
         let second = Duration::from_secs(1);
         let mut cycle = CycleSchedule::new(Time::default(), second);
         cycle.record_end(Time(Duration::from_millis(300)));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn vms_started_together_are_staggered_without_missing_cycles() {
+    fn replication_cycles_of_vms_started_together_are_staggered_and_none_is_missed() {
         let (interval, ended) = (Duration::from_secs(5), Time(Duration::from_secs(2)));
         let mut in_second = [0; 5];
         for number in 0..100 {
@@ -140,7 +140,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn retry_delay_is_bounded_and_repeated_failures_trigger_host_lookup(failures in 1u32..1_000, jitter in any::<u8>()) {
+        fn replication_retry_delay_is_bounded_and_repeated_failures_trigger_replica_host_lookup(failures in 1u32..1_000, jitter in any::<u8>()) {
             let at_node = plan_retry(failures, Failure::AtNode, jitter);
             let no_node = plan_retry(failures, Failure::NoNode, jitter);
             prop_assert_eq!(at_node.delay, no_node.delay);
@@ -150,7 +150,7 @@ mod tests {
         }
 
         #[test]
-        fn the_next_cycle_is_never_due_in_the_past(interval in 1u64..10_000, took in 0u64..1_000_000) {
+        fn next_replication_cycle_is_never_scheduled_in_the_past(interval in 1u64..10_000, took in 0u64..1_000_000) {
             let mut cycle = CycleSchedule::new(Time::default(), Duration::from_millis(interval));
             let now = Time(Duration::from_millis(took));
             cycle.record_end(now);

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_format_changed_by_guest_is_detected_against_committed_format() {
+    fn disk_image_format_that_differs_from_the_recorded_format_is_detected() {
         // A format of a later version is not known here, and a disk that was removed has none.
         let primary = primary(&["vda", "vdb"], &[("vda", "raw"), ("vdb", "qcow9"), ("vdc", "raw")]);
         let known = committed_images(&primary);

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grown_disk_is_handled_automatically_but_shrunk_disk_is_refused() {
+    fn disk_growth_is_handled_automatically_but_replication_of_a_shrunk_disk_is_refused() {
         let check = |disk| check_matches_replica(&"vda".parse().unwrap(), 4096, disk);
         assert_eq!(check(4096), Ok(()));
         let (grown, shrunk) = (check(4097).unwrap_err(), check(4095).unwrap_err());
@@ -107,7 +107,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn size_mismatch_reports_both_sizes_and_remedy_only_if_disk_shrank(
+        fn disk_size_mismatch_error_gives_both_sizes_and_a_remedy_only_if_the_disk_shrank(
             replica in 1000u64..1010,
             disk in 1000u64..1010,
         ) {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_interval_is_advised_only_for_huge_disks_with_frequent_cycles() {
+    fn longer_replication_interval_is_recommended_only_for_huge_disks_replicated_often() {
         let advice = |bytes, frequency| {
             let disks = ["vda", "vdb"].map(|target| DiskSpec { target: target.parse().unwrap(), bytes });
             stall_advice("db", &disks, frequency)

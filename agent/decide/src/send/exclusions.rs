@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn exclusion_follows_disk_through_resize_snapshot_copy_and_rename() {
+    fn disk_stays_excluded_from_replication_after_resize_snapshot_copy_or_rename() {
         let first: &[&str] = &["vdb 8 swap"];
         for (states, name) in [
             (&[first, &["vdb 0 swap"], &["vdb 16 swap"]][..], "vdb"),

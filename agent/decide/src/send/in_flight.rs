@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn change_set_is_resent_only_if_replica_has_its_base() {
+    fn unacknowledged_change_set_is_resent_only_if_replica_has_the_recovery_point_it_builds_on() {
         let (based, disks) = (change_set(Some(4)), [disk(4096)]);
         assert_eq!(action_on_reconnect(&based, Some(tip(5)), None, &disks), InFlightAction::Listed);
         assert_eq!(action_on_reconnect(&based, Some(tip(4)), None, &disks), InFlightAction::Resend);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn first_change_set_is_resent_only_to_host_that_staged_it() {
+    fn first_change_set_is_resent_only_to_the_host_that_already_began_receiving_it() {
         let (unbased, disks) = (change_set(None), [disk(4096)]);
         let staged = |sequence| Some(Staged { tip: tip(sequence), extents: 1 });
         assert_eq!(action_on_reconnect(&unbased, None, staged(5), &disks), InFlightAction::Resend);
@@ -129,7 +129,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn change_set_is_resent_only_if_base_and_disk_sizes_match(
+        fn change_set_is_resent_only_if_replica_has_preceding_recovery_point_and_disk_has_not_grown(
             base in prop::option::of(3u64..5),
             newest in prop::option::of(3u64..6),
             begun in prop::option::of(4u64..6),

@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_jobs_use_half_the_time_after_a_minute_without_delaying_slow_links() {
+    fn qemu_backup_jobs_are_limited_to_half_the_time_after_a_minute_without_delaying_slow_links() {
         assert_eq!(seconds(0), 64 + 92 * 16);
         assert_eq!(seconds(170), 100 * 178);
     }

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn statistics_accumulate_each_cycle_once() {
+    fn replication_statistics_track_totals_and_maximums_over_completed_cycles() {
         let cycle = |bytes, seconds| CompletedCycle { missed: 1, bytes, latency: Duration::from_secs(seconds) };
         let counted = [cycle(5, 2), cycle(3, 4)].iter().fold(Statistics::default(), |sum, one| add_cycle(&sum, one));
         let expected = Statistics {

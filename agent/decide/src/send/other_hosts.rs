@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_overlay_is_trusted_after_restart_only_if_no_other_host_could_run_vm() {
+    fn local_overlay_is_stale_after_vm_restart_if_another_host_could_have_run_the_vm() {
         let alone = Observation {
             run: 1,
             is_running: true,

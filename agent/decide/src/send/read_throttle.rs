@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn permanently_slow_guest_throttles_reads_only_briefly() {
+    fn permanently_high_guest_io_latency_throttles_replication_reads_only_briefly() {
         assert_eq!(speeds([30; 9])[3..], [Slow(7), Slow(7), Slow(3), Slow(1), Slow(0), Full]);
     }
 

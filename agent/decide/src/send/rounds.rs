@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_size_is_limited_by_free_space_and_vm_size() {
+    fn transfer_batch_size_is_limited_by_free_space_and_vm_size() {
         assert_eq!(part_bytes(40 * GIB, 3 << 40, 0), GIB);
         assert_eq!(part_bytes(GIB, 3 << 40, 3 << 40), GIB / 8);
         assert!(can_read_ahead(GIB) && !can_read_ahead(2 * SPOOL_BYTES_MIN));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn new_data_needs_fewer_batches_without_more_space_on_replica_host() {
+    fn unsent_disk_data_is_sent_in_few_batches_within_the_space_budget_of_the_replica_host() {
         for (vm_bytes, data_bytes, expected_parts) in
             [(GIB, GIB * 7 / 8, 3), (4 * GIB, 2 * GIB, 3), (8 * GIB, 8 * GIB, 8)]
         {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn shrinking_rounds_continue_until_a_normal_cycle_fits() {
+    fn catch_up_transfers_that_keep_shrinking_use_the_normal_spool_limit_and_report_no_error() {
         let mut rounds = after(&[500, 100, 20]);
         assert_eq!(
             (rounds.next_spool_limit(40 * GIB), rounds.convergence_error(VM, GIB)),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_that_stop_shrinking_use_largest_spool_until_writes_decrease() {
+    fn catch_up_transfers_that_stop_shrinking_use_largest_spool_file_until_guest_writes_decrease() {
         let mut rounds = after(&[500, 30, 30]);
         assert_eq!((rounds.next_spool_limit(40 * GIB), rounds.convergence_error(VM, 40 * GIB)), (LARGEST, None));
         rounds.record_point(30 * GIB, 40 * GIB);

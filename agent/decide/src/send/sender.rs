@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migrated_vm_is_claimed_once_it_is_released() {
+    fn migration_target_takes_over_replication_only_after_the_source_host_gives_it_up() {
         assert_eq!(next_step(&primary(Some(1), &[]), id(1), None, false, at(0)), Some(Step::Release));
         assert_eq!(next_step(&primary(Some(1), &[]), id(2), here(true), false, at(1_000)), None);
         assert_eq!(
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn host_running_the_vm_takes_over_from_host_that_only_defines_it() {
+    fn host_running_the_vm_takes_over_replication_from_host_that_only_defines_it() {
         let definition = |running| Some(VmPresence { since: Time::default(), running, is_definition: true });
         let step = |primary: Primary, me, running| next_step(&primary, id(me), definition(running), false, at(60_000));
         assert_eq!(step(primary(Some(1), &[]), 2, false), None, "it is no rival");
@@ -159,14 +159,14 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_senders_vm_is_claimed_only_where_it_runs() {
+    fn only_a_host_running_the_vm_takes_over_replication_from_a_dead_host() {
         let dead = primary(Some(1), &[]);
         assert_eq!(next_step(&dead, id(2), here(true), true, at(0)), Some(Step::Claim { down: true }));
         assert_eq!(next_step(&dead, id(2), here(false), true, at(60_000)), None);
     }
 
     #[test]
-    fn vm_on_two_live_hosts_is_a_conflict_until_one_releases_it() {
+    fn vm_present_on_two_live_hosts_is_a_conflict_until_it_disappears_from_one() {
         assert_eq!(
             next_step(&primary(Some(1), &[]), id(2), here(true), false, at(5_000)),
             Some(Step::Claim { down: false })
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn host_that_cannot_reach_sender_waits_for_leader_before_claiming_vm() {
+    fn host_that_cannot_reach_the_replicating_host_waits_for_the_leader_before_taking_over() {
         let down_after = Duration::from_secs(5);
         let at = |ms| next_step_if_overruled(&primary(Some(1), &[]), id(2), here(true), down_after, at(ms));
         assert_eq!((at(9_999), at(10_000)), (None, Some(Step::Claim { down: false })));
@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn vm_is_claimed_only_where_present_and_from_dead_sender_only_if_running(
+        fn replication_takeover_requires_a_local_vm_and_a_running_one_if_the_previous_host_is_dead(
             sender in prop::option::of(1u64..4),
             rivals in prop::collection::btree_set(1u64..4, 0..3),
             seen in prop::option::of((0u64..20_000, any::<bool>())),

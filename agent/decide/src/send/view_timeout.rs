@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn persistent_transient_error_gets_troubleshooting_advice() {
+    fn normally_transient_error_that_persists_gets_troubleshooting_advice() {
         let remedy =
             |code| persistent_error(Refusal::new(Class::Failed, code, "why").remedy("see the job")).remedy.unwrap();
         for passing in [codes::VM_BUSY, codes::INDEX_LOST, codes::VM_FROZEN] {
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn view_timeout_doubles_only_after_it_expires() {
+    fn disk_read_timeout_doubles_after_a_timeout_but_not_after_other_read_errors() {
         let mut patience = ViewTimeout::default();
         let closed = || Refusal::new(Class::Failed, "nbd", "the connection was closed");
         let first = patience.timeout_for(&[]);

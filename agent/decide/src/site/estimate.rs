@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn estimate_for_6_tib_at_50_mbit_gives_15_days_and_space_per_host() {
+    fn initial_replication_estimate_for_6_tib_at_50_mbit_gives_15_days_and_space_needed_per_host() {
         let sums = estimate(&vms(), Some(50_000), Some(&site_space(9 << 40)));
         assert_eq!((sums.daily_bytes, sums.needed_kbit), (100 * GIB, 9943));
         assert_eq!(sums.first_copy_seconds.map(|seconds| seconds / DAY_SECONDS), Some(15));

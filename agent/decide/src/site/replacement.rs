@@ -78,7 +78,7 @@ mod tests {
     use crate::vms::two_sites_tests::{Sites, VM, name};
 
     #[test]
-    fn site_replacement_advice_keeps_vm_options_and_estimates_transfer_time() {
+    fn advice_for_replacing_the_replica_site_keeps_vm_options_and_estimates_transfer_time() {
         let sites = Sites::new();
         let mut primary = sites.states[0].vm(VM).primary.unwrap().clone();
         (primary.recovery_points, primary.excluded) = (6, vec![name("vdb")]);

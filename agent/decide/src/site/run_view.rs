@@ -392,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_summary_names_vms_that_started_with_warnings() {
+    fn site_operation_summary_names_vms_that_started_with_warnings() {
         let well = Progress { step: RunStep::Booted, ..Progress::default() };
         let unplugged = Progress { note: Some("an adapter is not connected".to_owned()), ..well.clone() };
         let waiting = Progress { step: RunStep::Waiting, ..unplugged.clone() };

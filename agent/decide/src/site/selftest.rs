@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selftest_needs_level_9_at_both_sites() {
+    fn selftest_is_refused_unless_both_sites_run_a_version_that_supports_it() {
         let to: Fqdn = name("away.test");
         for (here, there, is_allowed) in [(8, 9, false), (9, 8, false), (9, 9, true)] {
             let [mut home, away] = Sites::new().states;
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn doctor_advises_cleaning_only_at_the_home_site() {
+    fn cleanup_of_leftover_selftest_vm_is_suggested_only_at_the_primary_site() {
         let state = replica_site();
         assert_eq!(leftover_advice(&state, selftest_id(1), "selftest"), None);
         assert_eq!(leftover_advice(&State::default(), VM, "web"), None);
@@ -137,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn no_hook_script_is_due_for_a_selftest() {
+    fn hook_scripts_are_not_scheduled_for_a_selftest() {
         let state = replica_site();
         assert!(!schedule_hooks(&state, 1, &drill(VM), Vec::new()).is_empty());
         assert!(schedule_hooks(&state, 1, &drill(selftest_id(1)), Vec::new()).is_empty(), "a hook script runs");
     }
 
     #[test]
-    fn site_wide_defaults_skip_a_selftest() {
+    fn selftest_is_ignored_by_capacity_planning_default_cancel_and_last_drill_lookup() {
         let mut state = replica_site();
         let home: Fqdn = name("home.test");
         assert_eq!(capacity::replicas_in_boot_order(&state, &home).len(), 1);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_whose_replica_was_moved_is_counted_in_that_storage_location() {
+    fn space_check_counts_a_relocated_replica_against_its_new_storage_location() {
         let [_, mut state] = Sites::new().states;
         state.level = landfall_proto::level::Level::OWN;
         for step in [StorageStep::Request(name("large")), StorageStep::Arrived(Found::FOUNDER, name("large"))] {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn permanent_space_needs_add_up_per_file_system_and_temporary_count_once() {
+    fn space_check_sums_permanent_needs_per_file_system_and_counts_temporary_needs_once() {
         let need = |node: &str, file_system, gibibytes: u64| RoomNeed {
             log_bytes: 0,
             node: node.parse().unwrap(),

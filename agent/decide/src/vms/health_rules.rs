@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_is_late_after_five_intervals_and_after_an_hour_at_most() {
+    fn recovery_point_is_late_after_five_replication_intervals_or_at_most_an_hour() {
         let age = |age: u64, interval| age_if_late(UnixMillis(NOW.0 - age * 1000), seconds(interval), NOW).is_some();
         for (interval, limit) in [(5, 25), (30, 150), (300, 1500), (900, 3600)] {
             assert!(!age(limit, interval) && age(limit + 1, interval), "{interval} s");
@@ -95,14 +95,14 @@ mod tests {
     }
 
     #[test]
-    fn missing_more_than_a_fifth_of_cycles_is_excessive() {
+    fn missing_more_than_a_fifth_of_replication_cycles_is_flagged_as_excessive() {
         let of = |cycles, misses| excessive_misses(&Statistics { cycles, missed: misses, ..Statistics::default() });
         assert_eq!((of(8, 2), of(7, 2)), (None, Some((2, 9))));
         assert_eq!((of(1, 1), of(0, 4), of(0, 5)), (None, None, Some((5, 5))), "few cycles say nothing");
     }
 
     #[test]
-    fn average_latency_above_one_interval_is_excessive() {
+    fn average_replication_latency_above_the_replication_interval_is_flagged_as_excessive() {
         let of = |latency_s: u64, interval| {
             let statistics = Statistics { cycles: 2, latency_ms: latency_s * 2000, ..Statistics::default() };
             excessive_latency(&statistics, interval).is_some()

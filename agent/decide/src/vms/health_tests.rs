@@ -86,7 +86,7 @@ fn holder_with(points: Vec<Point>) -> HolderFigures {
 }
 
 #[test]
-fn fresh_point_is_normal_late_point_warns_and_fault_is_critical() {
+fn health_is_normal_with_fresh_recovery_point_warning_if_late_and_critical_on_fault() {
     assert_eq!(of_primary(&primary(), Some(&sender(20)), NOW).health, Health::Normal);
     assert_eq!(of_primary(&primary(), Some(&sender(200)), NOW).health, Health::Warning);
     assert_eq!(of_primary(&primary(), None, NOW).health, Health::Critical);
@@ -134,7 +134,7 @@ fn primary_health_lists_each_problem_code_in_severity_order() {
 }
 
 #[test]
-fn send_failure_includes_a_remedy() {
+fn health_report_for_a_failed_replication_transfer_includes_a_remedy() {
     let of = |fault| of_primary(&primary(), Some(&SenderFigures { fault: Some(fault), ..sender(1) }), NOW);
     let mended = |verdict: &Verdict| verdict.details[0].remedy.clone().unwrap_or_default();
     let blocked = of(Refusal::new(Class::Unreachable, "connection_lost", "no answer").remedy("look again later"));
@@ -151,7 +151,7 @@ fn send_failure_includes_a_remedy() {
 }
 
 #[test]
-fn vm_paused_for_seconds_during_capture_is_a_warning() {
+fn vm_paused_for_seconds_to_capture_disk_changes_gets_a_health_warning() {
     let slow = SenderFigures { frozen_micros: 2_340_000, freeze: Some("stopped".to_owned()), ..sender(1) };
     let verdict = of_primary(&primary(), Some(&slow), NOW);
     assert_eq!(codes(&verdict), [("stood_still", Health::Warning)]);
@@ -211,7 +211,7 @@ fn paused_or_incomplete_initial_replication_is_a_warning() {
 }
 
 #[test]
-fn a_paused_replica_is_critical_and_a_sender_whose_clock_is_ahead_a_warning() {
+fn replica_health_is_critical_if_paused_and_warning_if_the_primary_clock_is_ahead() {
     let paused = Replica { paused: Some(NOW), seeding: None, ..replica() };
     let holder = |taken_at| holder_with(vec![Point { taken_at: UnixMillis(taken_at), ..point(0, PointState::Listed) }]);
     let verdict = replica_health(&paused, &replica_reports(holder(NOW.0), 1), NOW);
@@ -234,7 +234,7 @@ fn replica() -> Replica {
 }
 
 #[test]
-fn missing_copy_warns_only_if_enough_hosts_exist() {
+fn missing_second_replica_copy_warns_only_if_the_site_has_enough_hosts() {
     let one = Replica { seeding: None, ..replica() };
     let holder = holder_with(vec![point(5, PointState::Listed)]);
     assert_eq!(codes(&replica_health(&one, &replica_reports(holder.clone(), 1), NOW)), []);
@@ -252,7 +252,7 @@ fn missing_copy_warns_only_if_enough_hosts_exist() {
 }
 
 #[test]
-fn point_on_unreachable_host_is_not_counted_as_newest() {
+fn recovery_point_on_unreachable_host_does_not_count_toward_replica_health() {
     let holder = holder_with(vec![point(5, PointState::Unreachable)]);
     let verdict = replica_health(&replica(), &replica_reports(holder.clone(), 1), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Seeding, Health::Warning));
@@ -296,7 +296,7 @@ proptest! {
 }
 
 #[test]
-fn a_late_point_at_the_primary_site_names_its_cause_and_does_not_refer_to_doctor() {
+fn late_recovery_point_warning_names_its_cause_instead_of_suggesting_the_doctor_command() {
     let late = |primary: &Primary, sender: SenderFigures| {
         let details = of_primary(primary, Some(&sender), NOW).details;
         let detail = details.into_iter().find(|detail| detail.code == "point_late").unwrap();

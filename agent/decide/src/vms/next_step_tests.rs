@@ -77,7 +77,7 @@ fn observations(way_back: &ReversalStatus) -> Vec<Observed> {
 }
 
 #[test]
-fn every_suggested_action_is_accepted_in_every_reachable_state() {
+fn every_failover_action_suggested_to_the_operator_is_accepted_in_every_reachable_state() {
     let all = reachable();
     assert_status_of_each_phase(&all);
     let (mut suggested, mut wrong) = (Vec::new(), dead_ends(&all));
@@ -170,7 +170,7 @@ fn assert_status_of_each_phase(all: &[Sites]) {
 }
 
 #[test]
-fn site_with_run_support_advises_site_failback_instead_of_single_steps() {
+fn failed_over_vm_status_suggests_site_failback_command_if_the_cluster_version_supports_it() {
     let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
     away.level = feature::RUNS;
     for (silent_since, expected) in [
@@ -207,7 +207,7 @@ fn both_sites_advise_failback_steps_in_the_same_order() {
 }
 
 #[test]
-fn old_copy_alert_after_failover_does_not_ask_to_choose_a_version() {
+fn alert_about_stale_vm_at_primary_site_after_failover_does_not_ask_to_choose_a_version() {
     let home = &Sites::new().after(1, Action::Unplanned).states[0];
     let alert = build_view(home, &home.vm(VM), &Reports::default(), healthy_verdict()).verdict.details.remove(0);
     assert!(alert.message.ends_with("and this site still has the old copy"), "{}", alert.message);
@@ -231,7 +231,7 @@ fn missing_authorization_for_failback_is_reported_at_both_sites() {
 }
 
 #[test]
-fn a_planned_failover_says_what_it_waits_for() {
+fn planned_failover_status_shows_whether_guest_is_shutting_down_or_changes_are_being_sent() {
     let leaving = Sites::new().given(0, Action::Planned).unwrap();
     let at = |step| leaving.next(0, &Observed { step: Some(step), ..Observed::default() }).unwrap().sentence;
     assert_eq!(at(Step::Stopping), "the guest is shutting down");

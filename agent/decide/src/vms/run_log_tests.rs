@@ -34,7 +34,7 @@ fn vm_running_during_failover_is_recorded_even_after_shutdown() {
 }
 
 #[test]
-fn old_copy_started_at_host_boot_does_not_count_as_running_during_failover() {
+fn original_vm_started_at_host_boot_does_not_count_as_running_during_failover() {
     let mut log = stored_log();
     // The numbers of a VM service may repeat after a reboot.
     watch(&mut log, 5000..5061, "second", Some(1));
@@ -65,7 +65,7 @@ fn last_image_write_shows_how_long_an_unobserved_vm_ran() {
 }
 
 #[test]
-fn vm_surviving_agent_restart_is_recognized_by_run_id_or_uptime() {
+fn vm_that_kept_running_across_agent_restart_is_recognized_by_instance_id_or_uptime() {
     let mut log = stored_log();
     watch(&mut log, 5000..5001, "first", Some(1));
     assert!(log.activity(VM, FailoverTime::At(at(2000))).ran_through);
@@ -80,7 +80,7 @@ fn vm_surviving_agent_restart_is_recognized_by_run_id_or_uptime() {
 }
 
 #[test]
-fn vm_that_stopped_unobserved_leaves_gap_in_run_log() {
+fn vm_that_stopped_unobserved_leaves_a_gap_in_its_uptime_history() {
     let mut log = stored_log();
     watch(&mut log, 5000..5001, "first", None);
     let activity = log.activity(VM, FailoverTime::At(at(2000)));
@@ -89,7 +89,7 @@ fn vm_that_stopped_unobserved_leaves_gap_in_run_log() {
 }
 
 #[test]
-fn only_uninterrupted_run_counts_if_failover_time_is_unknown() {
+fn vm_counts_as_running_during_failover_of_unknown_time_only_if_it_ran_without_interruption() {
     let mut log = stored_log();
     assert!(log.activity(VM, FailoverTime::Before(at(90))).ran_through);
     watch(&mut log, 101..103, "first", None);
@@ -98,7 +98,7 @@ fn only_uninterrupted_run_counts_if_failover_time_is_unknown() {
 }
 
 #[test]
-fn only_writes_that_were_not_replicated_are_counted() {
+fn bytes_written_since_failover_exclude_writes_that_were_replicated() {
     let mut log = stored_log();
     for (second, written_bytes) in [(101, 700), (160, 1000)] {
         watch(&mut log, second..second + 1, "first", Some(1));
@@ -110,7 +110,7 @@ fn only_writes_that_were_not_replicated_are_counted() {
 }
 
 #[test]
-fn run_log_size_is_bounded() {
+fn vm_uptime_history_is_bounded_in_size() {
     let mut log = RunLog::default();
     for second in 0..1000 {
         watch(&mut log, second..second + 1, "first", (second % 2 == 0).then_some(second));

@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn old_copy_runtime_is_summed_over_all_hosts() {
+    fn uptime_of_original_vm_after_failover_is_summed_over_all_hosts() {
         let half = Some(ran(DAY_MS / 2));
         assert_eq!(judge(&sum_activities([half, half]), DAY_MS), None);
         assert_eq!(judge(&sum_activities([half, half, Some(ran(1))]), DAY_MS), Some(SecondVersion::RanLong));
     }
 
     #[test]
-    fn activity_description_states_only_what_was_observed() {
+    fn description_of_vm_activity_since_failover_states_only_what_hosts_observed() {
         let site = "home.example.com".parse().unwrap();
         let text = |hosts: &[Option<VersionActivity>]| describe_activity(&site, &sum_activities(hosts.iter().copied()));
         assert_eq!(

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_finds_scattered_changed_blocks_with_little_hash_traffic() {
+    fn disk_comparison_finds_scattered_changed_blocks_with_little_hash_traffic() {
         let changed: Vec<u64> = (0..300).map(|at| at * 3491 % (1 << 20)).collect();
         let (ranges, wire) = run(4 << 30, &changed, 16);
         assert_eq!(ranges.iter().map(|range| range.end - range.start).sum::<u64>(), 300 * 4096);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_rejects_answer_with_wrong_number_of_hashes() {
+    fn disk_comparison_rejects_reply_with_wrong_number_of_hashes() {
         let mut comparison = Comparison::new(1 << 30);
         comparison.answer(&[], &[]).unwrap_err();
         let question = comparison.next_question().unwrap();
@@ -176,7 +176,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
         #[test]
-        fn comparison_finds_exactly_the_changed_blocks(
+        fn disk_comparison_finds_exactly_the_changed_blocks(
             bytes in 65_536_u64..200_000_000,
             picks in prop::collection::vec(any::<u64>(), 0..60),
             in_flight in 1_usize..20,

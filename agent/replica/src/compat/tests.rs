@@ -8,7 +8,7 @@ use crate::image::test_disk::{MemoryDisk, apply, scanned};
 use crate::image::{Baseline, Comparison, HashIndex, IndexFolder, Question, cut_end, search, send_ranges};
 
 #[test]
-fn live_pass_followed_by_frozen_pass_sends_every_block_the_replica_lacks() {
+fn scanning_a_disk_while_live_and_again_while_frozen_sends_every_block_the_replica_lacks() {
     let folder = tempfile::tempdir().unwrap();
     let (fuzzy_path, path) = (folder.path().join("fuzzy"), folder.path().join("exact"));
     let mut holder = random_bytes(1 << 20, 1);
@@ -53,7 +53,7 @@ fn live_pass_followed_by_frozen_pass_sends_every_block_the_replica_lacks() {
 }
 
 #[test]
-fn scan_with_outdated_baseline_writes_same_index_as_scan_without_baseline() {
+fn disk_scan_writes_the_same_block_hashes_with_or_without_outdated_hashes_as_a_hint() {
     let folder = tempfile::tempdir().unwrap();
     let indexes = IndexFolder::open(folder.path()).unwrap();
     let target = "vda".parse().unwrap();
@@ -88,7 +88,7 @@ fn zeroed_disk_tail_is_reported_as_truncation_unless_guest_wrote_it() {
 }
 
 #[test]
-fn retaining_only_one_point_removes_older_and_newer_points() {
+fn retaining_only_one_recovery_point_removes_older_and_newer_ones() {
     let (_folder, _, mut store) = setup(&[200_000], 3);
     store.retain_only(2).unwrap();
     assert_eq!(listed(&store), [2]);

@@ -72,12 +72,12 @@ fn fail_each_step(first_content: bool, reopen: bool, number: i32) {
 }
 
 #[test]
-fn full_disk_at_any_step_loses_no_recovery_point() {
+fn full_disk_at_any_step_of_replication_loses_no_recovery_point() {
     fail_each_step(false, false, 28);
 }
 
 #[test]
-fn io_error_at_any_step_followed_by_restart_loses_no_recovery_point() {
+fn io_error_at_any_step_of_replication_followed_by_restart_loses_no_recovery_point() {
     fail_each_step(false, true, 5);
 }
 
@@ -110,7 +110,7 @@ impl Drop for SmallFileSystem {
 }
 
 #[test]
-fn full_file_system_loses_no_point_and_replication_resumes_once_space_is_freed() {
+fn full_file_system_loses_no_recovery_point_and_replication_resumes_once_space_is_freed() {
     let Some(small) = SmallFileSystem::mount(48) else {
         eprintln!("NOT TESTED: a full file system, because this process may not mount one");
         return;

@@ -72,7 +72,7 @@ fn set_extension(image: &Path, kind: u32, value: &str) {
 }
 
 #[test]
-fn imported_folder_with_failover_and_branch_is_accepted_at_another_path() {
+fn imported_replica_folder_with_failover_and_preserved_vm_version_is_accepted_at_another_path() {
     let folder = Folder::new();
     let mut store = ReplicaStore::open(&folder.path, VM).unwrap();
     let root = store.manifest().point(2).unwrap().root;
@@ -84,7 +84,7 @@ fn imported_folder_with_failover_and_branch_is_accepted_at_another_path() {
 }
 
 #[test]
-fn stored_runs_lists_failovers_with_images_but_no_tests() {
+fn replica_folder_lists_failovers_that_have_disk_images_and_omits_test_failovers() {
     let folder = Folder::new();
     let mut store = ReplicaStore::open(&folder.path, VM).unwrap();
     let point = PointName { sequence: 2, root: store.manifest().point(2).unwrap().root };
@@ -112,7 +112,7 @@ fn imported_folder_with_symlink_or_fifo_at_any_depth_is_refused() {
 }
 
 #[test]
-fn a_branch_may_link_only_to_a_name_in_the_folder() {
+fn symlink_to_preserved_vm_version_in_imported_replica_is_refused_if_it_leaves_the_folder() {
     let folder = Folder::new();
     let link = folder.path.join(format!("branch-{RUN}"));
     let run = format!("run-{RUN}");
@@ -125,7 +125,7 @@ fn a_branch_may_link_only_to_a_name_in_the_folder() {
 }
 
 #[test]
-fn a_backing_file_outside_the_folder_is_refused() {
+fn imported_replica_with_backing_file_outside_its_folder_is_refused() {
     let folder = Folder::new();
     let outside = folder.base_outside();
     let as_json = format!(r#"json:{{"file":{{"filename":"{outside}"}}}}"#);
@@ -138,7 +138,7 @@ fn a_backing_file_outside_the_folder_is_refused() {
 }
 
 #[test]
-fn a_backing_chain_that_leaves_the_folder_at_its_second_link_is_refused() {
+fn imported_replica_whose_second_backing_file_is_outside_its_folder_is_refused() {
     let folder = Folder::new();
     let middle = folder.path.join("middle.qcow2");
     fs::copy(&folder.overlay, &middle).unwrap();
@@ -150,7 +150,7 @@ fn a_backing_chain_that_leaves_the_folder_at_its_second_link_is_refused() {
 }
 
 #[test]
-fn a_data_file_outside_the_folder_is_refused() {
+fn imported_replica_with_qcow2_data_file_outside_its_folder_is_refused() {
     let folder = Folder::new();
     set_backing_file(&folder.overlay, 1024, &format!("../../{}", folder.base));
     set_extension(&folder.overlay, u32::from_be_bytes(*b"DATA"), &folder.base_outside());
@@ -168,14 +168,14 @@ fn a_qcow2_header_that_a_guest_wrote_into_a_raw_image_is_ignored() {
 }
 
 #[test]
-fn overwrite_marker_naming_a_file_outside_the_folder_is_refused() {
+fn imported_replica_whose_list_of_overwritten_images_names_an_outside_file_is_refused() {
     let folder = Folder::new();
     fs::write(folder.path.join("written-by-vm"), "../other.qcow2\n").unwrap();
     assert_eq!(folder.refusal().as_deref(), Some("leaves_folder"));
 }
 
 #[test]
-fn a_folder_with_an_open_store_is_neither_accepted_nor_claimed() {
+fn replica_folder_that_is_in_use_cannot_be_imported() {
     let folder = Folder::new();
     let store = ReplicaStore::open(&folder.path, VM).unwrap();
     assert_eq!(folder.refusal().as_deref(), Some("replica_in_use"));
@@ -185,7 +185,7 @@ fn a_folder_with_an_open_store_is_neither_accepted_nor_claimed() {
 }
 
 #[test]
-fn claiming_a_folder_lowers_its_epoch_forgets_old_images_and_is_idempotent() {
+fn importing_replica_folder_lowers_fencing_epoch_forgets_original_image_paths_and_is_idempotent() {
     let folder = Folder::new();
     let manifest = || Manifest::load(&folder.path.join("manifest")).unwrap().unwrap();
     let epoch = Epoch::from_number(3);
@@ -204,21 +204,21 @@ fn claiming_a_folder_lowers_its_epoch_forgets_old_images_and_is_idempotent() {
 }
 
 #[test]
-fn claiming_a_folder_without_manifest_writes_nothing() {
+fn importing_a_replica_folder_without_manifest_writes_nothing() {
     let empty = tempfile::tempdir().unwrap();
     claim_folder(empty.path(), Epoch::from_number(3)).unwrap();
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn an_outside_backing_file_named_late_in_the_header_cluster_is_refused() {
+fn imported_replica_naming_an_outside_backing_file_late_in_the_qcow2_header_is_refused() {
     let folder = Folder::new();
     set_backing_file(&folder.overlay, 16 << 10, &folder.base_outside());
     assert_eq!(folder.refusal().as_deref(), Some("leaves_folder"));
 }
 
 #[test]
-fn a_backing_file_with_a_protocol_is_refused_although_it_resembles_a_path_in_the_folder() {
+fn imported_replica_with_nbd_or_json_backing_file_is_refused_even_if_it_resembles_a_local_path() {
     let folder = Folder::new();
     fs::create_dir_all(folder.overlay.with_file_name("nbd:").join("host.invalid")).unwrap();
     let inside = folder.path.join(&folder.base);
@@ -231,7 +231,7 @@ fn a_backing_file_with_a_protocol_is_refused_although_it_resembles_a_path_in_the
 }
 
 #[test]
-fn a_backing_format_that_can_name_further_files_is_refused() {
+fn imported_replica_with_vmdk_backing_format_is_refused() {
     const BACKING_FORMAT: u32 = 0xe279_2aca;
     let folder = Folder::new();
     fs::write(folder.overlay.with_file_name("descriptor"), "# Disk DescriptorFile\n").unwrap();
@@ -241,7 +241,7 @@ fn a_backing_format_that_can_name_further_files_is_refused() {
 }
 
 #[test]
-fn external_snapshot_supersedes_failover_images_until_committed() {
+fn failover_images_count_as_outdated_until_their_external_snapshot_is_block_committed() {
     let folder = Folder::new();
     let is_superseded = || stored_runs(&folder.path).unwrap()[0].is_superseded;
     assert!(!is_superseded());

@@ -67,7 +67,7 @@ mod tests {
     use crate::folder::store::ReplicaStore;
 
     #[test]
-    fn store_refuses_writes_after_its_directory_is_replaced() {
+    fn open_replica_refuses_writes_after_its_directory_is_replaced() {
         let (old_root, old_primary, old_store) = setup(&[200_000], 3);
         let old_points = listed(&old_store);
         drop(old_store);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_store_stays_retired_when_its_directory_returns() {
+    fn open_replica_whose_directory_vanished_still_refuses_writes_after_the_directory_returns() {
         let (root, mut primary, mut store) = setup(&[200_000], 1);
         let identity = folder_identity(&store);
         assert!(!identity.retire_if_changed());

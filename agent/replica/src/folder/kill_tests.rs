@@ -161,7 +161,7 @@ fn rounds(short: u64, long: u64) -> u64 {
 }
 
 #[test]
-fn every_point_restores_after_kill_at_random_moment() {
+fn every_recovery_point_restores_after_process_kill_at_random_moment() {
     let folder = tempfile::tempdir().unwrap();
     let (mut newest, mut random) = (0, StdRng::seed_from_u64(20_261_122));
     for seed in 0..rounds(30, 600) {
@@ -193,7 +193,7 @@ fn check_replication_continues(folder: &Path, newest: u64) {
 }
 
 #[test]
-fn every_point_restores_after_kill_at_each_io_step() {
+fn every_recovery_point_restores_after_process_kill_at_each_io_operation() {
     let folder = tempfile::tempdir().unwrap();
     let mut newest = 0;
     let mut step = 0;

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn point_file_names_are_recognized_and_unsafe_names_are_rejected() {
+    fn recovery_point_file_names_are_recognized_and_unsafe_names_are_rejected() {
         let target: DiskTarget = "vda-1.x".parse().unwrap();
         assert!(is_point_name(&point_name(&target, 7)) && is_plain(&point_name(&target, u64::MAX)));
         assert!(!is_point_name(&filling_name(&target)) && !is_point_name("vda-7.qcow2"));

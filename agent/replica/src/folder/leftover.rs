@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_removal_leaves_replica_intact_or_is_completed_later() {
+    fn interrupted_replica_removal_leaves_replica_intact_or_is_completed_later() {
         let mut site = Site::new();
         let (mut failures, mut halves) = (0, 0);
         for at in 0.. {

@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_manifest_is_refused() {
+    fn replica_manifest_with_inconsistent_recovery_points_or_unsafe_paths_is_refused() {
         let path = Path::new("manifest");
         let good = Manifest { points: vec![entry(3), entry(9)], ..Manifest::empty(VmId(uuid::Uuid::nil())) };
         let refused = |change: &dyn Fn(&mut Manifest)| {

@@ -213,7 +213,7 @@ fn kill_at(folder: &Path, case: usize, step: usize) -> bool {
 }
 
 #[test]
-fn every_point_restores_after_fault_at_each_commit_step() {
+fn every_recovery_point_restores_after_fault_at_each_step_of_applying_a_change_set() {
     let folder = tempfile::tempdir().unwrap();
     let mut all = Counts::default();
     for (number, case) in CASES.iter().enumerate() {

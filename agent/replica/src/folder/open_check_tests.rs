@@ -7,7 +7,7 @@ use super::test_primary::{VM, check_points, epochs, listed, setup, stage};
 use super::{ReplicaStore, layout};
 
 #[test]
-fn a_lost_or_foreign_manifest_is_refused_and_nothing_is_removed() {
+fn replica_with_missing_or_another_vms_manifest_fails_to_open_and_loses_no_files() {
     let (folder, primary, store) = setup(&[200_000], 2);
     drop(store);
     let (replica, kept) = (folder.path().join("r"), folder.path().join("kept"));
@@ -22,7 +22,7 @@ fn a_lost_or_foreign_manifest_is_refused_and_nothing_is_removed() {
 }
 
 #[test]
-fn damaged_log_of_interrupted_commit_is_neither_applied_nor_overwritten() {
+fn damaged_write_ahead_log_found_after_a_crash_is_neither_applied_nor_overwritten() {
     for at in [20_u64, 140_000, 131_100] {
         let (folder, mut primary, mut store) = setup(&[500_000], 1);
         primary.disks[0].1[..40_000].fill(7);
@@ -74,7 +74,7 @@ fn acknowledged_replica_is_not_recreated_on_unmounted_storage() {
 }
 
 #[test]
-fn a_replica_whose_first_point_is_only_staged_is_not_missing() {
+fn replica_whose_first_change_set_is_received_but_not_yet_applied_is_not_reported_missing() {
     let (folder, mut primary, mut store) = setup(&[200_000], 0);
     primary.write();
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();

@@ -30,7 +30,7 @@ pub(super) fn make_fifo(path: &Path) {
 }
 
 #[test]
-fn a_file_of_format_version_1_opens_and_a_later_version_is_refused() {
+fn replica_metadata_file_of_format_version_1_is_read_and_a_later_version_is_refused() {
     let path = Path::new("record");
     assert_eq!(decode_record(&with_header(1, SAMPLE), path).unwrap().installation, Some(u128::MAX));
     let refusal = decode_record(&with_header(2, SAMPLE), path).unwrap_err();
@@ -38,7 +38,7 @@ fn a_file_of_format_version_1_opens_and_a_later_version_is_refused() {
 }
 
 #[test]
-fn a_written_record_is_private_and_survives_opening_the_store() {
+fn replica_metadata_file_has_mode_0600_and_survives_opening_the_replica() {
     let (_scratch, _, store) = setup(&[102_400], 1);
     let folder = store.folder().to_owned();
     drop(store);
@@ -52,7 +52,7 @@ fn a_written_record_is_private_and_survives_opening_the_store() {
 }
 
 #[test]
-fn a_record_with_any_changed_byte_or_missing_tail_is_refused() {
+fn replica_metadata_file_with_any_changed_byte_or_truncation_is_refused() {
     let path = Path::new("record");
     let whole = encode_record(&sample()).unwrap();
     for at in 0..whole.len() {
@@ -64,13 +64,13 @@ fn a_record_with_any_changed_byte_or_missing_tail_is_refused() {
 }
 
 #[test]
-fn the_error_for_invalid_json_does_not_repeat_the_content() {
+fn error_for_invalid_json_in_replica_metadata_does_not_echo_the_content() {
     let refusal = decode_record(&with_header(1, r#"{"standing":"injected"}"#), Path::new("record")).unwrap_err();
     assert!(refusal.message.contains("is invalid") && !refusal.message.contains("injected"), "{refusal}");
 }
 
 #[test]
-fn the_record_of_another_vm_is_refused() {
+fn replica_metadata_file_of_another_vm_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     write_record(folder.path(), &sample()).unwrap();
     let refusal = read_record(folder.path(), VmId(uuid::Uuid::from_u128(2))).unwrap_err();
@@ -78,7 +78,7 @@ fn the_record_of_another_vm_is_refused() {
 }
 
 #[test]
-fn a_symlink_fifo_or_oversize_file_is_not_read() {
+fn replica_metadata_is_not_read_from_a_symlink_fifo_or_oversized_file() {
     let outside = tempfile::tempdir().unwrap();
     write_record(outside.path(), &sample()).unwrap();
     fs::write(outside.path().join("vm-name"), "web").unwrap();
@@ -97,7 +97,7 @@ fn a_symlink_fifo_or_oversize_file_is_not_read() {
 }
 
 #[test]
-fn writing_a_record_does_not_follow_symlinks() {
+fn writing_replica_metadata_does_not_follow_symlinks() {
     let folder = tempfile::tempdir().unwrap();
     let outside = tempfile::NamedTempFile::new().unwrap();
     for name in ["record", "record.new"] {

@@ -227,7 +227,7 @@ fn history(seed: u64) {
 }
 
 #[test]
-fn failback_reaches_target_point_and_saves_overwritten_data_after_random_faults() {
+fn failback_reaches_target_recovery_point_and_saves_overwritten_data_after_random_faults() {
     (0..if std::env::var_os("LANDFALL_LONG").is_some() { 60 } else { 6 }).for_each(history);
 }
 
@@ -242,7 +242,7 @@ fn failback_transfers_only_differing_blocks() {
 }
 
 #[test]
-fn failback_log_with_wrong_root_hash_is_never_applied() {
+fn failback_data_with_wrong_root_hash_is_never_written_to_the_disk_images() {
     let mut sites = Sites::new(&[1 << 20], 1);
     let before = sites.images();
     sites.guest.disks[0].1[5000] ^= 1;
@@ -254,7 +254,7 @@ fn failback_log_with_wrong_root_hash_is_never_applied() {
 }
 
 #[test]
-fn hashes_that_are_lost_or_damaged_are_rebuilt_from_the_data() {
+fn failback_rebuilds_lost_or_damaged_block_hashes_from_the_disk_data() {
     for is_lost in [true, false] {
         let mut sites = Sites::new(&[(9 << 20) + 512], 1);
         sites.write_at_home(70_000, &[7; 100]);
@@ -299,7 +299,7 @@ fn with_scattered_blocks(format: ImageFormat, options: &str) -> (Sites, Image) {
 }
 
 #[test]
-fn a_write_into_a_hole_counts_as_a_whole_cluster() {
+fn failback_space_estimate_counts_a_write_into_a_hole_as_a_whole_qcow2_cluster() {
     if !has_qemu_nbd("large clusters") {
         return;
     }
@@ -311,7 +311,7 @@ fn a_write_into_a_hole_counts_as_a_whole_cluster() {
 }
 
 #[test]
-fn a_write_that_runs_out_of_space_says_how_much_to_free() {
+fn failback_write_that_runs_out_of_space_says_how_much_to_free() {
     if !has_qemu_nbd("a full file system") {
         return;
     }

@@ -173,7 +173,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn batches_contain_each_block_exactly_once(
+        fn splitting_a_dirty_block_set_into_batches_yields_each_block_exactly_once(
             rows in vec((0..200_000u64, prop_oneof![8 => 1..100u64, 1 => 1..70_000u64]), 0..30),
             comb in 0..9000u64,
             done in 0..100_000u64,

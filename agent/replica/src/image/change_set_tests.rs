@@ -120,7 +120,7 @@ fn change_set_with_truncated_header_is_refused() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn flipped_bit_limits_change_set_to_the_extents_before_it(at in 0_usize..3000, bit in 0_u8..8) {
+    fn change_set_with_a_flipped_bit_is_readable_only_up_to_the_damaged_extent(at in 0_usize..3000, bit in 0_u8..8) {
         let folder = tempfile::tempdir().unwrap();
         let (path, extents) = (folder.path().join("log"), some_extents());
         let mut bytes = written(&path, &extents);
@@ -137,7 +137,7 @@ proptest! {
 }
 
 #[test]
-fn spool_round_trips_extents_and_detects_damage_with_either_hash_type() {
+fn change_set_file_round_trips_extents_and_detects_damage_with_per_extent_or_per_block_hashes() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("spool");
     for data in [b"text ".repeat(4096), random_bytes(20_480, 1)] {
@@ -166,7 +166,7 @@ fn spool_round_trips_extents_and_detects_damage_with_either_hash_type() {
 }
 
 #[test]
-fn an_unsynced_spool_is_complete_only_if_no_page_was_lost() {
+fn change_set_file_written_without_fsync_counts_as_complete_only_if_no_page_was_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("spool");
     let mut writer = crate::internal::create_unsynced(&path).unwrap();

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compressed_data_counts_at_its_full_size_and_holes_do_not_count() {
+    fn image_data_size_counts_compressed_clusters_at_full_size_and_excludes_holes() {
         let folder = tempfile::tempdir().unwrap();
         let raw = File::create_new(folder.path().join("raw")).unwrap();
         for offset in [0, 600 << 20] {

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn hash_log_applies_only_the_records_leading_to_the_requested_root() {
+    fn hash_update_log_replays_only_the_records_leading_to_the_requested_root_hash() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         // 3 was dropped, the disk returned from 4 to the content 2, and 6 continues from an earlier point.
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_or_damaged_record_is_ignored_and_overwritten() {
+    fn torn_or_corrupt_block_hash_log_record_is_ignored_and_overwritten_by_next_append() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let (first, second) = (record(1, 2, [0]).encode(), record(2, 3, [1, 2]).encode());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn full_hash_log_refuses_further_records() {
+    fn block_hash_log_at_its_size_limit_refuses_appends_and_stays_readable() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let taken = (1..100).take_while(|root| append(&path, &record(*root, root + 1, 0..RECORD_BLOCKS_MAX))).count();

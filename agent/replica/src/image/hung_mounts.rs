@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_path_with_an_overdue_probe_counts_as_hung() {
+    fn only_path_whose_filesystem_check_timed_out_is_reported_as_a_hung_mount() {
         let folder = tempfile::tempdir().unwrap();
         let paths = ["before", "hung", "later"].map(|name| folder.path().join(name));
         let hung = || hung_paths(paths.iter().map(PathBuf::as_path));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn inspections_run_concurrently_and_return_results_in_order() {
+    fn blocking_file_checks_run_concurrently_and_return_results_in_input_order() {
         const BLOCKED: usize = 100;
         let items = Vec::from_iter(0..10 * BLOCKED);
         let (waiting, arrived) = (Mutex::new(0), Condvar::new());

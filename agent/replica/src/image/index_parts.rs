@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn index_reassembled_from_parts_has_the_same_root_hash() {
+    fn block_hash_index_copied_in_chunks_keeps_the_same_root_hash() {
         // Holes, then blocks: none, fewer and more holes than a part takes; with and without a short last region.
         for (holes, blocks) in [(0, 16), (0, REGION_BLOCKS), (3, 0), (HOLES_MAX, 5), (HOLES_MAX + 9, 2 * REGION_BLOCKS)]
         {

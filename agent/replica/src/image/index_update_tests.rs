@@ -64,7 +64,7 @@ fn convert_to_previous_format(path: &Path, bytes: u64, root: Root) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn index_updated_in_place_equals_index_from_full_scan(
+    fn block_hash_index_updated_in_place_equals_one_built_by_full_disk_scan(
         size in 65_536_usize..14_000_000,
         hole in any::<(u32, u32)>(),
         stored in 0_u8..3,
@@ -159,7 +159,7 @@ fn tear(folder: &Path, ranges: &[Range<u64>], bytes: u64) -> bool {
 }
 
 #[test]
-fn index_update_is_atomic_when_interrupted_at_any_step() {
+fn block_hash_index_update_is_atomic_wherever_it_is_interrupted() {
     let (old, new, ranges) = two_contents();
     let (mut ended, mut torn) = (0, 0);
     for at in 0.. {
@@ -199,7 +199,7 @@ fn index_update_is_atomic_when_interrupted_at_any_step() {
 }
 
 #[test]
-fn damaged_or_abandoned_redo_log_leaves_index_unchanged() {
+fn damaged_or_abandoned_redo_log_leaves_block_hash_index_unchanged() {
     let (old, new, ranges) = two_contents();
     let temporary = tempfile::tempdir().unwrap();
     let folder = IndexFolder::open(temporary.path()).unwrap();
@@ -224,7 +224,7 @@ fn damaged_or_abandoned_redo_log_leaves_index_unchanged() {
 }
 
 #[test]
-fn few_changes_to_large_disk_produce_small_redo_log() {
+fn few_writes_to_large_disk_produce_small_redo_log_for_block_hash_index() {
     /// 100 GiB that say of themselves that they are zeroes, but for one byte in each tenth of them.
     struct Large;
     const BYTES: u64 = 100 << 30;

@@ -43,7 +43,7 @@ mod tests {
     use crate::image::links;
 
     #[test]
-    fn encrypted_disk_has_indirect_path_but_same_identity_as_underlying_file() {
+    fn encrypted_disk_is_recognized_as_the_same_file_as_its_underlying_image() {
         let file = tempfile::Builder::new().prefix("a:b").tempfile().unwrap();
         let [disk, volume] = [encrypted(file.path()), of_network("iscsi", "iqn.2026-01.com.example:db/1")];
         assert!(is_indirect(&disk) && is_encrypted(&disk) && !disk.exists() && !is_indirect(file.path()));

@@ -100,7 +100,7 @@ fn qcow2_image_with_dirty_refcount_flag_is_readable() {
 }
 
 #[test]
-fn backing_file_path_is_followed_and_json_name_is_refused_with_remedy() {
+fn qcow2_backing_file_path_is_followed_but_json_pseudo_filename_is_refused() {
     with_tools("names of bases", |tools| {
         std::fs::write(tools.1.join("seed"), random_bytes(2 << 20, 5)).unwrap();
         tools.img(&["convert", "-f", "raw", "-O", "qcow2", "seed", "base é.qcow2"]);

@@ -215,7 +215,7 @@ fn read_concurrently(answer: fn([(u64, u64); 3]) -> Vec<u8>) -> [Result<[u8; 409
 }
 
 #[test]
-fn concurrent_reads_are_pipelined_and_each_gets_its_own_chunks() {
+fn concurrent_nbd_reads_each_get_their_own_data_from_interleaved_replies() {
     let blocks = read_concurrently(|[first, second, third]| {
         let half = |(handle, offset): (u64, u64), number: u16| {
             data(handle, number, offset + 2048 * u64::from(number), &[(offset / 4096) as u8; 2048])
@@ -226,7 +226,7 @@ fn concurrent_reads_are_pipelined_and_each_gets_its_own_chunks() {
 }
 
 #[test]
-fn an_invalid_reply_fails_all_concurrent_reads_with_its_reason() {
+fn invalid_nbd_reply_fails_all_concurrent_reads_with_the_same_reason() {
     for block in read_concurrently(|[_, (handle, offset), _]| data(handle, 1, offset, &[7; 4097])) {
         let message = block.unwrap_err();
         assert!(message.contains("not asked for"), "{message}");

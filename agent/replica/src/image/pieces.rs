@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn read_ahead_yields_same_pieces_in_same_order_as_sequential_reading() {
+    fn disk_read_ahead_yields_same_chunks_in_same_order_as_sequential_reading() {
         let disk = Striped::new(u64::MAX);
         let mut found = [Vec::new(), Vec::new()];
         for (found, ahead) in found.iter_mut().zip([true, false]) {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn read_ahead_error_is_returned_after_all_earlier_pieces() {
+    fn disk_read_ahead_returns_io_error_only_after_delivering_all_earlier_data() {
         let disk = Striped::new(10 << 20);
         let mut until = 0;
         let failed =
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn consumer_error_stops_read_ahead() {
+    fn error_in_data_consumer_stops_disk_read_ahead() {
         let disk = Striped::new(u64::MAX);
         let mut taken = 0;
         let ended =
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_error_fails_the_pass_and_later_pieces_are_not_delivered() {
+    fn worker_thread_error_aborts_disk_read_and_later_chunks_are_not_delivered() {
         let disk = Striped::new(u64::MAX);
         let mut until = 0;
         let work = |piece: &Piece<'_>| match piece.offset {

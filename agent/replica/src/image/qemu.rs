@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_waits_for_server_that_creates_its_socket_before_listening() {
+    fn nbd_client_waits_for_server_that_creates_its_socket_before_listening() {
         let image = Image { target: "vda".parse().unwrap(), path: "none".into(), format: ImageFormat::Raw, bytes: 1 };
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "touch \"$4\"; sleep 0.3; echo awaited >&2", "sh"]);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_free_the_space_of_a_thin_raw_image() {
+    fn writing_zeroes_frees_the_space_of_a_thin_raw_image() {
         const MIB: u64 = 1 << 20;
         if Command::new(QEMU_NBD).arg("--version").output().is_err() {
             return landfall_kit::say_skipped("zeroes in a thin image", "it needs qemu-nbd");

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_beyond_the_count_limit_are_merged_without_losing_coverage() {
+    fn byte_ranges_beyond_the_count_limit_are_merged_without_losing_coverage() {
         let mut ranges = Ranges::new(4 << 40);
         for at in 0..=RANGES_MAX as u64 {
             ranges.push(at * 2 * BLOCK_BYTES..(at * 2 + 1) * BLOCK_BYTES);

@@ -81,7 +81,7 @@ fn same(sparse: &HashIndex, plain: &HashIndex) {
 }
 
 #[test]
-fn sparse_index_matches_dense_index_as_disk_changes() {
+fn sparse_and_dense_block_hash_indexes_agree_as_the_disk_changes() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let mut disk = thin();
@@ -114,7 +114,7 @@ fn sparse_index_matches_dense_index_as_disk_changes() {
 }
 
 #[test]
-fn unchanged_hole_is_neither_rehashed_nor_stored() {
+fn unchanged_hole_in_sparse_disk_is_not_rehashed_and_stores_no_block_hashes() {
     let folder = tempfile::tempdir().unwrap();
     let (first, second) = (folder.path().join("first"), folder.path().join("second"));
     let disk = Thin { bytes: 1 << 30, ..thin() };

@@ -12,7 +12,7 @@ use super::durable::faults;
 use super::relocation::Relocation;
 
 #[test]
-fn exactly_one_complete_folder_remains_after_interrupted_moves() {
+fn interrupted_work_directory_moves_leave_exactly_one_complete_copy_after_retry() {
     let root = tempfile::tempdir().unwrap();
     let places = ["data", "one", "two"].map(|name| root.path().join(name));
     places.iter().for_each(|place| fs::create_dir(place).unwrap());
@@ -43,7 +43,7 @@ fn exactly_one_complete_folder_remains_after_interrupted_moves() {
 }
 
 #[test]
-fn relocation_leaves_user_symlink_and_unmounted_folder_untouched() {
+fn moving_work_directory_keeps_user_symlink_target_and_refuses_missing_destination() {
     let root = tempfile::tempdir().unwrap();
     let [path, theirs, work, away] = ["senders", "theirs", "work", "away"].map(|name| root.path().join(name));
     fs::create_dir(&theirs).unwrap();

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scan_is_skipped_only_if_vm_stayed_stopped_and_file_metadata_is_unchanged() {
+    fn disk_scan_is_skipped_only_if_vm_stayed_stopped_and_image_metadata_is_unchanged() {
         let stamp = FileStamp { size: 1 << 20, device: 1, inode: 2, mtime_nanos: 10_000_000_000, ctime_nanos: 11 };
         let last = LastScan { stamp, run: 7, stopped: true, began_nanos: 12_000_000_001 };
         assert!(may_skip(&last, Some(&stamp), 7, true));

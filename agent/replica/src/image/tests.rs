@@ -31,7 +31,7 @@ fn check_extents(extents: &[Extent], bytes: u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn scan_finds_exactly_the_changed_blocks_and_computes_blake3_root(
+    fn disk_scan_finds_exactly_the_changed_blocks_and_computes_blake3_root_hash(
         size in 65_536_usize..3_000_000,
         seed: u64,
         writes in prop::collection::vec((any::<u32>(), 1_usize..20_000, 0_u8..3), 0..12),
@@ -76,7 +76,7 @@ proptest! {
     }
 
     #[test]
-    fn index_returns_correct_tree_hashes_for_every_node_size(size in 65_536_usize..2_000_000, shift in 12_u32..24) {
+    fn block_hash_index_returns_correct_merkle_hashes_for_every_node_size(size in 65_536_usize..2_000_000, shift in 12_u32..24) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("index");
         let disk = random_bytes(size, 1);
@@ -144,7 +144,7 @@ fn multithreaded_scan_finds_correct_root_hash_and_changed_blocks() {
 }
 
 #[test]
-fn scan_aborted_by_its_sink_leaves_no_index_file() {
+fn aborted_disk_scan_leaves_no_block_hash_index_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let stop = || landfall_proto::Refusal::new(landfall_proto::refusal::Class::Failed, "stopped", "stopped");
@@ -169,7 +169,7 @@ fn scan_aborted_by_its_sink_leaves_no_index_file() {
 }
 
 #[test]
-fn damaged_or_mismatched_index_is_ignored_and_failed_write_keeps_the_old_one() {
+fn corrupt_block_hash_index_is_ignored_and_failed_write_keeps_the_previous_file() {
     let folder = tempfile::tempdir().unwrap();
     let indexes = IndexFolder::open(folder.path()).unwrap();
     let target = "vda".parse().unwrap();

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn mixing_leaf_and_block_hashes_gives_the_same_root_hash() {
+    fn mixing_4k_and_64k_block_hashes_gives_the_same_blake3_root_hash() {
         for (size, every) in [(131_072, 1), (131_072, 2), (200_001, 2), (262_144, 3), (1_000_003, 2), (1_000_003, 5)] {
             let data = bytes_of(size, size as u64);
             let mut merger = Merger::default();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_root_depends_on_order_name_size_and_root() {
+    fn combined_hash_of_vm_disks_depends_on_their_order_names_sizes_and_hashes() {
         let (a, b) = ("vda".parse::<DiskTarget>().unwrap(), "vdb".parse::<DiskTarget>().unwrap());
         let (x, y) = (Root([1; 32]), Root([2; 32]));
         let roots = [
@@ -281,7 +281,7 @@ mod tests {
         }
 
         #[test]
-        fn node_hash_merged_from_blocks_equals_hash_of_the_whole_node(size in 65_536_usize..900_000, shift in 13_u32..20) {
+        fn merkle_node_hash_merged_from_blocks_equals_hash_of_the_whole_range(size in 65_536_usize..900_000, shift in 13_u32..20) {
             let data = bytes_of(size, 7);
             let node = 1_usize << shift;
             let blocks = nodes(&data, 4096);

@@ -76,7 +76,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn tail_zeroed_by_shrink_and_regrow_is_detected_without_false_positives(
+        fn disk_tail_zeroed_by_shrink_and_regrow_is_detected_without_false_positives(
             form in prop::sample::select(vec![IndexForm::Blocks, IndexForm::Leaves]),
             data in places(),
             later in places(),

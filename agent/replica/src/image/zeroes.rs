@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_node_hashes_merge_to_blake3_of_an_all_zero_disk() {
+    fn merkle_hashes_of_zero_ranges_merge_to_blake3_of_an_all_zero_disk() {
         for bytes in [LEAF_BYTES, 70_001, REGION_BYTES, REGION_BYTES + 512, 2 * REGION_BYTES, 9 * REGION_BYTES + 70_001]
         {
             let wanted = *blake3::hash(&vec![0; bytes as usize]).as_bytes();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_hash_table_grows_to_disk_size_and_recomputes_damaged_parts() {
+    fn cache_of_zero_block_hashes_grows_to_disk_size_and_recomputes_corrupt_entries() {
         let folder = tempfile::tempdir().unwrap();
         let (path, bytes) = (folder.path().join("zeroes"), PART_BYTES + 1);
         let mut table = ZeroFile::open(&path).unwrap();

@@ -49,7 +49,7 @@ mod tests {
     use crate::node::workers::tasks::TaskSet;
 
     #[tokio::test]
-    async fn sending_notices_never_blocks_and_limits_the_number_in_flight() {
+    async fn sending_notifications_to_peers_never_blocks_and_limits_the_number_in_flight() {
         let set = TaskSet::default();
         let notices = Notices::new(set.spawner());
         let mut answers = Vec::new();

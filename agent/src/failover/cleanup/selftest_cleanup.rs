@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_directories_of_selftest_vms_are_found() {
+    fn selftest_cleanup_lists_only_selftest_vm_directories_and_skips_symlinks() {
         let root = tempfile::tempdir().unwrap();
         let vm = selftest_id(1);
         let real = VmId(uuid::Uuid::from_u128(1));

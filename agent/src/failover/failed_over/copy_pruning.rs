@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn second_copy_keeps_earlier_points_if_failover_start_point_is_damaged() {
+    fn secondary_replica_keeps_earlier_recovery_points_if_the_one_used_for_failover_is_damaged() {
         let target: DiskTarget = "vda".parse().unwrap();
         let damage = Damage { disk: target.clone(), start: 0, end: DISK_BYTES };
         for (damage, expected) in [(vec![], vec![2_u64]), (vec![damage], vec![1, 2])] {

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlay_is_discarded_only_if_it_is_damaged_itself() {
+    fn qcow2_overlay_may_be_discarded_if_corrupt_but_not_if_only_its_backing_file_is_missing() {
         with_qemu_img("discarding an overlay", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("overlay.qcow2");

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_image_keeps_its_mount_point_while_the_vm_uses_it() {
+    fn recorded_mount_point_of_missing_image_is_kept_while_the_vm_references_the_image() {
         let folder = tempfile::tempdir().unwrap();
         let (data_dir, vm) = (folder.path(), VmId(uuid::Uuid::nil()));
         let images = [data_dir.join("db.qcow2")];

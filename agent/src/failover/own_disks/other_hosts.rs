@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_cannot_inspect_a_file_of_that_name_does_not_report_it_as_unused() {
+    fn shared_image_check_fails_if_another_vm_uses_an_inaccessible_file_of_the_same_name() {
         let folder = tempfile::tempdir().unwrap();
         let [image, mount] = ["base.raw", "mount"].map(|name| folder.path().join(name));
         fs::write(&image, "data").unwrap();

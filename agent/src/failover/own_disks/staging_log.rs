@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folder_with_quota_is_not_credited_with_space_of_another_on_its_device() {
+    fn folder_with_quota_is_not_credited_with_free_space_of_other_folder_on_same_device() {
         let root = tempfile::tempdir().unwrap();
         let candidate = |folder: &str, device, free, headroom_bytes| {
             let mut balance = room::balance(root.path()).unwrap();

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_remedy_names_the_sandbox_only_for_a_directory_that_it_protects() {
+    fn work_directory_error_suggests_systemd_read_write_paths_only_for_sandboxed_paths() {
         let names_sandbox = |folder: &str| remedy(Some(Path::new(folder))).contains("ReadWritePaths=");
         assert_eq!(["/usr/local/landfall", "/usr2/landfall", "/srv/work"].map(names_sandbox), [true, false, false]);
     }

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn request_in_expired_session_is_refused_and_succeeds_in_new_session() {
+    fn raft_proposal_in_expired_client_session_is_refused_and_succeeds_in_new_session() {
         let mut log = Log::founded();
         let mut lane = RequestId { session: 7, sequence: 0 };
         for _ in 0..=SESSION_ANSWERS {

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_slow_change_triggered_steps_are_followed_by_a_pause() {
+    fn background_worker_pauses_only_after_slow_iterations_triggered_by_a_state_change() {
         let ms = Duration::from_millis;
         assert_eq!(Wake::on_commit(ms(500)).rest_after(ms(1)), None);
         assert_eq!(Wake::on_commit(ms(500)).rest_after(ms(20)), Some(ms(180)));

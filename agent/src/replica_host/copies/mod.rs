@@ -98,7 +98,7 @@ mod tests {
     /// A joiner is added to the in-sync set while a change set is in flight, and the answer is lost. The tests of the
     /// committed state check that a late command admits no host.
     #[test]
-    fn joining_copy_is_required_from_before_its_proposal_until_the_result_is_known() {
+    fn joining_replica_host_must_acknowledge_writes_while_its_admission_is_undecided() {
         let (pending, vm) = (PendingCopies::default(), VmId(uuid::Uuid::from_u128(7)));
         let (me, joiner) = (MemberId::from_number(1), MemberId::from_number(2));
         let mut replica = Replica {

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn concurrent_applies_are_limited_per_primary_site() {
+    fn concurrent_writes_of_incoming_changes_to_replicas_are_limited_per_primary_site() {
         let applying = ApplyLimiter::default();
         let [one, other]: [Fqdn; 2] = ["p.contoso.com", "q.contoso.com"].map(|cap| cap.parse().unwrap());
         let first = applying.acquire(&one, || Some(1));

@@ -324,7 +324,7 @@ mod tests {
     use crate::node::replication::exports::Exports;
 
     #[test]
-    fn each_seed_export_round_updates_the_image_and_its_hashes() {
+    fn incremental_export_for_offline_seeding_updates_the_image_and_its_hashes() {
         let root = tempfile::tempdir().unwrap();
         let disk = DiskSpec { target: "vda".parse().unwrap(), bytes: 4 << 20 };
         let path = root.path().join("disk");

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_manifest_round_trips_and_any_corruption_is_refused() {
+    fn offline_seed_manifest_round_trips_and_any_corruption_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(Seed::load(folder.path()).unwrap_err().code, "bad_seed");
         let good = seed().encode().unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_with_wrong_vm_or_disks_is_refused_with_the_reason() {
+    fn offline_seed_with_wrong_vm_or_disks_is_refused_with_the_reason() {
         let folder = tempfile::tempdir().unwrap();
         let (seed, file) = (seed(), folder.path().join("vda.raw"));
         let wanted = [DiskSpec { target: "vda".parse().unwrap(), bytes: 4096 }];

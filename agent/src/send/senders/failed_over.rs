@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vm_that_is_still_booting_causes_no_warning() {
+    fn vm_busy_error_is_tolerated_only_shortly_after_failover_while_the_vm_boots() {
         let forked_at = Some(UnixMillis(0));
         assert!(is_due_to_boot(codes::VM_BUSY, forked_at, UnixMillis(30_000)));
         assert!(!is_due_to_boot(codes::VM_BUSY, forked_at, UnixMillis(600_000)));

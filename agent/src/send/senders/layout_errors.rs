@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_growth_error_is_reported_once_and_replaces_the_growing_status() {
+    fn failure_to_grow_replica_disk_is_reported_once_and_replaces_disk_growing_status() {
         let (unfollowed, vm) = (LayoutErrors::default(), VmId(uuid::Uuid::from_u128(7)));
         let refusal = |code: &str| Refusal::new(landfall_proto::Class::Failed, code, "why");
         let growing = || unfollowed.root_cause(vm, refusal(Code::DiskGrowing.word())).code;

@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backlog_round_trips_and_any_corruption_is_refused() {
+    fn saved_list_of_unsent_blocks_round_trips_and_any_corruption_is_refused() {
         let disk = |name: &str, left| DiskBacklog {
             left,
             ..DiskBacklog::in_sync(DiskSpec { target: name.parse().unwrap(), bytes: 1 << 30 }, Root([1; 32]))

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn startup_deletes_incomplete_spools_and_keeps_complete_ones() {
+    fn startup_deletes_incomplete_files_of_buffered_disk_changes_and_keeps_complete_ones() {
         let folder = tempfile::tempdir().unwrap();
         let spool = |vm: &str| folder.path().join(vm).join(SPOOL_FILE);
         for vm in ["torn", "rubbish", "complete"] {
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn space_shortage_is_cached_until_space_is_available_or_the_entry_expires() {
+    fn disk_full_error_is_cached_until_space_is_available_or_the_entry_expires() {
         let (folder, room) = (tempfile::tempdir().unwrap(), ShortageCache::default());
         let at = |seconds| Time(Duration::from_secs(seconds));
         room.check(folder.path(), at(0)).unwrap();

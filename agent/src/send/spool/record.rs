@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn estimated_time_of_unknown_point_is_never_too_late() {
+    fn estimated_timestamp_of_unknown_recovery_point_is_never_later_than_the_real_one() {
         let taken = |sequence| Point { taken_at: UnixMillis(sequence * 100), ..point(sequence, 1, "r1") };
         let mut record = SenderRecord { relationship: UnixMillis(50), ..SenderRecord::default() };
         record.merge_listed(&[taken(2)]);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn unconfirmed_point_is_confirmed_once_a_confirmed_point_builds_on_it() {
+    fn unconfirmed_recovery_point_becomes_confirmed_once_a_confirmed_one_builds_on_it() {
         let tip = |sequence| Tip { sequence, root: Root([sequence as u8; 32]) };
         let known = |sequence| PointContent { tip: tip(sequence), disks: Vec::new() };
         let unsure = |sequence| Point { state: PointState::Unconfirmed, ..point(sequence, sequence as u8, "r1") };
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn unretained_point_is_forgotten_once_a_confirmed_point_follows() {
+    fn sender_forgets_temporary_recovery_point_once_a_newer_one_is_confirmed() {
         let passing = |sequence| Point { stays: false, ..point(sequence, sequence as u8, "r1") };
         let unsure = |sequence| Point { state: PointState::Unconfirmed, ..passing(sequence) };
         let known =
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn new_replication_relationship_keeps_disk_state_but_forgets_points() {
+    fn newly_enabled_replication_keeps_known_disk_hashes_but_forgets_old_recovery_points() {
         let folder = tempfile::tempdir().unwrap();
         let (mut record, is_new) = SenderRecord::load(folder.path(), UnixMillis(1));
         assert!(is_new);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_sender_record_is_ignored_and_first_release_format_is_readable() {
+    fn corrupt_sender_state_file_is_ignored_and_format_of_first_release_is_readable() {
         let folder = tempfile::tempdir().unwrap();
         let mut record = SenderRecord { relationship: UnixMillis(1), ..SenderRecord::default() };
         acknowledge(&mut record, point(7, 1, "r1"));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn sender_merges_points_listed_by_replica_host_with_its_own() {
+    fn sender_merges_recovery_points_listed_by_replica_host_with_those_it_sent() {
         let mut record = SenderRecord::default();
         acknowledge(&mut record, point(4, 4, "r1"));
         assert!(record.merge_listed(&[point(2, 2, "r2"), point(3, 3, "r2"), point(4, 4, "r2"), point(5, 5, "r2")]));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn sender_remembers_only_as_many_points_as_a_replica_can_keep() {
+    fn sender_remembers_only_as_many_recovery_points_as_a_replica_can_keep() {
         let mut record = SenderRecord::default();
         let listed: Vec<Point> = (1..=60).map(|sequence| point(sequence, 1, "r1")).collect();
         record.merge_listed(&listed);

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn counters_survive_restart_and_reset_for_a_new_sender() {
+    async fn replication_statistics_survive_restart_and_reset_for_a_new_sender() {
         let folder = tempfile::tempdir().unwrap();
         let window = Window { from: UnixMillis(0), until: UnixMillis(100) };
         let (tallies, vm) = (CounterRegistry::default(), primary(3).vm.id);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn traffic_accumulates_across_epochs_restarts_and_hosts_of_one_relationship() {
+    async fn replication_traffic_total_of_a_vm_accumulates_across_restarts_and_host_moves() {
         let folder = tempfile::tempdir().unwrap();
         let of = |sent_bytes, wire_bytes| Traffic { sent_bytes, wire_bytes };
         let (tallies, vm) = (CounterRegistry::default(), primary(3).vm.id);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn counters_reset_at_the_end_of_the_statistics_window() {
+    async fn replication_counters_reset_at_the_end_of_the_statistics_window() {
         let folder = tempfile::tempdir().unwrap();
         let (tallies, vm) = (CounterRegistry::default(), primary(3).vm.id);
         let tally = tallies.for_sender(&primary(3));

@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn session_times_out_only_when_replica_host_stops_making_progress() {
+    async fn replication_session_times_out_only_when_replica_host_stops_making_progress() {
         let ((works, mut working), began) = (watch::channel(()), Instant::now());
         let hangs_after_an_hour = async {
             for _ in 0..120 {

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn session_slot_is_contended_only_while_another_sender_waits_for_the_same_host() {
+    async fn replication_session_is_asked_to_yield_only_while_another_waits_for_the_same_host() {
         let places = SessionSlots::default();
         let [here, elsewhere] = [7444, 7445].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         let mut taken = Vec::new();

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn below_level_8_a_flag_that_discards_data_is_refused_with_the_version() {
+    fn data_discarding_flags_are_refused_on_older_cluster_naming_the_required_version() {
         let state = State::default();
         let peer: Fqdn = "away.example.com".parse().unwrap();
         for (flag, choices) in [

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn released_point_resolves_to_newest_point_with_the_same_content() {
+    fn last_recovery_point_sent_by_primary_resolves_to_newest_one_with_the_same_content() {
         let released = PointName { sequence: 5, root: Root([5; 32]) };
         let taken = |points: Vec<Point>| {
             let (epoch, received) = (Epoch::from_number(1), Default::default());

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_valid_config_changes_that_affect_the_service_are_signaled() {
+    fn config_watcher_signals_only_valid_changes_that_affect_the_vm_service() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("node.toml");
         let text = "node = \"r1\"\ndata_dir = \"/data\"\nlisten = \"127.0.0.1:7443\"\nsocket = \"/s\"\n\

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn events_parse_identically_for_any_chunk_boundary() {
+    fn server_sent_events_parse_identically_for_any_chunk_boundary() {
         let text = b": hello\n\nevent: change\r\ndata: {\"a\":\r\ndata: 1}\r\n\r\nid: 7\nevent:settings\ndata:x\n\n";
         let expected = [event("change", "{\"a\":\n1}"), Event { id: Some("7".to_owned()), ..event("settings", "x") }];
         for cut in 0..text.len() {
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_event_is_refused() {
+    fn oversized_server_sent_event_is_refused() {
         let mut parser = Parser::new(EVENT_MAX);
         let line = [b"data: ".as_slice(), &vec![b'x'; EVENT_MAX / 2], b"\n"].concat();
         assert!(parser.push(&line).is_ok());

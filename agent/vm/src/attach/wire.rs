@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_round_trips_through_json() {
+    fn vm_service_error_round_trips_through_json() {
         for class in [Class::Failed, Class::Usage, Class::Refused, Class::NotFound, Class::Unreachable] {
             let refusal = Refusal::new(class, "vm_frozen", "the VM is frozen").field("vm").remedy("thaw it");
             let json = serde_json::to_string(&ErrorBody::from(refusal.clone())).unwrap();
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_event_types_are_ignored() {
+    fn unknown_event_types_in_vm_service_protocol_are_ignored() {
         assert_eq!(FeedEvent::decode("weather", "{}").unwrap(), None);
         let change = FeedEvent::decode("change", r#"{"key":"a","old":null,"new":"1","revision":7}"#).unwrap().unwrap();
         let FeedEvent::Change(change) = change else { panic!("{change:?}") };

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lookalike_unicode_character_is_named_in_error() {
+    fn config_error_names_the_lookalike_unicode_character() {
         for (line, told) in [
             ("node = “r1”", "“ is not a valid quotation mark"),
             ("node = \"r1”", "” is not a valid quotation mark"),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn non_utf8_file_is_rejected_with_encoding_or_line() {
+    fn non_utf8_config_file_is_rejected_naming_the_encoding_or_line() {
         assert_eq!(decode_utf8("ä = 1".into()).unwrap(), "ä = 1");
         assert!(decode_utf8(vec![0xff, 0xfe, b'a', 0]).unwrap_err().0.contains("UTF-16"));
         assert!(decode_utf8(b"a = 1\nb = \"\xe4\"".to_vec()).unwrap_err().0.contains("line 2"));

@@ -193,7 +193,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn adapter_addresses_round_trip_through_vm_toml() {
+    fn network_adapter_addresses_round_trip_through_vm_config_file() {
         let (adapters, fault) = parse(
             "addresses = [\"10.1.0.5/16\", \"fd00:1::5/64\"]\ngateways = [\"10.1.0.1\", \"fe80::1\"]\n\
              dns = [\"10.1.0.53\"]\n",
@@ -243,7 +243,7 @@ mac = "52:54:00:aa:bb:01"
     }
 
     #[test]
-    fn seed_section_is_validated_and_not_allowed_for_replicas() {
+    fn cloud_init_seed_section_in_vm_config_is_validated_and_refused_for_replicas() {
         let seed = |text: &str| VmFile::parse(Path::new("/vms/a"), text);
         let (file, fault) = seed(&format!("{VM}[seed]\npath = \"seed.img\"\n"));
         assert_eq!((fault, file.seed), (None, Some("/vms/a/seed.img".into())));

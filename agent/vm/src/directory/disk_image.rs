@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn used_disk_keeps_format_and_size_even_if_guest_writes_an_image_header() {
+    fn raw_disk_keeps_format_and_size_even_if_guest_writes_a_qcow2_or_vhdx_header() {
         let fixture = Fixture::new();
         let raw = fixture.at(1, &[7; 4096]).unwrap();
         assert_eq!((raw.format, raw.bytes), (ImageFormat::Raw, 4096));

@@ -97,7 +97,7 @@ mod tests {
     use crate::service::VmRole;
 
     #[test]
-    fn replica_file_round_trips_and_unknown_role_is_treated_as_replica() {
+    fn replica_vm_config_round_trips_and_unknown_role_is_treated_as_replica() {
         let (file, _) = parse(EXAMPLE);
         let vm = VmSpec {
             id: file.id.unwrap(),

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_never_repeat_after_restart_or_corrupt_ledger() {
+    fn persistent_counter_increases_across_restarts_and_starts_over_if_state_file_is_corrupt() {
         let path = tempfile::tempdir().unwrap();
         let first = open(path.path(), "b").next_number().unwrap();
         let second = open(path.path(), "b").next_number().unwrap();

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cached_parse_result_tracks_text_and_directory() {
+    fn cached_vm_config_is_parsed_again_when_its_text_or_directory_changes() {
         let cache = ParseCache::default();
         let text = |name| format!("name = \"{name}\"\n[[disk]]\ntarget = \"vda\"\npath = \"disk.raw\"\n");
         for (folder, name) in [("/vms/a", "one"), ("/vms/a", "one"), ("/vms/a", "two"), ("/vms/b", "two")] {

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_round_trips_and_torn_record_is_detected() {
+    fn guest_workload_record_round_trips_and_torn_write_is_detected() {
         let label = RecordHeader { number: 77, disk: 1, disks: 2, slots: 64 };
         let bytes = label.encode();
         assert_eq!(decode(&bytes), Slot::Record(label));

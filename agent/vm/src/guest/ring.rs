@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn consistent_disk_states_are_recognized_across_ring_wraparounds() {
+    fn guest_workload_verifier_accepts_consistent_disks_across_ring_buffer_wraparounds() {
         for count in 1..=3 {
             let fixture = Fixture::new(count);
             let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_from_different_points_in_time_are_refused() {
+    fn guest_workload_verifier_rejects_disks_copied_at_different_times() {
         let fixture = Fixture::new(2);
         let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for before in 1..=60 {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_block_or_a_flipped_bit_is_refused() {
+    fn guest_workload_verifier_detects_a_stale_block_or_a_flipped_bit() {
         let fixture = Fixture::new(2);
         let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for _ in 0..40 {
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_guest_continues_but_refuses_inconsistent_disks() {
+    fn restarted_guest_workload_resumes_its_write_sequence_but_refuses_corrupt_disks() {
         let fixture = Fixture::new(2);
         let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();
         for _ in 0..21 {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_outside_the_region_are_untouched() {
+    fn guest_workload_writes_nothing_outside_its_configured_disk_region() {
         let fixture = Fixture::new(1);
         std::fs::write(&fixture.disks[0], vec![0xAB; 64 << 10]).unwrap();
         let mut guest = Guest::open(&fixture.disks, REGION, true).unwrap();

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_failed_query_means_no_obstacle_only_if_the_vm_is_gone() {
+    async fn shutdown_precheck_fails_on_libvirt_query_error_unless_vm_no_longer_exists() {
         let folder = tempfile::tempdir().unwrap();
         let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
         for (name, defined, is_known) in [("defined", vm.to_string(), false), ("gone", String::new(), true)] {

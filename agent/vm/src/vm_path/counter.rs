@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counter_never_repeats_after_restart_or_corrupt_file() {
+    fn persistent_counter_never_repeats_after_restart_or_corrupt_file() {
         let path = tempfile::tempdir().unwrap();
         std::fs::create_dir(path.path().join(PRIVATE_FOLDER)).unwrap();
         let open = |wall| DurableCounter::open(path.path(), UnixMillis(wall)).unwrap();

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn retargeted_or_dangling_symlink_counts_as_hidden_folder() {
+    fn vm_folder_behind_retargeted_or_dangling_symlink_is_unavailable_rather_than_deleted() {
         let root = tempfile::tempdir().unwrap();
         let (link, disk) = (root.path().join("vm"), root.path().join("disk"));
         for folder in [&disk, &root.path().join("other")] {

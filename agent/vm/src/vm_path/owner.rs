@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vm_path_claim_is_exclusive_to_one_host_and_one_service() {
+    fn vm_storage_directory_can_be_locked_by_only_one_host_and_one_process() {
         let path = tempfile::tempdir().unwrap();
         fs::create_dir(path.path().join(PRIVATE_FOLDER)).unwrap();
         let (p1, p2): (NodeName, NodeName) = ("p1".parse().unwrap(), "p2".parse().unwrap());

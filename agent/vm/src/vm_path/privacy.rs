@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn local_users_replace_foreign_ones_in_acl_and_repeat_writes_nothing() {
+    fn vm_folder_acl_replaces_other_hosts_users_with_local_ones_and_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let folder = open_folder(open_folder(root.path().to_owned()).join(VM));
         let point = folder.join("vda.qcow2");
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn without_acls_group_permissions_are_used_and_no_vm_is_locked_out() {
+    fn without_acls_vm_folder_uses_group_permissions_and_stays_accessible_to_qemu() {
         let root = tempfile::tempdir().unwrap();
         let folder = open_folder(root.path().join(VM));
         let directory = File::open(&folder).unwrap();

@@ -43,20 +43,20 @@ fn failed_over() -> Ledger {
 }
 
 #[test]
-fn planned_move_requires_all_writes_and_a_stopped_source_vm() {
+fn test_oracle_requires_all_writes_and_a_stopped_source_vm_for_a_planned_failover() {
     assert_eq!(start(&mut stopped(), AWAY, disks(&[1, 3], &[2])), Ok(Arrival::Moved));
     assert!(start(&mut stopped(), AWAY, disks(&[1], &[2])).unwrap_err().contains("what it wrote"));
     assert!(start(&mut running(), AWAY, disks(&[1, 3], &[2])).unwrap_err().contains("runs twice"));
 }
 
 #[test]
-fn disks_from_two_different_moments_are_rejected() {
+fn test_oracle_rejects_vm_disks_captured_at_two_different_moments() {
     assert_eq!(running().time_of(0, &disks(&[1], &[2])), Ok(at(20)));
     assert!(running().time_of(0, &disks(&[1, 3], &[])).is_err());
 }
 
 #[test]
-fn restore_is_checked_against_the_requested_time_and_the_reported_loss() {
+fn test_oracle_checks_a_restore_against_the_requested_time_and_the_reported_data_loss() {
     let restored = |before, content| {
         let mut ledger = stopped();
         ledger.permit(0, Permit::Restore { before: Some(at(before)) });
@@ -69,7 +69,7 @@ fn restore_is_checked_against_the_requested_time_and_the_reported_loss() {
 }
 
 #[test]
-fn old_copy_may_start_only_if_chosen_or_its_host_is_unaware_of_the_failover() {
+fn test_oracle_lets_the_original_vm_start_only_if_chosen_or_its_host_missed_the_failover() {
     let old_copy = |could_know, permit: Option<Permit>| {
         let mut ledger = failed_over();
         ledger.stopped(0, HOME.host, Stopper::Other);
@@ -85,7 +85,7 @@ fn old_copy_may_start_only_if_chosen_or_its_host_is_unaware_of_the_failover() {
 }
 
 #[test]
-fn discarding_a_branch_permits_losing_only_the_writes_unique_to_it() {
+fn test_oracle_permits_losing_only_the_writes_unique_to_a_discarded_side_of_a_split_brain() {
     let mut ledger = failed_over();
     ledger.wrote(0, HOME.host, "vdb", at(120));
     ledger.discard(0, &disks(&[1, 3], &[2]));
@@ -93,7 +93,7 @@ fn discarding_a_branch_permits_losing_only_the_writes_unique_to_it() {
 }
 
 #[test]
-fn vm_stopped_by_landfall_must_be_started_again() {
+fn test_oracle_expects_a_restart_only_of_vms_that_the_product_itself_stopped() {
     let mut ledger = stopped();
     assert_eq!(ledger.owed_a_start(), ["db"]);
     start(&mut ledger, AWAY, disks(&[1, 3], &[2])).unwrap();
@@ -102,7 +102,7 @@ fn vm_stopped_by_landfall_must_be_started_again() {
 }
 
 #[test]
-fn start_must_include_all_writes_of_a_reachable_point_in_the_same_lineage() {
+fn test_oracle_rejects_a_vm_start_that_lacks_writes_of_a_newer_non_abandoned_recovery_point() {
     let mut ledger = failed_over();
     let older = disks(&[1], &[2]);
     let newest = disks(&[1, 4], &[2]);
@@ -114,7 +114,7 @@ fn start_must_include_all_writes_of_a_reachable_point_in_the_same_lineage() {
 }
 
 #[test]
-fn state_replaced_by_a_restore_is_restorable_only_by_a_time_before_that_restore() {
+fn test_oracle_lets_data_replaced_by_a_restore_return_only_for_a_time_before_that_restore() {
     let restored_again = |before| {
         let mut ledger = stopped();
         ledger.permit(0, Permit::Restore { before: Some(at(15)) });
@@ -128,7 +128,7 @@ fn state_replaced_by_a_restore_is_restorable_only_by_a_time_before_that_restore(
 }
 
 #[test]
-fn restore_may_drop_a_disk_only_if_its_plan_names_the_disk() {
+fn test_oracle_lets_a_restore_drop_a_disk_only_if_the_restore_announced_it() {
     let restored = |plan| {
         let mut ledger = failed_over();
         let mut grown = ledger.disks(0).clone();
@@ -144,7 +144,7 @@ fn restore_may_drop_a_disk_only_if_its_plan_names_the_disk() {
 }
 
 #[test]
-fn outdated_version_replaces_production_only_if_the_operator_chooses_it() {
+fn test_oracle_lets_outdated_disks_replace_production_only_if_the_operator_chooses_them() {
     let moved = |permit: Option<Permit>| {
         let mut ledger = failed_over();
         [HOME, AWAY].into_iter().for_each(|place| ledger.stopped(0, place.host, Stopper::Landfall));

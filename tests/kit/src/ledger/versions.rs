@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn choosing_a_running_old_copy_makes_it_current_and_blocks_the_other_version() {
+    fn test_oracle_rejects_starting_the_failed_over_vm_after_the_operator_chooses_the_original() {
         let mut ledger = running();
         assert!(ledger.chosen(0, 1, NOW).is_err());
         ledger.permit(0, Permit::Failover { site: 1, before: None });
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_that_is_no_longer_excluded_must_move_with_its_writes() {
+    fn test_oracle_requires_failover_to_carry_the_writes_of_a_disk_that_is_no_longer_excluded() {
         let mut ledger = running();
         ledger.wrote_unreplicated(NOW);
         assert_eq!(ledger.disks(0), &vda(&[1]));

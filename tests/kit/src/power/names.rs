@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn exchange_of_two_names_is_atomic_across_a_power_cut() {
+    fn swapping_two_file_names_is_atomic_across_a_power_cut() {
         let seen: BTreeSet<bool> = (0..100)
             .map(|seed| {
                 let mut names = Names::new(ROOT);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn move_between_directories_is_durable_once_either_is_synced() {
+    fn file_move_between_directories_is_durable_once_either_directory_is_synced() {
         let left = names_after(1, 0.0, |names| {
             names.put(ROOT, "sub".as_ref(), 2);
             names.add_folder(2);

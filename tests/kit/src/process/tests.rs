@@ -116,7 +116,7 @@ fn cli_error_is_parsed_and_a_hung_command_is_killed() {
 }
 
 #[test]
-fn agent_can_be_stopped_killed_and_restarted_on_its_ports_while_vm_service_runs() {
+fn test_agent_can_be_stopped_killed_and_restarted_on_the_same_ports_while_vm_service_runs() {
     let binary = Binary::new();
     let cluster = binary.one_node();
     let node = cluster.first();
@@ -140,7 +140,7 @@ fn agent_can_be_stopped_killed_and_restarted_on_its_ports_while_vm_service_runs(
 }
 
 #[test]
-fn dropping_a_cluster_leaves_no_process_and_no_file() {
+fn dropping_a_test_cluster_leaves_no_process_and_no_file() {
     let binary = Binary::new();
     let cluster = binary.one_node();
     let members = cluster.first().family().members();
@@ -190,7 +190,7 @@ fn port_pairs_never_overlap_and_a_dropped_pair_is_reusable() {
 }
 
 #[test]
-fn vm_folder_matches_its_vm_toml_and_its_guest_writes() {
+fn test_vm_fixture_creates_the_declared_config_and_disk_and_its_guest_writes_to_the_disk() {
     let folder = tempfile::tempdir().unwrap();
     let vm = VmFolder::new("VM_Workload").disk("vda", 5 << 20, 1).adapter("eth0", "synthetic", "52:54:00:aa:bb:01");
     let vm = vm.writing(5);

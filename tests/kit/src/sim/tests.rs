@@ -189,7 +189,7 @@ fn story(seed: u64) -> (Trace, usize) {
 }
 
 #[test]
-fn same_seed_replays_identical_traffic_and_different_seeds_differ() {
+fn network_simulation_replays_identical_traffic_for_one_random_seed_and_differs_for_others() {
     let mut digests = std::collections::BTreeSet::new();
     let (mut lost, mut twice, mut cut, mut damaged) = (0, 0, 0, 0);
     let seeds = crate::rounds(50, 2_000);
@@ -269,7 +269,7 @@ fn floating_address_reaches_only_the_node_that_holds_it() {
 }
 
 #[test]
-fn address_can_be_bound_only_once_and_only_by_its_node() {
+fn simulated_address_can_be_bound_only_once_and_only_by_the_node_that_owns_it() {
     run(async {
         let net = SimNet::new(1, Weather::CALM);
         let node = net.node(SERVER);

@@ -126,7 +126,7 @@ fn unanswered_write_may_take_effect_late_or_never_but_not_twice() {
 }
 
 #[test]
-fn history_records_each_call_with_its_key_start_and_end() {
+fn linearizability_history_records_each_call_with_its_key_start_and_end() {
     let history: History<&str, RegisterCall, RegisterAnswer> = History::default();
     history.begin("one", Write(1)).answered(Done);
     let read = history.begin("other", Read);
@@ -153,7 +153,7 @@ fn can_be_ordered(left: &[Line], state: u64) -> bool {
 }
 
 #[test]
-fn search_agrees_with_brute_force_on_ten_thousand_small_histories() {
+fn linearizability_checker_agrees_with_brute_force_on_ten_thousand_small_histories() {
     let mut random = ChaCha12Rng::seed_from_u64(3);
     let mut linearizable = 0;
     for number in 0..10_000 {

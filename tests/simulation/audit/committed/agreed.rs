@@ -36,7 +36,7 @@ impl Agreed {
 }
 
 #[test]
-fn audit_detects_diverged_states_and_leader_missing_acknowledged_entry() {
+fn raft_checker_detects_diverged_states_and_a_leader_missing_an_acknowledged_entry() {
     let at = |index, incarnation| State { applied: Position::new(0, index), incarnation, ..State::default() };
     let mut seen = Agreed::default();
     assert_eq!((seen.see(&Arc::new(at(3, 0))), seen.see(&Arc::new(at(3, 0)))), (None, None));

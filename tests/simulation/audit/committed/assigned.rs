@@ -63,7 +63,7 @@ fn may_follow(old: &Replica, new: &Replica, next: bool) -> bool {
 }
 
 #[test]
-fn audit_detects_duplicate_receiver_epoch_regression_and_unsynced_replica_host() {
+fn checker_detects_replica_assigned_to_two_hosts_an_unsynced_host_or_an_older_generation() {
     let golden = include_bytes!("../../../../proto/tests/golden/replica.bin");
     let length = u32::from_be_bytes(*golden.first_chunk().unwrap()) as usize;
     let mut old: Replica = landfall_proto::codec::decode(&golden[4..4 + length]).unwrap();

@@ -152,12 +152,12 @@ fn check_situations(situations: Range<usize>) {
 }
 
 #[test]
-fn vm_and_point_commands_work_in_normal_operation_and_after_failover() {
+fn vm_and_recovery_point_commands_work_in_normal_operation_and_after_failover() {
     check_situations(0..3);
 }
 
 #[test]
-fn vm_and_point_commands_work_or_give_a_remedy_in_the_other_phases() {
+fn vm_and_recovery_point_commands_work_or_suggest_a_fix_in_less_common_replication_states() {
     check_situations(3..SITUATIONS.len());
 }
 
@@ -172,7 +172,7 @@ fn commands(words: &str) -> Vec<String> {
 }
 
 #[test]
-fn command_table_covers_every_vm_and_point_command() {
+fn every_vm_and_recovery_point_cli_command_has_a_simulation_test_case() {
     let mut all = [commands("vm"), commands("point")].concat();
     all.retain(|command| ROWS.iter().all(|row| row.command != command));
     assert!(all.is_empty(), "give {all:?} a row in every_command/rows.rs");

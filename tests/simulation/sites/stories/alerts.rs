@@ -129,17 +129,17 @@ async fn healthy_nights(seed: u64, nights: usize) -> String {
 }
 
 #[test]
-fn only_long_link_outage_alerts_over_two_nights() {
+fn only_a_long_link_outage_raises_an_alert_during_two_simulated_nights() {
     run_scenario(1, |seed| healthy_nights(seed, 2));
 }
 
 #[test]
-fn only_long_link_outage_alerts_over_thirty_nights() {
+fn only_a_long_link_outage_raises_an_alert_during_thirty_simulated_nights() {
     run_scenario(1, |seed| healthy_nights(seed, 30));
 }
 
 #[test]
-fn disabling_unprotected_vm_clears_its_alert_without_a_protection_rule() {
+fn opting_a_vm_out_of_replication_clears_its_unprotected_alert_while_auto_protection_is_off() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
             history.expect(HOME, "site protect --off", 0).await;

@@ -37,7 +37,7 @@ async fn with_backlog(seed: u64, time: Duration, story: impl AsyncFnOnce(&mut Hi
 }
 
 #[test]
-fn backlog_shows_change_and_link_rates_and_clears_with_more_spool_space() {
+fn replication_backlog_shows_write_and_link_rates_and_clears_with_more_send_buffer_space() {
     run_scenario(1, |seed| {
         with_backlog(seed, 8 * A_WHILE, async |history| {
             let status = history.world.call(0, "status").await.stdout;
@@ -56,7 +56,7 @@ fn backlog_shows_change_and_link_rates_and_clears_with_more_spool_space() {
 }
 
 #[test]
-fn failover_during_batched_transfer_uses_last_complete_point_and_frees_batches() {
+fn failover_during_batched_transfer_uses_last_complete_recovery_point_and_frees_partial_data() {
     run_scenario(1, |seed| {
         with_backlog(seed, 8 * A_WHILE, async |history| {
             let last = points_in(&history.replica_on(history.hosts_with_parts()[0])).pop().unwrap();
@@ -127,7 +127,7 @@ async fn check_initial_replication(seed: u64, has_part: bool) -> String {
 }
 
 #[test]
-fn initial_replication_stays_on_unreachable_host_that_has_a_batch() {
+fn initial_replication_stays_on_an_unreachable_host_that_already_received_some_data() {
     run_scenario(1, |seed| check_initial_replication(seed, true));
 }
 

@@ -38,7 +38,7 @@ fn stopping_test_failover_waits_until_its_images_are_deleted() {
 }
 
 #[test]
-fn test_failover_stopped_during_startup_leaves_no_branch() {
+fn test_failover_stopped_during_startup_leaves_no_temporary_images() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let replica = history.hypervisors().hosts[1].storage().join(history.id(DB).to_string());
@@ -58,7 +58,7 @@ fn test_failover_stopped_during_startup_leaves_no_branch() {
 }
 
 #[test]
-fn vm_enable_waits_for_host_that_has_just_restarted() {
+fn enabling_replication_waits_for_a_host_that_has_just_restarted() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "site protect --off").await;
@@ -88,7 +88,7 @@ fn vm_enable_waits_for_host_that_has_just_restarted() {
 }
 
 #[test]
-fn vm_enable_does_not_mistake_replica_host_restart_for_a_firewall() {
+fn enabling_replication_does_not_mistake_a_replica_host_restart_for_a_firewall() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "site protect --off").await;
@@ -111,7 +111,7 @@ fn vm_enable_does_not_mistake_replica_host_restart_for_a_firewall() {
 }
 
 #[test]
-fn broker_move_succeeds_immediately_after_ca_rotation() {
+fn raft_leadership_transfer_succeeds_immediately_after_ca_rotation() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.run_once(0, "cluster rotate-ca").await;

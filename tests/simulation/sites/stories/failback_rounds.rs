@@ -6,7 +6,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, run_history};
 
 #[test]
-fn failback_reuses_original_images_and_keeps_old_copy_as_remote_branch() {
+fn failback_reuses_original_images_and_saves_their_overwritten_data_at_the_recovery_site() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
             let own = history.images_of_db();
@@ -42,7 +42,7 @@ fn failback_reuses_original_images_and_keeps_old_copy_as_remote_branch() {
 }
 
 #[test]
-fn failback_accepts_stopped_vm_and_refuses_saved_vm() {
+fn failback_accepts_a_stopped_vm_and_refuses_a_vm_with_saved_memory_state() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.expect(0, "failover planned db --yes --wait", 0).await;
@@ -61,7 +61,7 @@ fn failback_accepts_stopped_vm_and_refuses_saved_vm() {
 }
 
 #[test]
-fn failback_copies_while_vm_runs_and_overwritten_old_copy_cannot_be_chosen() {
+fn cancelled_failback_keeps_the_vm_running_and_its_partly_overwritten_original_unstartable() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -90,7 +90,7 @@ fn failback_copies_while_vm_runs_and_overwritten_old_copy_cannot_be_chosen() {
 }
 
 #[test]
-fn moved_vms_get_local_points_if_former_site_has_no_space_for_replicas() {
+fn failed_over_vms_get_local_recovery_points_if_the_former_site_has_no_space_for_replicas() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             if !history.world.filesystems.is_mounted() {

@@ -36,7 +36,7 @@ impl History {
 }
 
 #[test]
-fn half_written_image_stays_blocked_while_search_for_its_users_fails() {
+fn vm_start_from_half_written_image_stays_blocked_while_the_image_in_use_check_fails() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             // The VM is back at home on other images, so no failback will complete this one.
@@ -69,7 +69,7 @@ fn half_written_image_is_renamed_without_overwriting_an_earlier_one() {
 }
 
 #[test]
-fn half_written_image_stays_blocked_while_its_record_is_unreadable() {
+fn vm_start_from_half_written_image_stays_blocked_while_its_progress_file_is_unreadable() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;

@@ -23,7 +23,7 @@ fn migrated_vm_replicates_from_new_host_despite_leftover_definition() {
 }
 
 #[test]
-fn repaired_host_blocks_stale_definition_and_doctor_reports_it() {
+fn repaired_host_refuses_to_start_a_stale_vm_definition_and_diagnostics_report_it() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[SHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             let dead = history.host_of_db();
@@ -51,7 +51,7 @@ fn repaired_host_blocks_stale_definition_and_doctor_reports_it() {
 }
 
 #[test]
-fn failed_over_vm_keeps_running_after_migration_to_host_without_start_block() {
+fn failed_over_vm_keeps_running_after_migration_to_a_host_that_lost_its_vm_start_guard() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, SHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -214,7 +214,7 @@ fn stale_definition_does_not_overwrite_replica_after_newer_one_is_removed() {
 }
 
 #[test]
-fn labelled_point_stays_usable_after_migration_and_failback() {
+fn manually_created_recovery_point_stays_usable_after_migration_and_failback() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
@@ -235,7 +235,7 @@ fn labelled_point_stays_usable_after_migration_and_failback() {
 }
 
 #[test]
-fn forced_cancel_is_refused_if_vm_host_is_reachable_through_another_host() {
+fn forced_failover_cancel_is_refused_if_the_vms_host_is_reachable_through_another_host() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;

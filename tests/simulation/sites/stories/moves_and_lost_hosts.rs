@@ -46,7 +46,7 @@ impl History {
 }
 
 #[test]
-fn planned_moves_roll_back_if_vm_fails_to_start_at_destination() {
+fn planned_failover_host_move_and_failback_roll_back_if_vm_fails_to_start_at_destination() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             let own = history.images_of_db();
@@ -94,7 +94,7 @@ fn move_to_another_host_shows_in_status_and_can_be_cancelled() {
 }
 
 #[test]
-fn lost_host_returning_after_site_adopt_does_not_adopt_its_old_copy() {
+fn lost_host_returning_after_failover_is_made_permanent_does_not_keep_its_stale_vm() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -113,7 +113,7 @@ fn lost_host_returning_after_site_adopt_does_not_adopt_its_old_copy() {
 }
 
 #[test]
-fn failed_over_vm_with_lost_images_restarts_from_newest_point() {
+fn failed_over_vm_with_lost_images_restarts_from_the_newest_recovery_point() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -162,7 +162,7 @@ fn failover_planned_while_peer_was_unreachable_still_checks_memory() {
 }
 
 #[test]
-fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
+fn planned_failover_is_refused_if_another_failover_in_progress_needs_the_memory() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.limit_memory_to_one_vm().await;
@@ -181,7 +181,7 @@ fn planned_failover_is_refused_if_an_unfinished_one_needs_the_memory() {
 }
 
 #[test]
-fn later_of_two_unchecked_planned_failovers_is_cancelled_if_only_one_vm_fits() {
+fn second_of_two_failovers_queued_for_an_offline_site_is_cancelled_if_memory_fits_one_vm() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.limit_memory_to_one_vm().await;

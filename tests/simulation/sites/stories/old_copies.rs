@@ -5,7 +5,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, run_history};
 
 #[test]
-fn former_home_blocks_old_copies_after_failback_to_site_unknown_to_it() {
+fn original_site_blocks_its_stale_vms_from_starting_after_failback_to_an_unpaired_third_site() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
             history.lose_home().await;
@@ -20,7 +20,7 @@ fn former_home_blocks_old_copies_after_failback_to_site_unknown_to_it() {
 }
 
 #[test]
-fn adopted_vm_replicates_to_former_home_once_old_copy_is_stopped() {
+fn permanently_failed_over_vm_replicates_to_its_original_site_once_the_stale_vm_is_stopped() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -44,7 +44,7 @@ fn adopted_vm_replicates_to_former_home_once_old_copy_is_stopped() {
 }
 
 #[test]
-fn failback_protects_vm_at_home_after_other_site_disabled_its_replication() {
+fn failback_resumes_replication_of_a_vm_after_the_recovery_site_disabled_it() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
@@ -69,7 +69,7 @@ fn failback_protects_vm_at_home_after_other_site_disabled_its_replication() {
 }
 
 #[test]
-fn redefined_failed_over_vm_is_not_mistaken_for_an_old_copy() {
+fn failed_over_vm_redefined_in_libvirt_is_not_treated_as_stale_and_can_start() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;

@@ -57,7 +57,7 @@ impl History {
 }
 
 #[test]
-fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
+fn failed_over_vm_restarts_from_newest_recovery_point_after_host_loss_and_fails_back() {
     run_scenario(2, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.enable_rewind_journal().await;
@@ -90,7 +90,7 @@ fn failed_over_vm_restarts_from_newest_point_after_host_loss_and_fails_back() {
 }
 
 #[test]
-fn points_from_before_failover_are_retained_until_it_is_completed() {
+fn recovery_points_from_before_a_failover_are_retained_until_the_failover_is_completed() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.enable_rewind_journal().await;
@@ -119,7 +119,7 @@ fn points_from_before_failover_are_retained_until_it_is_completed() {
 }
 
 #[test]
-fn new_failover_ignores_points_of_cancelled_failover_by_default() {
+fn new_failover_ignores_recovery_points_of_a_cancelled_failover_by_default() {
     run_scenario(2, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -146,7 +146,7 @@ fn new_failover_ignores_points_of_cancelled_failover_by_default() {
 }
 
 #[test]
-fn drain_with_restart_moves_failed_over_vm_without_data_loss() {
+fn draining_a_host_with_vm_restart_moves_a_failed_over_vm_without_data_loss() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -202,7 +202,7 @@ fn survivor_of_two_hosts_starts_vm_after_cluster_recover() {
 }
 
 #[test]
-fn vm_starts_from_lagging_second_copy_after_host_loss() {
+fn failed_over_vm_starts_from_a_lagging_replica_on_another_host_after_host_loss() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;
@@ -232,7 +232,7 @@ fn vm_starts_from_lagging_second_copy_after_host_loss() {
 }
 
 #[test]
-fn site_learns_of_missed_handover_completion_despite_newer_points() {
+fn source_site_that_was_down_learns_its_planned_failover_completed_despite_newer_writes() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);

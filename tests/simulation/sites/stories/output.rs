@@ -137,7 +137,7 @@ fn disk_can_be_excluded_and_included_during_replication() {
 }
 
 #[test]
-fn failover_to_older_point_includes_disk_that_was_excluded_later() {
+fn failover_to_an_older_recovery_point_includes_a_disk_that_was_excluded_later() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let point = history.world.read(HOME, "point create db").await["point"].clone();
@@ -154,7 +154,7 @@ fn failover_to_older_point_includes_disk_that_was_excluded_later() {
 }
 
 #[test]
-fn disk_exclusion_is_refused_away_from_the_home_site() {
+fn disk_exclusion_is_refused_away_from_the_vms_original_site() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.expect(HOME, "site failover home.example.com --yes", 0).await;

@@ -31,7 +31,7 @@ impl History {
 }
 
 #[test]
-fn former_replica_site_refuses_failover_of_vm_running_at_home() {
+fn former_replica_site_refuses_failover_of_a_vm_still_running_at_the_primary_site() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             history.expect(0, "vm set db --frequency 30", 0).await;
@@ -44,7 +44,7 @@ fn former_replica_site_refuses_failover_of_vm_running_at_home() {
 }
 
 #[test]
-fn unpaired_site_does_not_treat_refusing_peer_as_lost() {
+fn failover_is_refused_while_the_unpaired_primary_site_is_up_but_rejects_connections() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.unpair(0, 1).await;
@@ -93,7 +93,7 @@ fn second_site_to_fail_over_the_same_vm_reports_split_brain() {
 }
 
 #[test]
-fn site_adopt_requires_name_if_home_is_up_but_refuses_connections() {
+fn making_failover_permanent_needs_confirmation_if_original_site_is_up_but_refuses_connections() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);

@@ -15,7 +15,7 @@ fn quoted_commands(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn site_protect_prints_working_commands_to_switch_replica_site() {
+fn changing_the_default_replica_site_prints_working_commands_to_switch_existing_vms() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
             let protect = format!("site protect --to {}", cap(2));
@@ -81,7 +81,7 @@ fn plant_branch(folder: &Path, id: PromotionId) -> PathBuf {
 }
 
 #[test]
-fn storage_remove_deletes_retired_vm_and_branches_unless_image_may_be_in_use() {
+fn removing_an_unreplicated_vms_storage_deletes_all_its_images_unless_one_may_be_in_use() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);

@@ -43,7 +43,7 @@ impl History {
 }
 
 #[test]
-fn failover_after_unreplicated_restore_starts_from_restore_target() {
+fn failover_after_an_unreplicated_restore_starts_from_the_restored_recovery_point() {
     run_scenario(1, |seed| async move {
         run_history(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;
@@ -64,7 +64,7 @@ fn failover_after_unreplicated_restore_starts_from_restore_target() {
 }
 
 #[test]
-fn failover_uses_newer_point_and_warns_if_restore_target_lacks_a_disk() {
+fn failover_uses_a_newer_recovery_point_and_warns_if_the_restored_one_lacks_a_disk() {
     run_scenario(1, |seed| async move {
         run_history(two_hosts(seed), async |history| {
             let target = history.point_before_more_writes().await;

@@ -30,7 +30,7 @@ impl History {
 }
 
 #[test]
-fn restore_dropping_a_disk_during_forced_failover_at_home_is_resolvable() {
+fn sites_converge_after_a_restore_drops_a_disk_while_the_partitioned_peer_forces_a_failover() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.enable_rewind_journal().await;
@@ -51,7 +51,7 @@ fn restore_dropping_a_disk_during_forced_failover_at_home_is_resolvable() {
 }
 
 #[test]
-fn restore_by_time_never_selects_an_abandoned_lineage() {
+fn restore_by_time_never_selects_recovery_points_discarded_by_failover_to_an_earlier_time() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[SHARED, UNSHARED], vec![[0, 1]]), async |history| {
             history.enable_rewind_journal().await;
@@ -81,7 +81,7 @@ fn restore_by_time_never_selects_an_abandoned_lineage() {
 }
 
 #[test]
-fn restore_by_time_refuses_point_that_an_earlier_restore_replaced() {
+fn restore_by_time_refuses_a_recovery_point_that_an_earlier_restore_replaced() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(1, "settings set rewind=off", 0).await;
@@ -130,7 +130,7 @@ fn failed_over_vm_can_be_restored_and_stays_failed_over() {
 }
 
 #[test]
-fn moved_vm_can_be_restored_to_before_its_move_and_is_protected_again() {
+fn vm_can_be_restored_to_before_its_planned_failover_and_replicates_again() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.enable_rewind_journal().await;

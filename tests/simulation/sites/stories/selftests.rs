@@ -107,7 +107,7 @@ fn selftest_failback_does_not_delay_real_failover() {
 }
 
 #[test]
-fn selftest_neither_ends_a_drill_nor_replaces_it_as_last_run() {
+fn selftest_neither_ends_a_dr_drill_nor_replaces_it_as_the_last_reported_site_operation() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let vm = history.enable_selftest(1).await;
@@ -132,7 +132,7 @@ fn selftest_neither_ends_a_drill_nor_replaces_it_as_last_run() {
 }
 
 #[test]
-fn failed_over_selftest_vm_expires_while_home_is_down() {
+fn failed_over_selftest_vm_is_removed_on_expiry_while_its_original_site_is_down() {
     const LIFETIME: Duration = Duration::from_secs(240);
     run_scenario(1, |seed| async move {
         let mut history = History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]);
@@ -161,7 +161,7 @@ fn failed_over_selftest_vm_expires_while_home_is_down() {
 }
 
 #[test]
-fn disabling_selftest_vm_cleans_up_both_sites_in_every_phase() {
+fn disabling_replication_of_the_selftest_vm_cleans_up_both_sites_in_every_failover_phase() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.expect(AWAY, "settings set keep_days=14 rewind=8h", 0).await;
@@ -206,7 +206,7 @@ fn disabling_selftest_vm_cleans_up_both_sites_in_every_phase() {
 }
 
 #[test]
-fn hook_scripts_and_protection_rule_ignore_selftest_vm() {
+fn hook_scripts_and_automatic_vm_protection_ignore_the_selftest_vm() {
     run_scenario(1, |seed| async move {
         let mut history = History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]);
         let scripts = history.world.filesystems.root.join("steps.d");

@@ -42,7 +42,7 @@ impl History {
 }
 
 #[test]
-fn failback_is_refused_if_production_kept_running_at_home() {
+fn failback_is_refused_if_production_kept_running_at_the_original_site() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, SHARED), async |history| {
             history.fail_over_without_link().await;
@@ -66,7 +66,7 @@ fn failback_is_refused_if_production_kept_running_at_home() {
 }
 
 #[test]
-fn either_site_can_resolve_split_brain_for_home_while_link_is_down() {
+fn either_site_can_resolve_split_brain_in_favor_of_the_original_site_while_the_link_is_down() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, ONE_HOST), async |history| {
             history.fail_over_without_link().await;
@@ -122,7 +122,7 @@ fn split_brain_is_remembered_across_shutdown_and_resolved_per_vm() {
 }
 
 #[test]
-fn vm_running_without_its_agent_is_split_brain_until_failover_is_cancelled() {
+fn original_vm_running_through_failover_with_host_agent_down_is_split_brain_until_cancelled() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, ONE_HOST), async |history| {
             history.world.kill_agent(0).await;
@@ -146,7 +146,7 @@ fn vm_running_without_its_agent_is_split_brain_until_failover_is_cancelled() {
 }
 
 #[test]
-fn vm_that_ran_without_its_agent_is_split_brain_after_host_reboot() {
+fn original_vm_that_ran_through_failover_with_host_agent_down_is_split_brain_after_reboot() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, ONE_HOST), async |history| {
             history.world.kill_agent(0).await;
@@ -167,7 +167,7 @@ fn vm_that_ran_without_its_agent_is_split_brain_after_host_reboot() {
 }
 
 #[test]
-fn old_copy_counts_as_split_brain_only_after_running_for_a_day() {
+fn stale_vm_autostarted_after_failover_counts_as_split_brain_only_after_running_for_a_day() {
     const DAY: Duration = Duration::from_secs(150);
     run_scenario(1, |seed| async move {
         let mut history = two_sites(seed, ONE_HOST);
@@ -192,7 +192,7 @@ fn old_copy_counts_as_split_brain_only_after_running_for_a_day() {
 }
 
 #[test]
-fn split_brain_reported_by_untrusted_home_needs_confirmation_and_stops_no_vm() {
+fn failback_after_forced_failover_with_split_brain_needs_confirmation_before_stopping_a_vm() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, ONE_HOST), async |history| {
             history.expect(1, &format!("site failover {} --force --yes", cap(0)), 0).await;

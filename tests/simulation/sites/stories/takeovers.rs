@@ -23,7 +23,7 @@ impl History {
 }
 
 #[test]
-fn failback_does_not_overwrite_vm_that_home_started_in_a_takeover() {
+fn failback_does_not_overwrite_a_vm_that_the_original_site_force_started_meanwhile() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -50,7 +50,7 @@ fn failback_does_not_overwrite_vm_that_home_started_in_a_takeover() {
 }
 
 #[test]
-fn takeover_during_failback_stops_no_vm_and_remote_version_can_be_kept() {
+fn forced_start_at_original_site_during_failback_stops_no_vm_and_failed_over_vm_can_be_kept() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             history.after_an_outage().await;
@@ -72,7 +72,7 @@ fn takeover_during_failback_stops_no_vm_and_remote_version_can_be_kept() {
 }
 
 #[test]
-fn takeover_by_untrusted_home_raises_alert_and_blocks_no_vm() {
+fn forced_start_at_a_possibly_compromised_original_site_is_reported_and_blocks_no_vm() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, ONE_HOST], vec![[0, 1]]), async |history| {
             let time = history.time_between_points().await;

@@ -54,7 +54,7 @@ impl History {
 }
 
 #[test]
-fn failback_from_third_site_succeeds_and_second_site_blocks_its_old_copies() {
+fn failback_from_a_third_site_succeeds_and_the_second_site_cannot_start_its_stale_vm() {
     run_scenario(4, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.power_on_site(0, true).await;
@@ -71,7 +71,7 @@ fn failback_from_third_site_succeeds_and_second_site_blocks_its_old_copies() {
 }
 
 #[test]
-fn old_copy_becomes_replica_after_its_vm_failed_back_and_over_again() {
+fn site_with_a_stale_vm_can_become_its_replica_site_after_the_vm_failed_back_and_over_again() {
     run_scenario(1, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.fail_over(1, 1).await;
@@ -92,7 +92,7 @@ fn old_copy_becomes_replica_after_its_vm_failed_back_and_over_again() {
 }
 
 #[test]
-fn failback_blocked_by_idle_replica_at_home_succeeds_after_suggested_command() {
+fn failback_blocked_by_an_unused_replica_at_the_original_site_succeeds_once_that_is_disabled() {
     run_scenario(1, |seed| {
         away_from_home(seed, [ONE_HOST; 3], async |history| {
             history.power_on_site(0, false).await;
@@ -119,7 +119,7 @@ fn failback_blocked_by_idle_replica_at_home_succeeds_after_suggested_command() {
 }
 
 #[test]
-fn home_does_not_yield_to_third_site_while_unreachable_host_runs_old_copy() {
+fn original_site_does_not_give_up_a_vm_to_a_third_site_while_an_unreachable_host_runs_it() {
     run_scenario(1, |seed| {
         away_from_home(seed, [SHARED, ONE_HOST, ONE_HOST], async |history| {
             let db = history.id(DB);
@@ -147,7 +147,7 @@ fn home_does_not_yield_to_third_site_while_unreachable_host_runs_old_copy() {
 }
 
 #[test]
-fn site_returning_with_old_copy_does_not_reclaim_vm_from_third_site() {
+fn site_returning_with_a_stale_vm_does_not_reclaim_the_vm_from_a_third_site() {
     run_scenario(1, |seed| {
         away_from_home(seed, [UNSHARED, TWO_HOSTS, ONE_HOST], async |history| {
             history.power_on_site(0, false).await;
@@ -167,7 +167,7 @@ fn site_returning_with_old_copy_does_not_reclaim_vm_from_third_site() {
 }
 
 #[test]
-fn home_stays_blocked_after_third_site_cancels_its_failover() {
+fn original_site_still_cannot_start_its_stale_vm_after_a_third_site_cancels_its_failover() {
     run_scenario(1, |seed| {
         away_from_home(seed, [TWO_HOSTS, ONE_HOST, TWO_HOSTS], async |history| {
             history.power_on_site(0, false).await;

@@ -46,7 +46,7 @@ fn leftover_failover_images_are_kept_until_vm_list_is_available() {
 }
 
 #[test]
-fn start_block_is_kept_while_vm_list_is_unavailable() {
+fn vm_blocked_from_starting_stays_blocked_while_the_hypervisor_cannot_list_vms() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, "site protect --off", 0).await;
@@ -71,7 +71,7 @@ fn start_block_is_kept_while_vm_list_is_unavailable() {
 }
 
 #[test]
-fn site_protect_names_host_whose_vms_cannot_be_listed() {
+fn site_wide_replication_dry_run_names_the_host_whose_vms_cannot_be_listed() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
             history.world.kill_agent(2).await;

@@ -121,7 +121,7 @@ fn repeated_failover_does_not_suggest_cancel_when_host_is_unreachable() {
 }
 
 #[test]
-fn failover_to_earlier_time_warns_of_moved_vm_with_unreadable_points() {
+fn failover_to_an_earlier_time_warns_of_a_failed_over_vm_with_unreadable_recovery_points() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.enable_rewind_journal().await;
@@ -140,7 +140,7 @@ fn failover_to_earlier_time_warns_of_moved_vm_with_unreadable_points() {
 }
 
 #[test]
-fn unreadable_second_copy_is_not_reported_as_missing_after_host_loss() {
+fn unreadable_redundant_replica_is_not_reported_as_missing_after_host_loss() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]), async |history| {
             history.lose_home().await;

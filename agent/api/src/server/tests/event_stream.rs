@@ -70,7 +70,7 @@ async fn idle_event_stream_sends_keepalives() {
 }
 
 #[tokio::test]
-async fn refused_event_stream_returns_normal_error() {
+async fn refused_event_stream_request_returns_the_servers_error_code_to_the_client() {
     let served = TestServer::start();
     *served.fake.refusal.lock().unwrap() = Some(Refusal::new(Class::Refused, "no_cluster", "no site yet"));
     let refusal = within_deadline(Client::new(served.socket.clone()).feed("/v1/events")).await.unwrap_err();

@@ -7,7 +7,7 @@ use super::*;
 use crate::shapes::samples;
 
 #[tokio::test]
-async fn every_route_calls_its_operation_with_the_request_arguments() {
+async fn every_http_route_calls_the_matching_api_method_with_the_request_arguments() {
     let served = TestServer::start();
     let report = serde_json::to_value(samples::vm_service_status()).unwrap();
     let enable = json!({
@@ -163,7 +163,7 @@ async fn error_class_determines_http_status() {
 }
 
 #[tokio::test]
-async fn invalid_request_gets_specific_error_and_calls_no_operation() {
+async fn invalid_http_request_gets_specific_error_and_calls_no_api_method() {
     let served = TestServer::start();
     // method, path, body, status, code, field, a word of the message or the remedy
     let wrong = [

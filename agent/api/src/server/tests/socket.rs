@@ -51,7 +51,7 @@ async fn bind_fails_while_another_agent_uses_the_socket() {
 }
 
 #[tokio::test]
-async fn bind_does_not_replace_foreign_socket_or_file() {
+async fn bind_does_not_replace_another_programs_socket_or_a_regular_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("landfall.sock");
     let foreign = StdListener::bind(&path).unwrap();

@@ -78,7 +78,7 @@ mod tests {
     use crate::noun::selftest::record::Place;
 
     #[test]
-    fn selftest_domain_copies_hardware_but_no_devices_and_escapes_disk_path() {
+    fn selftest_vm_copies_machine_type_and_cpu_but_no_nic_and_escapes_disk_path() {
         let model = Element::domain(
             "<domain type='kvm'><os><type machine='pc-i440fx-7.2'>hvm</type></os>\
              <cpu mode='host-passthrough'><topology sockets='4' cores='1' threads='1'/></cpu><devices>\

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_or_a_damaged_boot_sector_is_an_error() {
+    fn selftest_disk_check_fails_on_a_lost_guest_write_or_damaged_boot_sector() {
         let mut bytes = disk(&[(1, false); 3]);
         bytes[(FIRST_SECTOR + 2) * SECTOR_BYTES..][..SECTOR_BYTES].fill(0);
         assert_eq!(Log::parse(&bytes).unwrap_err().message, "the disk lacks write 2 of the guest's 3");

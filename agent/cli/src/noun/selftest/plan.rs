@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selftest_refusal_names_the_site_that_is_too_old() {
+    fn selftest_is_refused_naming_the_site_whose_software_version_is_too_old() {
         let site = "away.example.com".parse().unwrap();
         assert_eq!(require_level(&site, feature::SELFTESTS), Ok(()));
         let refusal = require_level(&site, Level(8)).unwrap_err();

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selftest_record_persists_after_lock_is_released() {
+    fn selftest_state_file_persists_after_its_directory_lock_is_released() {
         let data_dir = tempfile::tempdir().unwrap();
         let record = Record { number: 7, place: Place::Pool("vms".to_owned()) };
         let state = StateDir::lock(data_dir.path()).unwrap();

@@ -57,7 +57,7 @@ fn is_answered(switch: &mut Switch, frame: &[u8]) -> bool {
 }
 
 #[test]
-fn switch_answers_arp_only_for_gateway_that_no_vm_claims() {
+fn virtual_switch_answers_arp_only_for_a_gateway_ip_that_no_vm_uses() {
     let mut switch = switch();
     let mut answers = |from, wanted| [(); 3].map(|()| is_answered(&mut switch, &who_has(0, from, wanted)));
     assert_eq!(answers(Ipv4Addr::UNSPECIFIED, GATEWAY), [false; 3], "a guest checks whether an address is free");
@@ -68,7 +68,7 @@ fn switch_answers_arp_only_for_gateway_that_no_vm_claims() {
 }
 
 #[test]
-fn switch_routes_between_segments_but_not_to_outside_addresses() {
+fn virtual_switch_routes_between_its_networks_but_not_to_outside_addresses() {
     let mut switch = switch();
     let mut routed = |number, from, to| {
         switch.receive(number, &sent_by(number as u8, packets::tcp_syn(from, SWITCH_MAC, SocketAddrV4::new(to, 22))))
@@ -86,7 +86,7 @@ fn switch_routes_between_segments_but_not_to_outside_addresses() {
 }
 
 #[test]
-fn frames_stay_in_their_segment_and_are_not_echoed_to_other_hosts() {
+fn virtual_switch_keeps_frames_in_their_network_and_does_not_echo_them_to_other_hosts() {
     let (mut switch, all) = (switch(), frame(0, [0xff; 6]));
     assert_eq!(
         switch.receive(0, &all),
@@ -271,7 +271,7 @@ proptest! {
     }
 
     #[test]
-    fn malformed_guest_frames_cause_no_panic_and_stay_in_segment(kind in 0..5_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
+    fn malformed_guest_frames_neither_crash_virtual_switch_nor_leave_their_network(kind in 0..5_usize, changes in prop::collection::vec(any::<(u16, u8)>(), 0..6), length in 0..400_usize) {
         let mut ping = packets::tcp_syn(FIRST, SWITCH_MAC, SocketAddrV4::new(GATEWAY, 22));
         (ping[23], ping[34]) = (1, 8);
         let mut discover = packets::dhcp_discover(1).unwrap();

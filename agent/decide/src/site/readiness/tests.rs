@@ -172,7 +172,7 @@ fn alerts<'a>(minutes: u64, causes_at: impl Fn(u64) -> &'a [Finding]) -> Vec<Vec
 }
 
 #[test]
-fn every_reason_for_not_ready_gives_one_alert_at_each_site() {
+fn every_reason_a_site_is_not_ready_for_failover_raises_one_alert_at_each_site() {
     // The reason, the code that alerts at the replica site, and the change that causes both.
     let reasons: [(&str, &str, Change); 9] = [
         (codes::VM_UNPROTECTED, codes::VM_UNPROTECTED, Site::add_unprotected_vm),
@@ -213,7 +213,7 @@ fn an_unprotected_vm_under_a_protection_rule_is_reported_once() {
 }
 
 #[test]
-fn initial_replication_or_failback_is_not_ready_but_sends_no_alert() {
+fn site_is_not_failover_ready_during_initial_replication_or_failback_but_sends_no_alert() {
     let returning = |site: &mut Site| {
         site.vm.phase = Some(Phase::Returning);
         site.remove_network();
@@ -225,7 +225,7 @@ fn initial_replication_or_failback_is_not_ready_but_sends_no_alert() {
 }
 
 #[test]
-fn a_drill_older_than_90_days_gives_unproven_without_a_finding() {
+fn failover_drill_older_than_90_days_makes_readiness_unproven_without_an_alert() {
     let after = |days: u64| Site::new(true, |site| site.now.0 += days * DAY_MS);
     assert_eq!([90, 91].map(|days| after(days).verdict().verdict), [Verdict::Ready, Verdict::Unproven]);
     assert_eq!(after(91).verdict().reasons[0].message, "no drill in the last 90 days has booted web");

@@ -293,7 +293,7 @@ fn explore(scenario: Scenario) {
 }
 
 #[test]
-fn site_move_survives_every_fault_at_every_step() {
+fn planned_site_failover_tolerates_every_injected_fault_at_every_step() {
     explore(Scenario::Move);
     explore(Scenario::HalfMove);
 }

@@ -59,7 +59,7 @@ fn orders(state: &State, run: &SiteRun, other: &PeerRun, guest: &GuestSigns, min
 }
 
 #[test]
-fn a_passed_drill_covers_lost_cpu_features_until_they_change() {
+fn passed_failover_drill_proves_vm_boots_without_missing_cpu_features_until_that_set_changes() {
     let mut drill = run(Goal::Drill, vec![row(1, 1, RunStep::Done), row(2, 1, RunStep::Done)]);
     let [web, mail] = [0, 1].map(|index| drill.vms[index].vm);
     let notes = |features: &str| {
@@ -123,7 +123,7 @@ fn unresponsive_guest_fails_boot_check_only_if_port_is_configured() {
 }
 
 #[test]
-fn vms_are_released_only_when_stopped_at_both_sites_before_deadline() {
+fn failback_hands_vms_over_only_once_both_sites_confirm_shutdown_before_the_deadline() {
     let half = |arrives, steps: [RunStep; 2]| SiteRun {
         arrives,
         ..run(Goal::Failback, vec![row(1, 1, steps[0]), row(2, 2, steps[1])])
@@ -145,7 +145,7 @@ fn vms_are_released_only_when_stopped_at_both_sites_before_deadline() {
 }
 
 #[test]
-fn a_failback_from_a_full_site_succeeds_and_says_that_the_vm_is_not_protected() {
+fn failback_from_site_with_full_storage_succeeds_and_reports_the_vm_as_unprotected() {
     let [home, away] = Sites::new().states;
     let full = Refusal::new(Class::Failed, codes::DISK_FULL, "the storage is full").remedy("add storage");
     let signs = [(VM, Signs { running: Some(true), fault: Some(full.clone()), ..Signs::default() })].into();
@@ -184,7 +184,7 @@ fn a_failback_from_a_full_site_succeeds_and_says_that_the_vm_is_not_protected() 
 }
 
 #[test]
-fn a_failback_advises_resolving_only_once_the_handover_has_stalled() {
+fn failback_suggests_the_failover_resolve_command_only_once_the_vm_handover_has_stalled() {
     let remedy = |goal, code: &str| {
         let mut waiting = run(goal, vec![row(1, 5, RunStep::Waiting)]);
         let obstacle = run_error(code, "Home has not handed vm over", "run `landfall failover resolve`");
@@ -198,7 +198,7 @@ fn a_failback_advises_resolving_only_once_the_handover_has_stalled() {
 }
 
 #[test]
-fn the_summary_of_a_failover_waits_only_for_a_site_that_is_unreachable() {
+fn failover_summary_says_to_wait_before_failback_only_if_the_primary_site_is_unreachable() {
     let mut done = run(Goal::Failover, vec![row(1, 5, RunStep::Booted)]);
     done.ended_at = Some(UnixMillis(MINUTE));
     let summary = |silent_since| run_status(&State::default(), Some(1), &done, silent_since).summary;
@@ -208,7 +208,7 @@ fn the_summary_of_a_failover_waits_only_for_a_site_that_is_unreachable() {
 }
 
 #[test]
-fn a_move_that_fails_after_its_vms_have_started_says_where_they_are() {
+fn planned_site_failover_that_fails_after_vms_started_reports_the_site_where_they_started() {
     let mut failed = run(Goal::Move, vec![row(1, 5, RunStep::Failed), row(2, 5, RunStep::Failed)]);
     failed.ended_at = Some(UnixMillis(MINUTE));
     failed.fault = Some(run_error(codes::PEER_SILENT, "the link is down", "repair it"));
@@ -242,7 +242,7 @@ fn source_site_records_remote_vm_start_by_its_own_clock() {
 }
 
 #[test]
-fn drill_with_keep_option_ends_after_a_day() {
+fn failover_drill_told_to_keep_its_test_vms_ends_after_a_day() {
     let mut run = run(Goal::Drill, vec![row(1, 5, RunStep::Done)]);
     run.options.keep = true;
     let at = |minutes| orders(&State::default(), &run, &PeerRun::Missing, &GuestSigns::Unknown, minutes);
@@ -250,7 +250,7 @@ fn drill_with_keep_option_ends_after_a_day() {
 }
 
 #[test]
-fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
+fn cancelled_site_failover_waits_five_minutes_for_a_vm_to_stop_then_reports_it_as_stopping() {
     let cancelled = Sites::new().given(1, Action::Unplanned).unwrap().given(1, Action::Cancel).unwrap();
     let ([_, state], vm) = (cancelled.states, VM);
     let mut run = run(Goal::Failover, vec![RunVm { vm, ..row(1, 5, RunStep::Cancelled) }]);
@@ -266,7 +266,7 @@ fn a_cancelled_run_waits_five_minutes_for_a_vm_to_stop_and_then_names_it() {
 }
 
 #[test]
-fn command_attaches_to_active_run_only_if_options_match() {
+fn repeated_site_failover_command_joins_the_running_failover_only_if_options_match() {
     use super::repeated_commands::{EXCEPTED, RunSelection, check_same_request};
 
     let failing = |number, step, code| {
@@ -306,7 +306,7 @@ fn command_attaches_to_active_run_only_if_options_match() {
 }
 
 #[test]
-fn multi_pass_progress_is_labelled_per_pass() {
+fn failback_and_restore_progress_is_labelled_as_percentage_of_the_current_write_pass() {
     let words = |goal, step| {
         let mut run = run(goal, vec![row(1, 5, step)]);
         run.vms[0].progress.percent = Some(25);
@@ -318,7 +318,7 @@ fn multi_pass_progress_is_labelled_per_pass() {
 }
 
 #[test]
-fn cancel_preview_describes_the_cancellation_instead_of_run_result() {
+fn preview_of_cancelling_a_failover_drill_or_failback_describes_the_effect_of_cancelling() {
     let summary = |goal| cancel_summary(&run(goal, vec![row(1, 5, RunStep::Booted)]));
     assert_eq!(summary(Goal::Failover), "After the cancellation, start the VMs at home.test if they are off there.");
     assert_eq!(summary(Goal::Drill), "The drill would be cancelled, and its test copies deleted.");

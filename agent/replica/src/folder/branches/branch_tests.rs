@@ -59,7 +59,7 @@ impl Site {
 }
 
 #[test]
-fn branch_keeps_its_recovery_point_across_restart_until_removed() {
+fn preserved_vm_version_keeps_its_base_recovery_point_across_restart_until_deleted() {
     let mut site = Site::new();
     drop(site.with_branch());
     let mut store = ReplicaStore::open(&site.replica(), VM).unwrap();
@@ -87,7 +87,7 @@ fn transferred(store: &mut ReplicaStore, target: &Path) -> Import {
 }
 
 #[test]
-fn replacing_replica_with_a_copy_preserves_its_branches_in_a_sibling_folder() {
+fn replacing_replica_with_a_copy_keeps_preserved_vm_versions_in_a_sibling_folder() {
     let mut site = Site::new();
     let mut elsewhere = site.with_branch_and_copy();
     let here = site.replica();
@@ -108,7 +108,7 @@ fn replacing_replica_with_a_copy_preserves_its_branches_in_a_sibling_folder() {
 }
 
 #[test]
-fn a_copy_does_not_replace_a_folder_whose_branches_cannot_be_listed() {
+fn replica_folder_is_not_replaced_if_its_preserved_vm_versions_cannot_be_listed() {
     let mut site = Site::new();
     let mut elsewhere = site.with_branch_and_copy();
     let here = site.replica();
@@ -119,7 +119,7 @@ fn a_copy_does_not_replace_a_folder_whose_branches_cannot_be_listed() {
 }
 
 #[test]
-fn a_branch_keeps_its_point_if_it_cannot_be_listed_at_a_restart() {
+fn preserved_vm_version_keeps_its_base_recovery_point_if_directory_listing_fails_at_restart() {
     let mut site = Site::new();
     drop(site.with_branch());
     let replica = site.replica();

@@ -94,7 +94,7 @@ mod tests {
     use crate::evidence::{FileUse, IN_USE, ONLY_COPY, User};
 
     #[test]
-    fn replaced_folder_is_discovered_and_deleted_only_if_its_images_are_verified_unused() {
+    fn superseded_replica_folder_is_found_and_deleted_only_if_its_images_are_verified_unused() {
         let root = tempfile::tempdir().unwrap();
         let (vm, branch) = (VmId(uuid::Uuid::from_u128(7)), PromotionId(9));
         let images = root.path().join(format!("{vm}.branches-1/branch-{branch}/images"));

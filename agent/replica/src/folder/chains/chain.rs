@@ -426,7 +426,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlay_cluster_size_grows_with_disk_size_to_bound_its_table() {
+    fn qcow2_overlay_cluster_size_grows_with_disk_size() {
         for (bytes, cluster) in [
             (65_536, 4 << 10),
             (64 << 30, 4 << 10),

@@ -53,7 +53,7 @@ fn no_leftovers(store: &ReplicaStore) {
 }
 
 #[test]
-fn points_restore_byte_for_byte_while_retention_prunes_older_ones() {
+fn recovery_points_restore_byte_for_byte_while_retention_prunes_older_ones() {
     let folder = tempfile::tempdir().unwrap();
     for (round, keep) in [(1, 5), (2, 0), (3, 2)] {
         let mut primary = Primary::new(&folder.path().join("scratch"), &[2_500_000, 100_001, 65_536], round);
@@ -135,7 +135,7 @@ fn overlay_larger_than_4_gib_reads_back_intact() {
 }
 
 #[test]
-fn unchanged_disk_reuses_its_file_and_added_disk_gets_new_base_image() {
+fn new_recovery_point_reuses_file_of_unchanged_disk_and_creates_base_image_for_added_disk() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000, 200_000], 4);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -166,7 +166,7 @@ fn unchanged_disk_reuses_its_file_and_added_disk_gets_new_base_image() {
 }
 
 #[test]
-fn growing_a_disk_preserves_older_points_and_shrinking_is_refused() {
+fn growing_a_disk_preserves_older_recovery_points_and_shrinking_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[400_001], 5);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -186,7 +186,7 @@ fn growing_a_disk_preserves_older_points_and_shrinking_is_refused() {
 }
 
 #[test]
-fn pinned_point_is_kept_without_blocking_pruning_of_other_points() {
+fn recovery_point_in_use_is_kept_without_blocking_pruning_of_the_others() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -240,7 +240,7 @@ fn replica_still_restores_after_its_folder_is_moved() {
 }
 
 #[test]
-fn point_files_are_read_only_and_export_never_overwrites_a_file() {
+fn recovery_point_files_are_read_only_and_export_never_overwrites_a_file() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[500_000], 6);
@@ -259,7 +259,7 @@ fn point_files_are_read_only_and_export_never_overwrites_a_file() {
 }
 
 #[test]
-fn damage_is_reported_by_point_disk_and_range_and_repaired_by_resync() {
+fn corruption_is_reported_by_recovery_point_disk_and_byte_range_and_repaired_by_resync() {
     use std::os::unix::fs::FileExt;
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_000_000], 8);

@@ -14,7 +14,7 @@ fn names(store: &ReplicaStore) -> Vec<PointName> {
 }
 
 #[test]
-fn removing_points_deletes_only_those_requested() {
+fn removing_recovery_points_deletes_only_those_requested() {
     let (mut removed, mut refused) = (0, 0);
     for seed in 0..landfall_kit::rounds(4, 300) {
         println!("seed {seed}");

@@ -82,7 +82,7 @@ fn begin(target: &Path, source: &CopySource) -> Result<Import, landfall_proto::R
 }
 
 #[test]
-fn replication_continues_during_first_copy_pass_and_final_pass_sends_only_the_rest() {
+fn replication_continues_while_replica_is_copied_and_final_sync_sends_only_the_remainder() {
     let mut site = Site::new(&[4_000_000, 100_000]);
     let first = site.store.manifest().points[0].sequence;
     let mut source = site.store.copy_source(false).unwrap();
@@ -128,7 +128,7 @@ fn replication_continues_during_first_copy_pass_and_final_pass_sends_only_the_re
 }
 
 #[test]
-fn change_set_in_progress_is_refused_while_replica_is_frozen_and_resumes_afterwards() {
+fn incoming_change_set_is_refused_while_replica_is_frozen_for_copying_and_resumes_afterwards() {
     let mut site = Site::new(&[500_000]);
     site.primary.write();
     site.primary.disks[0].1[5] ^= 1;
@@ -148,7 +148,7 @@ fn change_set_in_progress_is_refused_while_replica_is_frozen_and_resumes_afterwa
 }
 
 #[test]
-fn copy_whose_source_changed_between_passes_is_either_refused_or_correct() {
+fn replica_copy_whose_source_files_changed_midway_is_either_refused_or_correct() {
     let mut site = Site::new(&[900_000]);
     let mut source = site.store.copy_source(false).unwrap();
     let mut import = begin(&site.target(), &source).unwrap();
@@ -195,7 +195,7 @@ fn interrupt_copy(site: &mut Site, stop: usize, most: usize) -> Option<()> {
 }
 
 #[test]
-fn interrupted_copy_leaves_source_intact_and_retry_succeeds() {
+fn interrupted_replica_copy_leaves_source_intact_and_retry_succeeds() {
     let mut site = Site::new(&[1_500_000]);
     for stop in 0..2 {
         for most in [0, 1, 2] {
@@ -222,7 +222,7 @@ fn interrupted_copy_leaves_source_intact_and_retry_succeeds() {
 }
 
 #[test]
-fn copy_can_be_retried_after_io_error_at_any_step() {
+fn copying_a_replica_can_be_retried_after_io_error_at_any_step() {
     let mut site = Site::new(&[300_000]);
     // The disk is full, or fails.
     for error in [28, 5] {
@@ -279,7 +279,7 @@ fn copy_once(folder: &Path) -> Result<(), landfall_proto::Refusal> {
 }
 
 #[test]
-fn copy_can_be_retried_after_kill_at_any_step() {
+fn copying_a_replica_can_be_retried_after_process_kill_at_any_step() {
     let Site { folder, primary, store } = Site::new(&[300_000]);
     let (newest, place) = (listed(&store).last().copied(), folder.path().join("there").join("replica"));
     drop(store);

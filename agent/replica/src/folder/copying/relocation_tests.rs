@@ -52,7 +52,7 @@ fn names_beside(folder: &Path) -> usize {
 }
 
 #[test]
-fn relocation_includes_points_and_branches_created_while_it_runs() {
+fn replica_storage_move_includes_recovery_points_and_preserved_vm_versions_created_meanwhile() {
     let mut host = Host::new();
     let mut relocation = host.first_pass();
     let point = PointName { sequence: 1, root: host.store.manifest().point(1).unwrap().root };
@@ -79,7 +79,7 @@ fn relocation_includes_points_and_branches_created_while_it_runs() {
 }
 
 #[test]
-fn relocation_switch_waits_for_readers_and_refuses_outdated_copy() {
+fn replica_storage_move_waits_for_readers_and_refuses_to_switch_to_an_outdated_copy() {
     let mut host = Host::new();
     let relocation = host.first_pass();
     let export = host.store.pin(None).unwrap();
@@ -92,7 +92,7 @@ fn relocation_switch_waits_for_readers_and_refuses_outdated_copy() {
 }
 
 #[test]
-fn relocation_neither_replaces_nor_deletes_unrelated_files() {
+fn replica_storage_move_neither_replaces_nor_deletes_unrelated_files() {
     let mut host = Host::new();
     fs::create_dir(&host.new).unwrap();
     fs::copy(host.old.join(MANIFEST), host.new.join(MANIFEST)).unwrap();
@@ -102,7 +102,7 @@ fn relocation_neither_replaces_nor_deletes_unrelated_files() {
 }
 
 #[test]
-fn an_abandoned_copy_does_not_replace_an_unmounted_replica() {
+fn copy_left_by_abandoned_storage_move_does_not_replace_a_replica_on_unmounted_storage() {
     let mut host = Host::new();
     host.first_pass().import.finish().unwrap();
     let unmounted = host.old.with_file_name("unmounted");

@@ -64,7 +64,7 @@ mod tests {
     use crate::folder::test_primary::{Primary, VM};
 
     #[test]
-    fn a_replica_does_not_open_while_its_marker_is_unreadable() {
+    fn replica_fails_to_open_while_its_list_of_images_overwritten_by_a_vm_is_unreadable() {
         let (root, _primary, mut store) = crate::folder::test_primary::setup(&[200_000], 3);
         let base = store.manifest().points[0].disks[0].file.clone();
         store.mark_overwritten(&base).unwrap();

@@ -66,7 +66,7 @@ impl Replica {
 }
 
 #[test]
-fn scrub_position_and_age_survive_new_points_merges_and_restarts() {
+fn scrub_progress_and_last_scrub_time_survive_new_recovery_points_merges_and_restarts() {
     let mut replica = Replica::new();
     let made = UNIX_EPOCH + Duration::from_secs(5);
     File::open(replica.store.layout().path(LOCK)).unwrap().set_modified(made).unwrap();
@@ -95,7 +95,7 @@ fn scrub_reads_shared_data_once_and_skips_holes() {
 }
 
 #[test]
-fn scrub_stops_at_flipped_bit_until_affected_point_is_verified() {
+fn scrub_stops_at_flipped_bit_until_affected_recovery_point_is_verified() {
     for (point, disk, offset) in [(0, 0, DISK - 64), (0, 1, 99_000), (1, 0, LEAF_BYTES), (2, 0, 2 * LEAF_BYTES)] {
         let mut replica = Replica::new();
         replica.rot(point, disk, offset);

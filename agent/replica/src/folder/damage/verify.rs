@@ -142,7 +142,7 @@ mod tests {
     use crate::folder::reading::read_back::leaf_byte_range;
 
     #[test]
-    fn full_damage_list_still_records_damage_on_further_disks() {
+    fn list_of_damaged_ranges_at_its_size_limit_still_records_damage_on_further_disks() {
         let mut damage = Vec::new();
         for target in ["vda", "vdb"] {
             let disk = DiskEntry {

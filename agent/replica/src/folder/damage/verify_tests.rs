@@ -90,7 +90,7 @@ impl LeafSource for Other<'_> {
 }
 
 #[test]
-fn verifying_an_intact_point_records_the_time_durably() {
+fn verifying_an_intact_recovery_point_records_the_time_durably() {
     let Pair { folder, mut one, .. } = pair();
     assert_eq!(examine(&mut one, 2), Vec::<u64>::new());
     let verified = |store: &ReplicaStore| -> Vec<_> {
@@ -116,7 +116,7 @@ fn damage_found_during_slow_verification_is_not_cleared_by_its_stale_result() {
 }
 
 #[test]
-fn flipped_bit_marks_only_affected_points_and_is_repaired_from_second_copy() {
+fn flipped_bit_marks_only_affected_recovery_points_as_damaged_and_is_repaired_from_second_copy() {
     let Pair { folder, primary, mut one, mut two } = pair();
     let path = folder.path().join("one");
     // Damage the base in a range that point 3 overwrites, so only points 1 and 2 are affected.
@@ -210,7 +210,7 @@ fn unreadable_overlay_is_rebuilt_from_second_copy_or_left_untouched_without_one(
 }
 
 #[test]
-fn damaged_qcow2_table_is_repaired_without_harming_older_points() {
+fn damaged_qcow2_table_is_repaired_without_harming_older_recovery_points() {
     let Pair { folder, primary, mut one, mut two } = pair();
     let path = folder.path().join("one");
     let overlay = one.manifest().points[2].disks[0].file.clone();
@@ -231,7 +231,7 @@ fn damaged_qcow2_table_is_repaired_without_harming_older_points() {
 }
 
 #[test]
-fn damaged_newest_point_triggers_resync_and_next_point_is_intact() {
+fn damaged_newest_recovery_point_triggers_resync_and_the_next_one_is_intact() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let head = one.manifest().points[3].disks[0].file.clone();
     flip(&folder.path().join("one"), &head, &primary.history[&4][0].1[3 * 65_536 + 100..][..64]);
@@ -298,7 +298,7 @@ fn fetched(from: &mut ReplicaStore, to: &Path) -> (Import, Vec<u64>) {
 }
 
 #[test]
-fn copy_carries_known_damaged_points_along_with_intact_ones() {
+fn copying_a_replica_includes_recovery_points_known_to_be_damaged_along_with_intact_ones() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     let base = one.manifest().points[0].disks[0].file.clone();
@@ -335,7 +335,7 @@ fn copy_carries_known_damaged_points_along_with_intact_ones() {
 }
 
 #[test]
-fn copy_of_damaged_newest_point_needs_resync_which_repairs_both_replicas() {
+fn replica_copied_with_damaged_newest_recovery_point_needs_a_resync_that_repairs_both_copies() {
     let Pair { folder, mut primary, mut one, .. } = pair();
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     let overlay = one.manifest().points[1].disks[0].file.clone();
@@ -363,7 +363,7 @@ fn copy_of_damaged_newest_point_needs_resync_which_repairs_both_replicas() {
 }
 
 #[test]
-fn repair_fixes_block_in_overlay_that_stores_only_part_of_its_leaf() {
+fn repair_fixes_corrupt_block_in_overlay_that_stores_only_part_of_a_hashed_64_kib_range() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_000_000], 31);
     primary.disks[0].1.copy_from_slice(&random_bytes(1_000_000, 4));
@@ -400,7 +400,7 @@ fn repair_fixes_block_in_overlay_that_stores_only_part_of_its_leaf() {
 }
 
 #[test]
-fn copy_rebuilds_damaged_leaf_hashes_if_content_matches_root_hash() {
+fn copying_a_replica_rebuilds_damaged_merkle_leaf_hashes_if_data_matches_the_root_hash() {
     let Pair { folder, primary, mut one, .. } = pair();
     let (path, to) = (folder.path().join("one"), folder.path().join("there"));
     for (point, damage) in [(0_usize, 5000_u64), (2, 4100)] {

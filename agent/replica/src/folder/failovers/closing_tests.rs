@@ -83,7 +83,7 @@ fn writes_of_cancelled_failover_are_kept_until_expiry_or_longer_if_modified() {
 }
 
 #[test]
-fn failback_deletes_images_only_if_a_recovery_point_has_their_content() {
+fn failback_deletes_failover_images_only_if_a_recovery_point_has_their_content() {
     let mut site = Site::new(false, true);
     site.store.record_taken(RUN, false, &[site.stamp()]).unwrap();
     assert_eq!(site.close(&site.store.end_by(RUN).unwrap(), unused()), None);
@@ -124,7 +124,7 @@ fn image_used_by_another_vm_keeps_its_path_however_the_failover_ends() {
 }
 
 #[test]
-fn test_failover_images_are_kept_only_while_their_use_is_unknown() {
+fn images_of_ended_test_failover_are_kept_only_while_it_is_unknown_whether_a_vm_uses_them() {
     assert_eq!(Site::new(true, true).close(&End::Test(WEEK), unused()), None);
 
     let mut site = Site::new(true, true);
@@ -135,7 +135,7 @@ fn test_failover_images_are_kept_only_while_their_use_is_unknown() {
 }
 
 #[test]
-fn failover_from_branch_copies_its_overlay_and_fails_if_branch_is_gone() {
+fn failover_from_preserved_vm_version_copies_its_overlay_and_fails_if_that_version_is_gone() {
     let mut site = Site::new(false, false);
     let mut write = std::process::Command::new("qemu-io");
     if !write.args(["-c", "write -P 7 4k 4k"]).arg(&site.image).output().is_ok_and(|done| done.status.success()) {
@@ -161,7 +161,7 @@ fn failover_from_branch_copies_its_overlay_and_fails_if_branch_is_gone() {
 }
 
 #[test]
-fn completing_a_failover_keeps_the_point_used_by_a_test_failover() {
+fn completing_a_failover_keeps_the_recovery_point_used_by_a_test_failover() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_032], 11);
     let mut store = ReplicaStore::open(&folder.path().join("replica"), VM).unwrap();

@@ -10,7 +10,7 @@ const ENOSPC: i32 = 28;
 const UNTIL: UnixMillis = UnixMillis(9);
 
 #[test]
-fn an_old_copy_that_equals_the_start_point_needs_no_space() {
+fn preserving_original_disks_identical_to_the_failover_recovery_point_succeeds_on_full_storage() {
     for failing_step in 0..100 {
         let (_folder, _primary, mut store) = setup(&[300_000], 1);
         let point = store.manifest().newest().unwrap().clone();
@@ -31,7 +31,7 @@ fn an_old_copy_that_equals_the_start_point_needs_no_space() {
 }
 
 #[test]
-fn an_old_copy_that_differs_from_the_start_point_still_needs_its_branch() {
+fn preserving_original_disks_that_differ_from_failover_recovery_point_fails_on_full_storage() {
     let (_folder, _primary, mut store) = setup(&[300_000], 2);
     let points = store.manifest().points.clone();
     let start = PointName { sequence: points[0].sequence, root: points[0].root };

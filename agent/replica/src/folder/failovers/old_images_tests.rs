@@ -111,7 +111,7 @@ impl Home {
 }
 
 #[test]
-fn old_image_update_resumes_after_crash_but_refuses_externally_changed_image() {
+fn failback_into_original_image_resumes_after_crash_but_refuses_externally_changed_image() {
     let Some(mut home) = Home::new() else { return };
     home.record(Root([0; 32]));
     home.hold(UNTIL);
@@ -140,7 +140,7 @@ fn old_image_update_resumes_after_crash_but_refuses_externally_changed_image() {
 }
 
 #[test]
-fn old_image_update_is_refused_if_branch_folder_cannot_be_listed() {
+fn failback_into_original_image_is_refused_if_preserved_vm_versions_cannot_be_listed() {
     let Some(mut home) = Home::new() else { return };
     home.leave();
     home.take_copy();
@@ -151,7 +151,7 @@ fn old_image_update_is_refused_if_branch_folder_cannot_be_listed() {
 }
 
 #[test]
-fn old_image_is_updated_after_replica_replacement_unless_its_branch_is_damaged() {
+fn failback_overwrites_original_image_after_replica_replacement_unless_its_backup_is_damaged() {
     for is_damaged in [false, true] {
         let Some(mut home) = Home::new() else { return };
         home.leave();
@@ -171,7 +171,7 @@ fn old_image_is_updated_after_replica_replacement_unless_its_branch_is_damaged()
 }
 
 #[test]
-fn old_image_is_not_overwritten_if_its_recovery_point_was_pruned() {
+fn failback_does_not_overwrite_original_image_if_its_recovery_point_was_pruned() {
     let Some(mut home) = Home::new() else { return };
     home.record(home.store.manifest().points[0].root);
     home.write_elsewhere();
@@ -181,7 +181,7 @@ fn old_image_is_not_overwritten_if_its_recovery_point_was_pruned() {
 }
 
 #[test]
-fn previous_content_of_overwritten_old_image_is_kept_until_expiry() {
+fn previous_content_of_image_overwritten_by_failback_is_kept_until_expiry() {
     let Some(mut home) = Home::new() else { return };
     let expiry = |home: &Home| branch::described(home.store.folder())[0].expires_at;
     home.leave();
@@ -195,7 +195,7 @@ fn previous_content_of_overwritten_old_image_is_kept_until_expiry() {
 }
 
 #[test]
-fn move_record_from_previous_release_gets_a_branch_for_its_old_image() {
+fn original_image_recorded_by_previous_release_is_preserved_when_failback_overwrites_it() {
     let Some(mut home) = Home::new() else { return };
     let holds = (1, home.store.manifest().points[0].disks[0].root);
     let image = format!(
@@ -213,7 +213,7 @@ fn move_record_from_previous_release_gets_a_branch_for_its_old_image() {
 }
 
 #[test]
-fn old_image_that_backs_another_image_is_not_overwritten() {
+fn failback_does_not_overwrite_an_image_that_backs_another_image() {
     let Some(mut home) = Home::new() else { return };
     home.leave();
     let clone = home.image.path.with_file_name("clone.qcow2");

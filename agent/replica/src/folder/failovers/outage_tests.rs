@@ -322,19 +322,19 @@ fn history(seed: u64, recovery_points: Range<u8>) {
 }
 
 #[test]
-fn every_point_matches_sent_data_after_random_failovers() {
+fn every_recovery_point_matches_sent_data_after_random_failovers() {
     let first = seed();
     (first..first + rounds(5, 300)).for_each(|seed| history(seed, 0..5));
 }
 
 #[test]
-fn every_point_of_long_chain_matches_sent_data_after_random_failovers() {
+fn every_recovery_point_of_long_backing_chain_matches_sent_data_after_random_failovers() {
     let first = seed();
     (first..first + rounds(2, 100)).for_each(|seed| history(seed, 24..25));
 }
 
 #[test]
-fn shortened_backing_chain_can_be_copied_and_is_merged_as_points_expire() {
+fn shortened_backing_chain_can_be_copied_and_is_merged_as_recovery_points_expire() {
     let mut outage = Outage::new(1, 0, 24);
     outage.old_cycles(26);
     let reader = outage.store.pin(None).unwrap();
@@ -366,7 +366,7 @@ fn shortened_backing_chain_can_be_copied_and_is_merged_as_points_expire() {
 }
 
 #[test]
-fn cancelled_failover_stops_chain_shortening_and_leaves_no_files() {
+fn cancelled_failover_stops_backing_chain_shortening_and_leaves_no_files() {
     let mut outage = Outage::new(1, 0, 24);
     outage.old_cycles(25);
     let run = outage.run(25);
@@ -380,7 +380,7 @@ fn cancelled_failover_stops_chain_shortening_and_leaves_no_files() {
 }
 
 #[test]
-fn no_chain_is_shortened_while_a_host_has_an_older_version() {
+fn backing_chain_is_not_shortened_while_a_host_runs_an_older_release() {
     let mut outage = Outage::new(1, 0, 24);
     *outage.site.level.lock() = Level(5);
     outage.cycles(25);
@@ -390,7 +390,7 @@ fn no_chain_is_shortened_while_a_host_has_an_older_version() {
 }
 
 #[test]
-fn failed_over_vm_uses_bounded_disk_space_over_500_cycles() {
+fn failed_over_vm_uses_bounded_disk_space_over_500_replication_cycles() {
     for (points_back, rewind_seconds) in [(0, 0), (3, 20)] {
         let mut outage = Outage::new(points_back, rewind_seconds, 4);
         outage.vm.stays_every = 5;

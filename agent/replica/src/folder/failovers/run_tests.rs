@@ -35,7 +35,7 @@ fn check_overlays(run: &RunFolder, disks: &[(DiskTarget, Vec<u8>)]) {
 }
 
 #[test]
-fn failover_overlay_keeps_its_base_point_across_replication_and_restart() {
+fn failover_overlay_keeps_its_backing_recovery_point_across_replication_and_restart() {
     let folder = tempfile::tempdir().unwrap();
     let replica = folder.path().join("r");
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576, 102_400], 3);
@@ -76,7 +76,7 @@ fn failover_overlay_keeps_its_base_point_across_replication_and_restart() {
 }
 
 #[test]
-fn raw_failover_images_match_the_point_and_allow_it_to_be_pruned() {
+fn raw_failover_images_match_the_recovery_point_and_allow_it_to_be_pruned() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576, 102_400], 4);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
@@ -131,7 +131,7 @@ fn failover_images_are_recreated_after_crash_and_wrong_root_hash_is_refused() {
 }
 
 #[test]
-fn completed_failover_keeps_only_its_start_point() {
+fn completed_failover_keeps_only_the_recovery_point_the_vm_started_from() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576], 6);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

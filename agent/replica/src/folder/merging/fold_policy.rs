@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn folding_a_day_of_change_sets_bounds_chain_length_and_write_amplification() {
+    fn merging_a_day_of_overlays_bounds_backing_chain_length_and_write_amplification() {
         for (name, size) in [
             ("even", (|_| 100) as fn(u64) -> u64),
             ("growing", |number| 1 + number),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn folding_many_large_overlays_has_bounded_write_amplification() {
+    fn merging_many_large_overlays_has_bounded_write_amplification() {
         let backlog = series(1000, 48, |_| 1 << 30);
         let outage = series(21 * 24, 20, |hour| (1 + hour * 7 % 5) << 30);
         let quiet = series(500, 20, |hour| if hour == 0 { 500 << 30 } else { 1 << 20 });
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn fold_is_not_scheduled_without_enough_free_space() {
+    fn overlay_merge_is_not_scheduled_without_enough_free_space() {
         let layers = vec![Layer { bytes: 1 << 30, ..Layer::default() }; 6];
         let mut stack = OverlayStack {
             layers,
@@ -233,7 +233,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn folding_bounds_chain_length_for_any_overlay_sizes(
+        fn overlay_merging_bounds_backing_chain_length_for_any_overlay_sizes(
             sizes in prop::collection::vec(prop_oneof![1u64..100, 1u64..1 << 40], 1..60),
         ) {
             if let Some(count) = count_to_fold(&sizes) {

@@ -141,7 +141,7 @@ fn base_image_grows_in_place_despite_failure_at_any_step() {
 }
 
 #[test]
-fn merging_a_grown_disk_does_not_rewrite_its_data() {
+fn merging_overlay_of_a_grown_disk_does_not_rewrite_the_base_image_data() {
     let mut holder = Holder::new(&[16 << 20], 1, None, 1);
     holder.vm.disks[0].1.resize(20 << 20, 0);
     holder.cycle(4096);
@@ -151,7 +151,7 @@ fn merging_a_grown_disk_does_not_rewrite_its_data() {
 }
 
 #[test]
-fn pruning_points_newer_than_a_pinned_one_writes_only_their_changes() {
+fn pruning_recovery_points_newer_than_one_in_use_writes_only_their_changes() {
     let mut holder = Holder::new(&[8 << 20], 2, None, 1);
     let _start = holder.store.pin(None).unwrap();
     holder.cycle(8 << 20);
@@ -162,7 +162,7 @@ fn pruning_points_newer_than_a_pinned_one_writes_only_their_changes() {
 }
 
 #[test]
-fn backing_chain_stays_within_libvirt_limit_during_long_copy() {
+fn backing_chain_stays_within_libvirt_limit_while_replica_is_being_copied() {
     let mut holder = Holder::new(&[300_032], 24, None, 1);
     holder.vm.stays_every = 2;
     let mut copy = None;
@@ -206,7 +206,7 @@ fn failover_during_a_merge_starts_without_copying_data() {
 }
 
 #[test]
-fn busy_host_limits_replica_to_one_open_fold_and_still_finishes_all() {
+fn busy_host_queues_only_one_overlay_merge_per_replica_and_still_finishes_all_merges() {
     let open_folds = |folds_of_others: usize| {
         let counter = FoldCounter::default();
         let mut others: Vec<_> = (0..folds_of_others).map(|_| counter.ticket()).collect();
@@ -279,7 +279,7 @@ fn history(seed: u64) {
 }
 
 #[test]
-fn every_point_matches_sent_data_after_random_events_between_merge_slices() {
+fn every_recovery_point_matches_sent_data_after_random_events_during_incremental_merges() {
     let first = seed();
     (first..first + rounds(3, 300)).for_each(history);
 }

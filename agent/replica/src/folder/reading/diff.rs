@@ -156,7 +156,7 @@ mod tests {
     use crate::folder::test_primary::{Primary, VM};
 
     #[test]
-    fn diff_reports_exactly_the_differing_blocks_up_to_the_range_limit() {
+    fn diff_of_two_recovery_points_reports_exactly_the_differing_blocks_up_to_the_range_limit() {
         let folder = tempfile::tempdir().unwrap();
         let mut primary = Primary::new(&folder.path().join("scratch"), &[400_000, 70_001], 9);
         let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

@@ -68,7 +68,7 @@ fn next_holder() -> Epochs {
 }
 
 #[test]
-fn point_staged_before_replica_host_crash_is_committed_on_both_copies() {
+fn change_set_received_before_replica_host_crash_is_applied_on_both_replica_copies() {
     let (_folder, mut primary, mut holder, mut second) = identical_copies();
     let before = holder.state().newest.unwrap();
     primary.write();
@@ -90,7 +90,7 @@ fn point_staged_before_replica_host_crash_is_committed_on_both_copies() {
 }
 
 #[test]
-fn change_set_staged_only_on_second_copy_is_dropped_and_only_on_holder_is_forwarded() {
+fn unapplied_change_set_is_dropped_if_only_on_second_replica_and_forwarded_if_only_on_first() {
     let (_folder, mut primary, mut holder, mut second) = identical_copies();
     let before = holder.state().newest.unwrap();
     primary.write();
@@ -121,7 +121,7 @@ fn change_set_staged_only_on_second_copy_is_dropped_and_only_on_holder_is_forwar
 }
 
 #[test]
-fn outdated_second_copy_receives_only_missing_data() {
+fn outdated_second_replica_copy_receives_only_missing_data() {
     let (folder, mut primary, mut holder, second) = identical_copies();
     drop(second);
     primary.write();
@@ -169,7 +169,7 @@ fn diverged_or_damaged_second_copy_is_rebuilt_to_match_the_replica() {
 }
 
 #[test]
-fn second_copy_without_common_point_receives_only_differing_data() {
+fn second_replica_copy_without_common_recovery_point_receives_only_differing_data() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
     let mut holder = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
@@ -200,7 +200,7 @@ impl Wants for NoTimeToMerge {
 }
 
 #[test]
-fn pending_merge_on_either_host_does_not_cause_full_disk_transfer() {
+fn pending_overlay_merge_on_either_host_does_not_make_replica_copy_transfer_the_whole_disk() {
     let oldest_is_overlay =
         |store: &ReplicaStore| chain(store.layout(), &store.manifest().points[0].disks[0].file).unwrap().len() > 1;
     for (at_source, at_destination) in [(false, true), (true, false), (true, true)] {
@@ -228,7 +228,7 @@ fn pending_merge_on_either_host_does_not_cause_full_disk_transfer() {
 }
 
 #[test]
-fn a_base_that_was_renamed_just_before_a_crash_is_still_reused() {
+fn copying_a_replica_reuses_a_base_image_that_was_renamed_just_before_a_crash() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
     let mut holder = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();

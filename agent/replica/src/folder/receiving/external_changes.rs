@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_at_any_step_of_a_commit_does_not_make_a_failover_wait_for_a_whole_disk() {
+    fn crash_while_applying_a_change_set_does_not_force_whole_disk_verification_before_failover() {
         // An overlay with a merge, and a rewrite in place.
         for (keep, stays_every) in [(1, 1), (1, u64::MAX), (0, u64::MAX)] {
             let (_folder, mut primary, mut store) = setup(&[200_000], 2);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_another_program_changed_while_the_store_was_closed_is_verified() {
+    fn replica_file_changed_by_another_program_is_verified_when_the_replica_is_reopened() {
         let (_folder, _, store) = setup(&[200_000], 1);
         let base = store.folder().join(&store.manifest().points[0].disks[0].file);
         File::open(&base).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn suspect_flag_is_inherited_by_the_replacing_point() {
+    fn recovery_point_inherits_suspected_corruption_from_the_one_it_replaces() {
         let (_folder, mut primary, mut store) = setup(&[200_000], 1);
         store.set_recovery_points(0).unwrap();
         let first = store.manifest().points[0].clone();

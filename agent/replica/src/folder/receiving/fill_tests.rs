@@ -7,7 +7,7 @@ use crate::folder::test_primary::{VM, check_points, epochs, listed, setup, stage
 use crate::image::extent;
 
 #[test]
-fn initial_replication_resumes_by_resync_and_lists_no_point_until_verified() {
+fn initial_replication_resumes_by_resync_and_lists_no_recovery_point_until_verified() {
     let (folder, mut primary, mut store) = setup(&[2_000_000, 300_000], 0);
     let specs = primary.specs();
     let state = store.admit(&epochs(), &specs, &[]).unwrap();
@@ -45,7 +45,7 @@ fn initial_replication_resumes_by_resync_and_lists_no_point_until_verified() {
 }
 
 #[test]
-fn initial_replication_continues_after_sender_abandons_incomplete_final_change_set() {
+fn initial_replication_continues_after_sender_abandons_a_partly_sent_change_set() {
     let (_folder, mut primary, mut store) = setup(&[300_000], 0);
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
     let (extents, given_up) = (primary.resync_extents(&mut store), primary.record_set(None));

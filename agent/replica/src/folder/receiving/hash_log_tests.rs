@@ -118,7 +118,7 @@ fn reads_a_whole_disk(steps: &[String]) -> bool {
 }
 
 #[test]
-fn small_change_sets_write_only_the_hash_log_until_a_point_is_retained() {
+fn small_change_sets_append_to_hash_log_and_hash_files_are_written_only_for_kept_recovery_points() {
     for keep in [0, 2] {
         let mut replica = Replica::of(&[20 << 20, 70_001], 1, keep);
         for _ in 0..2 {
@@ -135,7 +135,7 @@ fn small_change_sets_write_only_the_hash_log_until_a_point_is_retained() {
 }
 
 #[test]
-fn hash_log_is_not_written_while_a_host_is_too_old_to_read_it() {
+fn hash_update_log_is_not_written_while_a_host_runs_a_release_that_cannot_read_it() {
     #[derive(Debug)]
     struct Older;
     impl Wants for Older {
@@ -148,7 +148,7 @@ fn hash_log_is_not_written_while_a_host_is_too_old_to_read_it() {
 }
 
 #[test]
-fn damaged_hash_log_loses_no_point_and_is_replaced_by_next_cycle() {
+fn damaged_hash_update_log_loses_no_recovery_point_and_is_replaced_by_next_replication_cycle() {
     let mut replica = Replica::of(&[300_000], 3, 1);
     replica.cycle();
     replica.cycle();
@@ -162,7 +162,7 @@ fn damaged_hash_log_loses_no_point_and_is_replaced_by_next_cycle() {
 }
 
 #[test]
-fn every_point_has_valid_hashes_after_random_operations() {
+fn every_recovery_point_has_valid_hashes_after_random_operations() {
     let seeds = if std::env::var_os("LANDFALL_LONG").is_some() { 300 } else { 6 };
     for seed in 0..seeds {
         let mut random = StdRng::seed_from_u64(seed);

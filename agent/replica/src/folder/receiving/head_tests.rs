@@ -22,7 +22,7 @@ fn expected(now: u64, every: u64, keep: u64) -> Vec<u64> {
 }
 
 #[test]
-fn newest_and_retained_points_are_listed_and_intermediate_overlays_are_folded() {
+fn newest_and_retained_recovery_points_are_listed_and_intermediate_overlays_are_merged() {
     let folder = tempfile::tempdir().unwrap();
     let long = std::env::var_os("LANDFALL_LONG").is_some();
     for (keep, every, rounds) in [(2, 40, if long { 400 } else { 130 }), (3, 5, 40), (0, 4, 12)] {
@@ -55,7 +55,7 @@ fn newest_and_retained_points_are_listed_and_intermediate_overlays_are_folded() 
 }
 
 #[test]
-fn files_of_pinned_newest_point_are_unchanged_until_reader_finishes() {
+fn files_of_newest_recovery_point_stay_unchanged_while_it_is_being_read() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000], 8);
     primary.stays_every = 100;
@@ -94,7 +94,7 @@ fn files_of_pinned_newest_point_are_unchanged_until_reader_finishes() {
 }
 
 #[test]
-fn overlays_fold_correctly_when_disk_grows_between_points() {
+fn overlays_merge_correctly_when_disk_grows_between_recovery_points() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], 9);
     primary.stays_every = 9;
@@ -122,7 +122,7 @@ impl Wants for Wanted {
 }
 
 #[test]
-fn reserved_point_survives_restart_and_is_pruned_once_released() {
+fn reserved_recovery_point_survives_restart_and_is_pruned_once_released() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], 4);
     primary.stays_every = 100;
@@ -154,7 +154,7 @@ impl Wants for Retained {
 }
 
 #[test]
-fn retained_point_is_kept_while_newer_points_are_pruned() {
+fn recovery_point_exempt_from_retention_is_kept_while_newer_ones_are_pruned() {
     let folder = tempfile::tempdir().unwrap();
     for (keep, retained, end) in [(0, 1, vec![1, 13]), (0, 3, vec![3, 13]), (2, 4, vec![4, 10, 12, 13])] {
         let mut primary = Primary::new(&folder.path().join("scratch"), &[300_001], retained);
@@ -177,7 +177,7 @@ fn retained_point_is_kept_while_newer_points_are_pruned() {
 }
 
 #[test]
-fn folding_superseded_overlays_frees_space_unless_they_are_being_read() {
+fn merging_superseded_overlays_frees_space_unless_they_are_being_read() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_500_000], 8);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parallel_run_reaches_but_never_exceeds_its_concurrency_limit() {
+    fn parallel_executor_reaches_but_never_exceeds_its_concurrency_limit() {
         for limit in [0, 1, 3, 9] {
             let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
             let together = limit.clamp(1, 6);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn parallel_run_returns_first_error_and_starts_no_further_items() {
+    fn parallel_executor_returns_first_error_and_starts_no_further_items() {
         for limit in [1, 4] {
             let begun = AtomicUsize::new(0);
             let items: Vec<u64> = (0..1_000).collect();

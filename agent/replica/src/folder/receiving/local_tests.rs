@@ -63,7 +63,7 @@ fn damaged_seed_is_refused_and_none_of_its_data_is_kept() {
 }
 
 #[test]
-fn importing_unchanged_disks_of_stopped_vm_twice_creates_one_point() {
+fn importing_unchanged_disks_of_stopped_vm_twice_creates_one_recovery_point() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[400_000, 70_001], 5);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();

@@ -157,12 +157,12 @@ fn history(seed: u64, sizes: &[usize], steps: u32) {
 }
 
 #[test]
-fn every_point_is_intact_after_random_batched_transfers() {
+fn every_recovery_point_is_intact_after_random_batched_transfers() {
     (0..landfall_kit::rounds(12, 1000)).for_each(|seed| history(seed, &[300_000, 70_001], 25));
 }
 
 #[test]
-fn every_point_of_multi_region_disk_is_intact_after_random_batched_transfers() {
+fn every_recovery_point_of_large_disk_is_intact_after_random_batched_transfers() {
     (0..2).for_each(|seed| history(seed, &[(36 << 20) + 700], 7));
 }
 
@@ -183,7 +183,7 @@ fn repeated_batches_of_the_same_blocks_use_bounded_disk_space() {
 }
 
 #[test]
-fn batched_point_is_not_committed_if_its_batch_record_is_damaged() {
+fn recovery_point_sent_in_batches_is_not_created_if_the_record_of_received_batches_is_damaged() {
     let (folder, mut primary, mut store) = setup(&[300_000], 1);
     primary.write();
     let mut closing = primary.record_set(store.state().newest);
@@ -201,7 +201,7 @@ fn batched_point_is_not_committed_if_its_batch_record_is_damaged() {
 }
 
 #[test]
-fn staged_change_size_excludes_trims_and_new_disks() {
+fn changed_byte_count_of_received_change_set_excludes_trims_and_new_disks() {
     let (_folder, mut primary, mut store) = setup(&[1 << 20], 0);
     primary.replicate(&mut store).unwrap();
     primary.disks[0].1[..256 << 10].fill(0);

@@ -75,7 +75,7 @@ fn bytes_written() -> u64 {
 }
 
 #[test]
-fn staging_writes_as_much_for_a_large_disk_as_for_a_small_one() {
+fn receiving_a_small_change_writes_no_more_for_a_large_disk_than_for_a_small_one() {
     let [small, large] = [2, 12].map(|pages| {
         let mut replica = Replica::of(pages * PAGE_BYTES);
         replica.change(1);
@@ -88,7 +88,7 @@ fn staging_writes_as_much_for_a_large_disk_as_for_a_small_one() {
 }
 
 #[test]
-fn every_point_keeps_valid_leaf_hashes_through_pruning_and_disk_growth() {
+fn every_recovery_point_keeps_valid_merkle_leaf_hashes_through_pruning_and_disk_growth() {
     let mut replica = Replica::of(PAGE_BYTES);
     assert!(!replica.spare().exists(), "a disk of one page has no use for a spare");
     replica.store.set_recovery_points(2).unwrap();
@@ -103,7 +103,7 @@ fn every_point_keeps_valid_leaf_hashes_through_pruning_and_disk_growth() {
 }
 
 #[test]
-fn damaged_leaf_hashes_do_not_block_the_next_point() {
+fn damaged_merkle_leaf_hashes_do_not_block_the_next_recovery_point() {
     let leaves_end = 4096 + 3 * 4096;
     // A leaf, the hash of a page, and a leaf of a file of an earlier version.
     for (at, length) in [(9000, None), (leaves_end + 40, None), (9000, Some(leaves_end))] {
@@ -117,7 +117,7 @@ fn damaged_leaf_hashes_do_not_block_the_next_point() {
 }
 
 #[test]
-fn damage_in_spare_hash_file_lasts_only_until_its_page_is_refreshed() {
+fn corruption_in_recycled_hash_file_lasts_only_until_the_affected_page_is_rewritten() {
     let mut replica = Replica::of(3 * PAGE_BYTES);
     writable(&replica.spare()).write_all_at(&[0xa5; 8], 9000).unwrap();
     assert!(!replica.try_cycle(0));
@@ -128,7 +128,7 @@ fn damage_in_spare_hash_file_lasts_only_until_its_page_is_refreshed() {
 }
 
 #[test]
-fn hard_linked_spare_hash_file_is_not_overwritten() {
+fn hash_file_kept_for_reuse_is_not_overwritten_if_it_is_hard_linked() {
     let mut replica = Replica::of(2 * PAGE_BYTES);
     let link = replica.folder.path().join("link");
     fs::hard_link(replica.spare(), &link).unwrap();
@@ -138,7 +138,7 @@ fn hard_linked_spare_hash_file_is_not_overwritten() {
 }
 
 #[test]
-fn staging_failure_at_any_step_leaves_no_incorrect_spare_hash_file() {
+fn io_error_while_receiving_a_change_set_leaves_no_incorrect_hash_file_for_reuse() {
     let mut replica = Replica::of(2 * PAGE_BYTES);
     for step in 0.. {
         let before = replica.primary.disks.clone();

@@ -41,7 +41,7 @@ impl Wants for OlderMembers {
 }
 
 #[test]
-fn point_is_overwritten_in_place_only_if_nothing_needs_it() {
+fn recovery_point_is_overwritten_in_place_only_if_no_reader_retention_or_older_host_needs_it() {
     for (needed, overlays) in
         [("by nobody", 0), ("by a reader", 2), ("as an older point", 2), ("by an older version", 2)]
     {
@@ -58,7 +58,7 @@ fn point_is_overwritten_in_place_only_if_nothing_needs_it() {
 }
 
 #[test]
-fn partly_overwritten_point_cannot_be_read_until_its_log_is_applied() {
+fn partly_overwritten_recovery_point_cannot_be_read_until_the_write_ahead_log_is_applied() {
     let [counted, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let steps = steps(&mut staged(counted.path(), Arc::new(pins::Nothing)).0);
     let second_write = steps.iter().rposition(|step| step == "write base").unwrap();
@@ -84,7 +84,7 @@ fn partly_overwritten_point_cannot_be_read_until_its_log_is_applied() {
 }
 
 #[test]
-fn damaged_staging_log_is_detected_before_base_image_is_modified() {
+fn damaged_write_ahead_log_is_detected_before_base_image_is_modified() {
     let folder = tempfile::tempdir().unwrap();
     let (mut store, primary) = staged(folder.path(), Arc::new(pins::Nothing));
     let log = folder.path().join("r").join(layout::STAGED);

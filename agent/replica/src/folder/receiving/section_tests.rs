@@ -186,7 +186,7 @@ fn sender_and_replica_agree_on_root_hash_after_random_operations() {
 }
 
 #[test]
-fn a_converted_index_takes_under_2_gib_for_a_tib_and_still_finds_single_blocks() {
+fn compact_block_hash_index_takes_under_2_gib_per_tib_and_still_detects_single_changed_blocks() {
     const DATA: u64 = 64 << 20;
     let mut pair = Pair::of(3 * GIB, IndexForm::Blocks);
     pair.write(GIB..GIB + DATA);
@@ -202,7 +202,7 @@ fn a_converted_index_takes_under_2_gib_for_a_tib_and_still_finds_single_blocks()
 }
 
 #[test]
-fn block_fingerprint_collision_never_produces_an_incorrect_point() {
+fn block_fingerprint_collision_never_produces_an_incorrect_recovery_point() {
     // Forge a collision: set the stored fingerprint of block 1 to that of its new content.
     let mislead = |pair: &Pair| {
         let mut block = [0; 4096];

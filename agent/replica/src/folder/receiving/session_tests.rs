@@ -18,7 +18,7 @@ fn assert_stale_refusal(refusal: &Refusal, (code, field): (&str, &str), (found, 
 }
 
 #[test]
-fn stale_epochs_are_refused_across_restart_and_new_session_ends_older_one() {
+fn replica_refuses_stale_fencing_epochs_across_restart_and_new_session_ends_older_one() {
     let (folder, mut primary, mut store) = setup(&[200_000], 1);
     let specs = primary.specs();
     let newer = Epochs { assignment: Epoch::from_number(8), sender: SenderEpoch::from_number(4), ..epochs() };
@@ -61,7 +61,7 @@ fn stale_epochs_are_refused_across_restart_and_new_session_ends_older_one() {
 }
 
 #[test]
-fn sender_epochs_of_different_primary_clusters_are_not_compared() {
+fn fencing_epochs_from_different_primary_clusters_are_not_compared() {
     let (folder, mut primary, mut store) = setup(&[200_000], 1);
     let specs = primary.specs();
     let of = |cluster: u8, sender| Epochs {
@@ -142,7 +142,7 @@ fn invalid_change_set_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn staging_resumes_where_interrupted_session_stopped() {
+fn receiving_a_change_set_resumes_where_the_interrupted_session_stopped() {
     let (folder, mut primary, mut store) = setup(&[3_000_000], 1);
     for at in (0..3_000_000).step_by(40_000) {
         primary.disks[0].1[at] ^= 1;
@@ -195,7 +195,7 @@ fn staging_resumes_where_interrupted_session_stopped() {
 }
 
 #[test]
-fn staged_log_and_its_directory_are_synced_before_acknowledgement() {
+fn received_change_set_and_its_directory_are_fsynced_before_acknowledgement() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 1);
     primary.disks[0].1[0] ^= 1;
     let (set, extents) = primary.next_set(store.state().newest);
@@ -208,7 +208,7 @@ fn staged_log_and_its_directory_are_synced_before_acknowledgement() {
 }
 
 #[test]
-fn a_resync_over_a_chain_makes_an_overlay_and_keeps_the_points() {
+fn resync_of_replica_with_backing_chain_keeps_existing_recovery_points_and_adds_one() {
     let (folder, mut primary, mut store) = setup(&[1_000_000], 3);
     drop(store);
     std::fs::remove_file(folder.path().join("r").join("vda.index")).unwrap();
@@ -225,7 +225,7 @@ fn a_resync_over_a_chain_makes_an_overlay_and_keeps_the_points() {
 }
 
 #[test]
-fn points_on_another_host_are_listed_as_unreachable_until_newer_ones_replace_them() {
+fn recovery_points_on_another_host_are_listed_as_unreachable_until_newer_ones_replace_them() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 3);
     let known: Vec<_> = store.points();
     let other = tempfile::tempdir().unwrap();
@@ -248,7 +248,7 @@ fn points_on_another_host_are_listed_as_unreachable_until_newer_ones_replace_the
 }
 
 #[test]
-fn new_replica_host_lists_points_of_previous_sender_as_unreachable() {
+fn new_replica_host_lists_recovery_points_from_before_vm_migration_as_unreachable() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 3);
     // The VM migrates: its new node knows what the holder's welcome lists, and makes one point.
     let mut known = store.points();
@@ -264,7 +264,7 @@ fn new_replica_host_lists_points_of_previous_sender_as_unreachable() {
 }
 
 #[test]
-fn outdated_replica_lists_newer_points_on_another_host_as_unreachable() {
+fn outdated_replica_lists_newer_recovery_points_on_another_host_as_unreachable() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 2);
     let other = tempfile::tempdir().unwrap();
     let mut stale = ReplicaStore::open(&other.path().join("r"), VM).unwrap();
@@ -282,7 +282,7 @@ fn outdated_replica_lists_newer_points_on_another_host_as_unreachable() {
 }
 
 #[test]
-fn stores_readers_and_writers_can_be_moved_to_another_thread() {
+fn replica_storage_handles_can_be_moved_to_another_thread() {
     fn movable<T: Send + 'static>() {}
     movable::<ReplicaStore>();
     movable::<PinnedPoint>();
@@ -296,7 +296,7 @@ fn stores_readers_and_writers_can_be_moved_to_another_thread() {
 }
 
 #[test]
-fn writing_disks_in_parallel_produces_correct_points() {
+fn writing_disks_in_parallel_produces_correct_recovery_points() {
     let (_folder, mut primary, mut store) = setup(&[300_000, 65_536, 90_001, 200_000, 70_000], 0);
     store.set_disks_at_once(3);
     for _ in 0..6 {

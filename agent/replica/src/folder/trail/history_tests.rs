@@ -86,7 +86,7 @@ impl Holder {
 }
 
 #[test]
-fn in_place_restore_refuses_forged_data_and_unreplicated_writes() {
+fn in_place_restore_refuses_forged_data_and_refuses_to_overwrite_unreplicated_writes() {
     if !has_qemu("a restore") {
         return;
     }
@@ -151,7 +151,7 @@ fn history(seed: u64, restores: bool) {
 }
 
 #[test]
-fn rewind_points_and_restores_match_sent_data_after_random_operations() {
+fn journal_recovery_points_and_restores_match_sent_data_after_random_operations() {
     let (first, restores) = (seed(), has_qemu("restores in a history"));
     (first..first + rounds(3, 1000)).for_each(|seed| history(seed, restores));
 }

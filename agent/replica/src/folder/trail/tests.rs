@@ -138,7 +138,7 @@ impl Holder {
 }
 
 #[test]
-fn every_rewind_point_restores_and_idle_cycles_create_no_log_file() {
+fn every_journal_recovery_point_restores_and_cycles_without_writes_create_no_log_file() {
     let mut holder = Holder::new(3600, 1);
     holder.cycles(5);
     (0..4).for_each(|_| holder.send().unwrap());
@@ -163,7 +163,7 @@ fn every_rewind_point_restores_and_idle_cycles_create_no_log_file() {
 }
 
 #[test]
-fn clock_jumps_neither_remove_rewind_points_nor_break_lookup_by_time() {
+fn clock_jumps_neither_remove_journal_recovery_points_nor_break_lookup_by_time() {
     const HOUR: u64 = 3_600_000;
     let mut holder = Holder::new(24 * 3600, 1);
     for now in [HOUR, HOUR + 600_000, HOUR + 100_000, 9000 * HOUR, HOUR + 700_000] {
@@ -179,7 +179,7 @@ fn clock_jumps_neither_remove_rewind_points_nor_break_lookup_by_time() {
 }
 
 #[test]
-fn rewind_journal_covers_configured_period_and_is_removed_when_disabled() {
+fn point_in_time_journal_covers_configured_period_and_is_removed_when_disabled() {
     let mut holder = Holder::new(16, 2);
     holder.primary.stays_every = 1;
     for sent in 1..=40_u64 {
@@ -196,7 +196,7 @@ fn rewind_journal_covers_configured_period_and_is_removed_when_disabled() {
 }
 
 #[test]
-fn rewind_journal_reports_gaps_and_stays_bounded_when_gaps_are_frequent() {
+fn point_in_time_journal_reports_gaps_and_stays_bounded_when_gaps_are_frequent() {
     let mut holder = Holder::new(3600, 3);
     holder.cycles(3);
     holder.now += 60_000;
@@ -212,7 +212,7 @@ fn rewind_journal_reports_gaps_and_stays_bounded_when_gaps_are_frequent() {
 }
 
 #[test]
-fn journal_damage_invalidates_rewind_points_up_to_next_recovery_point() {
+fn journal_damage_prevents_point_in_time_recovery_only_up_to_the_next_stored_recovery_point() {
     let (log, records) =
         (format!("{}/3", leg::file_name(1, leg::LOGS_EXTENSION)), leg::file_name(1, leg::TICKS_EXTENSION));
     for finder in ["replay", "read back", "record"] {
@@ -237,7 +237,7 @@ fn journal_damage_invalidates_rewind_points_up_to_next_recovery_point() {
 }
 
 #[test]
-fn rewind_point_with_wrong_root_hash_is_refused_as_damaged() {
+fn journal_recovery_point_with_wrong_root_hash_is_refused_as_damaged() {
     let mut holder = Holder::new(3600, 5);
     for _ in 0..3 {
         holder.primary.disks[0].1[0] ^= 1;
@@ -250,7 +250,7 @@ fn rewind_point_with_wrong_root_hash_is_refused_as_damaged() {
 }
 
 #[test]
-fn pinned_rewind_point_survives_journal_pruning_without_harming_later_points() {
+fn journal_recovery_point_in_use_survives_journal_pruning_without_harming_later_ones() {
     let mut holder = Holder::new(3600, 6);
     holder.cycles(5);
     holder.make(3).unwrap();
@@ -312,7 +312,7 @@ fn pruning_a_journal_segment_succeeds_during_concurrent_file_cleanup() {
 }
 
 #[test]
-fn rewind_journal_keeps_its_last_pruning_time_after_replica_move() {
+fn point_in_time_journal_keeps_its_last_pruning_time_after_replica_move() {
     let mut holder = Holder::new(3600, 6);
     for now in [7, 8, 9].map(UnixMillis) {
         holder.cycles(3);
@@ -323,7 +323,7 @@ fn rewind_journal_keeps_its_last_pruning_time_after_replica_move() {
 }
 
 #[test]
-fn journal_segment_without_logs_becomes_prunable_once_closed() {
+fn journal_segment_without_disk_writes_becomes_prunable_once_closed() {
     let mut holder = Holder::new(3600, 6);
     holder.cycles(1);
     holder.send().unwrap();
@@ -340,7 +340,7 @@ fn journal_segment_without_logs_becomes_prunable_once_closed() {
 }
 
 #[test]
-fn rewind_point_evicts_no_recovery_point_and_completed_failover_keeps_later_ones() {
+fn journal_replay_evicts_no_recovery_point_and_later_journal_entries_survive_completed_failover() {
     let mut holder = Holder::new(3600, 7);
     holder.store.set_recovery_points(2).unwrap();
     holder.primary.stays_every = 3;
@@ -354,7 +354,7 @@ fn rewind_point_evicts_no_recovery_point_and_completed_failover_keeps_later_ones
 }
 
 #[test]
-fn replica_move_copies_rewind_journal_and_returning_host_fetches_only_missing_logs() {
+fn replica_move_copies_the_journal_and_moving_back_fetches_only_missing_journal_files() {
     let mut holder = Holder::new(3600, 8);
     holder.cycles(6);
     assert_eq!(holder.move_away(2), 7);
@@ -364,7 +364,7 @@ fn replica_move_copies_rewind_journal_and_returning_host_fetches_only_missing_lo
 }
 
 #[test]
-fn every_rewind_point_restores_after_failure_at_any_step() {
+fn every_journal_recovery_point_restores_after_io_failure_at_any_step() {
     let prepared = || {
         let mut holder = Holder::new(u64::from(u32::MAX) << 8, 9);
         holder.cycles(3);
@@ -392,7 +392,7 @@ fn every_rewind_point_restores_after_failure_at_any_step() {
 }
 
 #[test]
-fn a_segment_that_is_unreadable_for_a_while_keeps_its_rewind_points() {
+fn temporarily_unreadable_journal_segment_keeps_its_recovery_points() {
     let mut holder = Holder::new(3600, 1);
     holder.cycles(5);
     let (records, aside) = (holder.store.trail().legs[0].path(leg::TICKS_EXTENSION), holder.root.path().join("aside"));
@@ -431,7 +431,7 @@ proptest! {
 }
 
 #[test]
-fn replay_on_full_storage_reports_required_space_and_can_be_retried() {
+fn journal_replay_on_full_storage_reports_required_space_and_can_be_retried() {
     let mut holder = Holder::new(3600, 1);
     holder.cycles(4);
     let replay = holder.store.begin_replay(3).unwrap().unwrap();

@@ -80,7 +80,7 @@ mod tests {
     use crate::image::{ChangeSetWriter, extent};
 
     #[test]
-    fn spool_that_would_exhaust_free_space_is_dropped_and_reports_required_size() {
+    fn change_set_file_that_would_exhaust_free_space_is_dropped_and_reports_required_size() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("spool");
         let append = |writer: &mut ChangeSetWriter, count: u64| {

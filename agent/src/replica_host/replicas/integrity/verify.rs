@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn throttled_verification_keeps_its_rate_and_does_not_catch_up_after_a_pause() {
+    fn throttled_replica_verification_keeps_its_rate_and_does_not_burst_after_a_pause() {
         let always = |_| Proceed::Now;
         let close = |took: Duration, seconds: u64| took.abs_diff(Duration::from_secs(seconds)) < DISK * 16;
         let took = read(Pace::Slow(RATE), 20, always).unwrap();

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_estimate_counts_compressed_data_at_its_full_size() {
+    fn compressed_qcow2_has_small_allocated_size_but_full_estimated_data_size() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("raw"), vec![7; 8 << 20]).unwrap();
         with_qemu_img("compressed images", |qemu_img| {

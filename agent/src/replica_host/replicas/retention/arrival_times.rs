@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_running_behind_gives_no_arrival_time_and_jump_ahead_blocks_nothing() {
+    fn recovery_point_gets_no_arrival_time_if_clock_went_back_but_does_after_a_forward_jump() {
         assert_eq!(dates(&[10, 3, 4, 13]), [Some(10), None, None, Some(13)]);
         assert_eq!(dates(&[10, 9000, 12]), [Some(10), Some(9000), Some(12)]);
     }

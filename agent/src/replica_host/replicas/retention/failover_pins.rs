@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failover_pin_expires_and_is_renewed_only_for_its_own_point() {
+    fn deletion_protection_of_recovery_point_chosen_for_failover_expires_unless_renewed() {
         let (chosen, vm, then) = (TemporaryPins::default(), VmId(uuid::Uuid::nil()), Instant::now());
         let later = then + 100 * FAILOVER_PIN_TTL;
         chosen.pin_for_failover(vm, 7, then);

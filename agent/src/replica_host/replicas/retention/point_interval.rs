@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn point_interval_timer_outlives_its_point_only_with_zero_recovery_points() {
+    fn retention_timer_survives_deletion_of_its_recovery_point_only_if_no_history_is_kept() {
         let vm = VmId(uuid::Uuid::from_u128(1));
         let timers = PointTimers::default();
         let age = |recovery_points, sequence, stays| {

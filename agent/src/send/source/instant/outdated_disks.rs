@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_cannot_be_inspected_does_not_count_as_newer() {
+    fn image_age_check_fails_on_missing_image_unless_another_image_is_newer() {
         let folder = tempfile::tempdir().unwrap();
         let [present, missing] = ["present", "missing"].map(|name| image(&folder.path().join(name)));
         std::fs::write(&present.path, "data").unwrap();

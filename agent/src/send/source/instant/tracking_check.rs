@@ -130,7 +130,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_vms_of_a_host_share_one_read_rate() {
+    fn change_tracking_verification_splits_one_read_rate_limit_among_the_vms_of_a_host() {
         let budget = CheckBudget::default();
         let claim = |number: u128, seconds: u64| {
             let now = Time(Duration::from_secs(seconds));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn tracking_check_covers_every_disk_weekly_and_resumes_after_restart() {
+    fn change_tracking_verification_covers_every_disk_weekly_and_resumes_after_restart() {
         let disk = |target: &str, bytes| DiskSpec { target: target.parse().unwrap(), bytes };
         let (vda, vdb, folder) = (disk("vda", 500 * MIB), disk("vdb", 70_000), tempfile::tempdir().unwrap());
         let cycle = |disks: &[&DiskSpec], now| {

@@ -69,7 +69,7 @@ fn fake_service() -> FakeService {
 }
 
 #[tokio::test]
-async fn calls_and_results_round_trip_through_the_socket() {
+async fn vm_service_calls_and_results_round_trip_through_the_unix_socket() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
@@ -123,7 +123,7 @@ async fn calls_and_results_round_trip_through_the_socket() {
 }
 
 #[tokio::test]
-async fn point_in_time_views_and_marks_round_trip_through_the_socket() {
+async fn disk_snapshot_and_checkpoint_calls_round_trip_through_the_vm_service_socket() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
@@ -159,7 +159,7 @@ async fn vm_is_thawed_if_caller_is_cancelled_during_freeze() {
 }
 
 #[tokio::test]
-async fn errors_round_trip_through_the_socket_unchanged() {
+async fn vm_service_errors_round_trip_through_the_unix_socket_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
@@ -174,7 +174,7 @@ async fn errors_round_trip_through_the_socket_unchanged() {
 }
 
 #[tokio::test]
-async fn no_second_service_is_started_beside_one_that_cannot_reach_libvirt() {
+async fn no_second_vm_service_is_started_if_the_running_one_cannot_reach_libvirt() {
     let folder = tempfile::tempdir().unwrap();
     let socket = service_socket(folder.path());
     std::fs::create_dir(socket.parent().unwrap()).unwrap();
@@ -198,7 +198,7 @@ async fn raw(socket: &Path, request: &str, end: &str) -> String {
 }
 
 #[tokio::test]
-async fn one_vm_is_listed_without_the_others_even_by_an_older_service() {
+async fn listing_by_vm_id_returns_only_that_vm_even_if_older_service_ignores_the_filter() {
     let folder = tempfile::tempdir().unwrap();
     let mut service = fake_service();
     let wanted = service.vms.clone();
@@ -239,7 +239,7 @@ async fn invalid_request_gets_json_error_naming_the_problem() {
 }
 
 #[tokio::test]
-async fn oversized_body_is_rejected_before_reaching_the_service() {
+async fn oversized_http_body_is_rejected_before_reaching_the_vm_service() {
     let folder = tempfile::tempdir().unwrap();
     let service = Arc::new(fake_service());
     let remote = served(service.clone(), folder.path());
@@ -250,7 +250,7 @@ async fn oversized_body_is_rejected_before_reaching_the_service() {
 }
 
 #[tokio::test]
-async fn missing_silent_or_garbled_service_is_reported_as_unreachable() {
+async fn missing_silent_or_garbled_vm_service_is_reported_as_unreachable() {
     let folder = tempfile::tempdir().unwrap();
     let nobody = Remote::new(folder.path().join("none.sock"));
     assert_eq!(nobody.probe().await.unwrap_err().code, "vm_service_unreachable");
@@ -270,7 +270,7 @@ async fn missing_silent_or_garbled_service_is_reported_as_unreachable() {
 }
 
 #[tokio::test]
-async fn optional_calls_fall_back_to_defaults_on_older_service() {
+async fn optional_api_calls_fall_back_to_defaults_on_older_vm_service() {
     let folder = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(folder.path().join("s.sock")).unwrap();
     tokio::spawn(async move {
@@ -322,7 +322,7 @@ async fn connection_is_reused_and_reopened_after_server_closes_it() {
 }
 
 #[tokio::test]
-async fn socket_has_mode_0600_and_replaces_stale_file() {
+async fn vm_service_socket_has_mode_0600_and_replaces_stale_file() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("s.sock");

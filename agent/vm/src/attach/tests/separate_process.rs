@@ -175,7 +175,7 @@ async fn vm_whose_folder_was_removed_while_service_was_down_is_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn service_startup_failure_reports_its_cause() {
+async fn vm_service_startup_failure_reports_its_cause() {
     let fixture = Fixture::new("p1");
     fixture.start().await;
     let owner = fixture.pid();
@@ -189,7 +189,7 @@ async fn service_startup_failure_reports_its_cause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_second_service_starts_while_vm_path_is_hidden_by_a_mount() {
+async fn no_second_vm_service_starts_while_the_vm_directory_is_hidden_by_a_mount() {
     let fixture = Fixture::new("p1");
     fixture.start().await;
     write_vm(&fixture.folder, 1, &guest_command());
@@ -211,7 +211,7 @@ async fn no_second_service_starts_while_vm_path_is_hidden_by_a_mount() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_service_restarts_when_another_folder_is_mounted_at_vm_path() {
+async fn idle_vm_service_restarts_when_a_filesystem_is_mounted_over_the_vm_directory() {
     let fixture = Fixture::new("p1");
     let first = fixture.start().await;
     // Simulate a boot in which the VMs' file system is mounted late.

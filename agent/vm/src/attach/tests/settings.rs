@@ -143,7 +143,7 @@ async fn settings_changes_are_applied_in_order_one_whole_revision_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn service_reconnects_and_resumes_settings_after_agent_restart() {
+async fn vm_service_reconnects_and_resumes_receiving_settings_after_agent_restart() {
     let fixture = Fixture::new(vec![
         vec![view(3, &[("a", "1")]), change(4, "a", "1", "2", true)],
         vec![view(3, &[("a", "1")]), change(4, "a", "1", "2", false), change(6, "a", "2", "3", false)],
@@ -164,7 +164,7 @@ async fn service_reconnects_and_resumes_settings_after_agent_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_of_another_cluster_are_applied_despite_equal_revision() {
+async fn settings_from_recreated_cluster_are_applied_even_if_revision_number_is_unchanged() {
     let fixture = Fixture::new(vec![vec![view(9, &[("a", "old")])], vec![view(9, &[("a", "new")])]]);
     let agent = fixture.agent();
     fixture.acknowledged(&[9]).await;

@@ -91,7 +91,7 @@ fn wildcard_listen_address_requires_valid_advertise_address() {
 }
 
 #[test]
-fn witness_config_rejects_vm_service_and_storage() {
+fn witness_node_config_rejects_vm_service_and_storage_sections() {
     let text = EXAMPLE.replace("witness = false", "witness = true");
     assert_eq!(faults(&text), [at(8, "vm_service"), at(11, "storage")]);
     let head = &text[..text.find("[vm_service]").unwrap()];
@@ -100,7 +100,7 @@ fn witness_config_rejects_vm_service_and_storage() {
 }
 
 #[test]
-fn overlapping_directories_are_reported_with_both_paths() {
+fn overlapping_directories_in_config_are_reported_with_both_paths() {
     let inside = parse(&EXAMPLE.replace("/srv/replicas", "/var/lib/landfall/vms/x")).unwrap_err().to_string();
     assert!(inside.contains("/var/lib/landfall/vms/x is inside vm_service.path /var/lib/landfall/vms"), "{inside}");
     let twice = EXAMPLE.replace("[testing]", "[[storage]]\nname = \"default\"\npath = \"/srv/replicas\"\n[testing]");
@@ -114,7 +114,7 @@ fn overlapping_directories_are_reported_with_both_paths() {
 }
 
 #[test]
-fn syntax_errors_are_reported_together_with_other_errors() {
+fn config_syntax_errors_are_reported_together_with_validation_errors() {
     let text = EXAMPLE.replace("node = \"r1\"", "node = r1").replace("shared = false", "shraed = false");
     let found = faults(&text);
     assert!(found.contains(&at(2, "")) && found.contains(&at(14, "storage.shraed")), "{found:?}");
@@ -123,7 +123,7 @@ fn syntax_errors_are_reported_together_with_other_errors() {
 }
 
 #[test]
-fn bom_and_crlf_are_accepted_but_curly_quotes_are_reported() {
+fn config_parser_accepts_bom_and_crlf_but_reports_curly_quotes() {
     let plain = parse(EXAMPLE).unwrap();
     assert_eq!(parse(&format!("\u{feff}{}", EXAMPLE.replace('\n', "\r\n"))).unwrap(), plain);
     let curly = parse(&EXAMPLE.replace("\"r1\"", "“r1”")).unwrap_err().to_string();

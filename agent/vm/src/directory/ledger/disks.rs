@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn used_image_that_changes_format_is_refused_unless_replaced_by_raw_file() {
+    fn format_change_of_image_a_guest_has_run_on_is_refused_unless_replaced_by_raw_file() {
         let fixture = Fixture::new();
         let disks = fixture.open();
         assert_eq!(fixture.resolve(&disks, RAW), Ok(RAW));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn newly_arrived_image_uses_committed_format_instead_of_probing() {
+    fn image_of_vm_moved_from_another_host_uses_format_in_cluster_state_instead_of_probing() {
         let (fixture, disks) = newly_arrived(RAW);
         assert!(disks.is_known(vm(), &fixture.disk.target));
         assert!(!fixture.open().is_known(vm(), &fixture.disk.target));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn format_differing_from_committed_one_is_an_error_until_declared() {
+    fn image_format_differing_from_replicated_format_is_refused_until_set_in_vm_config() {
         for (was, now) in [(RAW, QCOW2), (QCOW2, RAW)] {
             let (mut fixture, disks) = newly_arrived(was);
             fixture.replace(4096);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_disk_format_file_is_renamed_and_ignored() {
+    fn corrupt_state_file_of_disk_formats_is_renamed_and_ignored() {
         let fixture = Fixture::new();
         std::fs::write(fixture.folder.path().join("disks.json"), b"{").unwrap();
         assert_eq!(fixture.resolve(&fixture.open(), QCOW2), Ok(QCOW2));

@@ -173,7 +173,7 @@ async fn exited_or_stopped_vm_is_not_restarted() {
 }
 
 #[tokio::test]
-async fn vm_path_cannot_be_used_by_second_service_or_another_host() {
+async fn vm_directory_owned_by_one_host_cannot_be_opened_by_second_service_or_another_host() {
     let path = tempfile::tempdir().unwrap();
     let service = Directory::open(options("p1", path.path())).await.unwrap();
     let refusal = Directory::open(options("p2", path.path())).await.err().unwrap();

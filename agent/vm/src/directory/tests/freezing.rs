@@ -103,7 +103,7 @@ async fn freeze_expiring_while_vm_is_being_paused_resumes_the_vm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exited_guest_process_is_not_treated_as_foreign_writer() {
+async fn exited_vm_process_is_not_mistaken_for_another_program_writing_to_the_disk_image() {
     let path = tempfile::tempdir().unwrap();
     let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
     let vm = service.find_vm(vm_id(1)).unwrap();
@@ -119,7 +119,7 @@ async fn exited_guest_process_is_not_treated_as_foreign_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unthawed_freeze_expires_and_is_reported_as_not_held() {
+async fn vm_freeze_that_times_out_resumes_the_guest_and_is_reported_as_broken() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let frozen = short_freeze(&service, Duration::from_millis(300)).await;
@@ -133,7 +133,7 @@ async fn unthawed_freeze_expires_and_is_reported_as_not_held() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn freeze_is_not_held_if_vm_was_resumed_written_or_stopped() {
+async fn vm_freeze_is_reported_as_broken_if_vm_was_resumed_or_stopped_or_its_disk_was_written() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let frozen = service.freeze(vm_id(1), LONG).await.unwrap();
@@ -220,7 +220,7 @@ impl Reflink for CopyingReflink {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn vm_resumes_immediately_if_freeze_uses_reflinks() {
+async fn vm_resumes_immediately_after_freeze_if_its_disks_can_be_reflinked() {
     let path = tempfile::tempdir().unwrap();
     let with_copies = Options { reflink: Arc::new(CopyingReflink), ..options("p1", path.path()) };
     let (service, folder) = service_with_guest(path.path(), with_copies).await;
@@ -244,7 +244,7 @@ async fn vm_resumes_immediately_if_freeze_uses_reflinks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_stopped_vm_cannot_start_and_any_change_updates_its_run_id() {
+async fn stopped_vm_cannot_start_while_frozen_and_outside_disk_writes_are_detected() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
     let ran = running(&service, 1).await.run;
@@ -291,7 +291,7 @@ impl Drop for ForeignProcess {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn image_with_foreign_writer_cannot_be_frozen_until_writer_exits() {
+async fn vm_cannot_be_frozen_while_another_process_has_its_image_open_for_writing() {
     let path = tempfile::tempdir().unwrap();
     let folder = path.path().join("one");
     write_vm(&folder, 1, &[]);

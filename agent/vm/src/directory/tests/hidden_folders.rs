@@ -16,7 +16,7 @@ async fn rescan(service: &Directory) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mount_over_vm_path_stops_no_vm_starts_none_and_writes_nothing() {
+async fn mount_over_vm_directory_stops_no_vm_starts_none_and_writes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let (path, below) = (root.path().join("vms"), root.path().join("below"));
     write_vm(&path.join("one"), 1, &guest_command());
@@ -60,7 +60,7 @@ async fn mount_over_vm_path_stops_no_vm_starts_none_and_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn vm_with_hidden_folder_keeps_running_across_service_restart() {
+async fn vm_whose_folder_became_unreachable_keeps_running_across_service_restart() {
     let root = tempfile::tempdir().unwrap();
     let (path, disk) = (root.path().join("vms"), root.path().join("disk"));
     write_vm(&disk.join("one"), 1, &guest_command());

@@ -66,7 +66,7 @@ async fn a_replica_is_listed_with_its_adapters_and_is_never_started() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_is_never_turned_into_a_replica_by_a_registration() {
+async fn registering_a_replica_with_the_uuid_of_a_local_primary_vm_is_refused() {
     let path = tempfile::tempdir().unwrap();
     write_vm(&path.path().join("mine"), 7, &[]);
     let service = Directory::open(options("p1", path.path())).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_vm_that_becomes_a_replica_stops() {
 }
 
 #[tokio::test]
-async fn applied_settings_are_readable_from_vm_path() {
+async fn applied_cluster_settings_are_persisted_in_the_vm_directory() {
     let path = tempfile::tempdir().unwrap();
     assert_eq!(applied_settings(path.path()).unwrap(), None);
     let service = Directory::open(options("r1", path.path())).await.unwrap();
@@ -215,7 +215,7 @@ async fn locked_vm_cannot_start_until_unlocked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_over_vm_is_adopted_while_running_and_retired_once_stopped() {
+async fn failed_over_vm_becomes_primary_while_running_and_can_be_retired_only_once_stopped() {
     let (path, storage) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let service = Directory::open(options("r1", path.path())).await.unwrap();
     let folder = path.path().join(vm_id(7).to_string());
@@ -247,7 +247,7 @@ async fn failed_over_vm_is_adopted_while_running_and_retired_once_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_ledger_starts_no_vm_that_may_have_been_locked() {
+async fn corrupt_state_file_prevents_autostart_of_possibly_failed_over_vms() {
     let path = tempfile::tempdir().unwrap();
     let (folder, private) = (path.path().join("one"), path.path().join(owner::PRIVATE_FOLDER));
     write_vm(&folder, 1, &guest_command());

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_is_unwritten_only_if_checkpoint_size_is_zero() {
+    fn disk_counts_as_unchanged_only_if_libvirt_checkpoint_reports_zero_dirty_bytes() {
         let checkpoint = "<domaincheckpoint><disks><disk name='vda' checkpoint='bitmap' size='0'/>\
                           <disk name='vdb' checkpoint='bitmap' size='65536'/><disk name='vdc' checkpoint='bitmap'/>\
                           </disks></domaincheckpoint>";

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_that_no_job_uses_are_removed() {
+    fn scratch_cleanup_removes_only_files_that_no_backup_job_uses() {
         let root = tempfile::tempdir().unwrap();
         let scratch = Scratch::open(root.path()).unwrap();
         let (used, left) = (scratch.file(1, "vda"), scratch.file(2, "vda"));

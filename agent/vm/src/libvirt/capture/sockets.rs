@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn socket_name_is_no_longer_than_that_of_qemu_monitor() {
+    fn nbd_socket_name_is_no_longer_than_that_of_the_qemu_monitor_socket() {
         assert_eq!([0, 35, 36].map(socket_name), ["lf-0", "lf-z", "lf-10"]);
         let name = socket_name(2_800_000_000_000);
         assert!(name.len() <= "monitor.sock".len(), "{name}");

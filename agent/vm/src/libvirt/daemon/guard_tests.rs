@@ -15,7 +15,7 @@ fn waiting(arguments: &[&str]) -> Child {
 }
 
 #[tokio::test]
-async fn guard_kills_only_servers_still_open_when_its_pipe_closes() {
+async fn cleanup_process_kills_only_leftover_nbd_servers_when_its_parent_closes_the_pipe() {
     let [mut left, mut ended, mut other] = ["lf-a", "lf-b", "lf-c"].map(|socket| waiting(&[socket]));
     let pid = |child: &Child| child.id() as i32;
     let input = format!(
@@ -36,7 +36,7 @@ async fn guard_kills_only_servers_still_open_when_its_pipe_closes() {
 }
 
 #[tokio::test]
-async fn job_cleanup_without_libvirt_finishes_when_qemu_exits() {
+async fn backup_job_cleanup_retries_while_libvirt_is_unreachable_until_qemu_exits() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f7".parse().unwrap();
     let mut qemu = waiting(&["qemu", "-uuid", &vm.to_string()]);
     let (virsh, job) = (Virsh::new("qemu:///system?socket=/nowhere"), Cleanup::Job(vm, "lf-1".to_owned()));
@@ -48,7 +48,7 @@ async fn job_cleanup_without_libvirt_finishes_when_qemu_exits() {
 }
 
 #[test]
-fn cleanup_entries_round_trip_through_text() {
+fn pending_libvirt_cleanup_actions_round_trip_through_text() {
     let vm: VmId = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001".parse().unwrap();
     for open in [
         Cleanup::Job(vm, "lf-1".to_owned()),

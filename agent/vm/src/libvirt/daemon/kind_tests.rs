@@ -28,7 +28,7 @@ fn enable(root: &Path, target: &str, unit: &str) {
 }
 
 #[test]
-fn a_daemon_with_a_process_is_preferred_to_an_enabled_one() {
+fn libvirt_daemon_detection_prefers_the_running_daemon_to_the_enabled_one() {
     for (running, enabled) in [(Daemon::Monolithic, Daemon::Modular), (Daemon::Modular, Daemon::Monolithic)] {
         let root = host_with_both();
         enable(root.path(), "multi-user.target", &format!("{enabled}.service"));
@@ -42,14 +42,14 @@ fn a_daemon_with_a_process_is_preferred_to_an_enabled_one() {
 }
 
 #[test]
-fn a_stopped_daemon_is_found_by_its_enabled_socket() {
+fn stopped_libvirtd_is_detected_by_its_enabled_systemd_socket() {
     let root = host_with_both();
     enable(root.path(), "sockets.target", "libvirtd.socket");
     assert_eq!(Daemon::under(root.path()), Daemon::Monolithic);
 }
 
 #[test]
-fn masked_daemon_is_not_selected() {
+fn libvirt_daemon_detection_skips_masked_systemd_unit() {
     let root = host_with_both();
     enable(root.path(), "sockets.target", "virtqemud.socket");
     symlink("/dev/null", root.path().join("etc/systemd/system/virtqemud.service")).unwrap();
@@ -57,7 +57,7 @@ fn masked_daemon_is_not_selected() {
 }
 
 #[test]
-fn installed_daemon_is_selected_if_no_unit_is_enabled() {
+fn libvirt_daemon_detection_picks_the_installed_daemon_if_no_unit_is_enabled() {
     let root = host_with_both();
     assert_eq!(Daemon::under(root.path()), Daemon::Modular);
     fs::remove_file(root.path().join("usr/sbin/virtqemud")).unwrap();
@@ -65,7 +65,7 @@ fn installed_daemon_is_selected_if_no_unit_is_enabled() {
 }
 
 #[test]
-fn the_log_command_of_a_modular_host_covers_its_other_daemons() {
+fn suggested_log_command_for_modular_libvirt_covers_virtqemud_and_virtnetworkd() {
     let command = Daemon::Modular.log_command();
     assert!(command.contains("-u virtqemud") && command.contains("-u virtnetworkd"), "{command}");
     assert!(!command.contains("libvirtd"), "{command}");

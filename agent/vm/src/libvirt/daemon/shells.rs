@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shell_attributes_output_and_errors_to_the_right_call() {
+    async fn reused_virsh_shell_attributes_output_and_errors_to_the_right_call() {
         let Some(shells) = shells("each answer and each error belongs to its call") else { return };
         suspend(&shells).await;
         let text = (b' '..=b'~').map(char::from).collect::<String>().repeat(6) + "!! \\";
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shell_is_replaced_after_cancelled_call_or_unexpected_output() {
+    async fn virsh_shell_is_replaced_after_cancelled_call_or_unexpected_output() {
         let Some(shells) = shells("a shell is replaced") else { return };
         suspend(&shells).await;
         assert!(poll!(pin!(call(&shells, None, &[&["event", "--all", "--loop"]]))).is_pending());
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_shells_are_limited_in_number_and_expire() {
+    async fn idle_virsh_shells_are_limited_in_number_and_expire() {
         let Some(shells) = shells("few shells stay and not for long") else { return };
         join_all((0..MAX_IDLE_SHELLS + 2).map(|_| state(&shells))).await;
         assert_eq!(shells.0.lock().shells.len(), MAX_IDLE_SHELLS);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn orphaned_shell_keeps_guard_pipe_open_until_its_command_ends() {
+    async fn orphaned_virsh_shell_keeps_inherited_pipe_open_until_its_command_ends() {
         let Some(shells) = shells("a shell holds its file") else { return };
         let (mut guard, held) = std::io::pipe().map(|(read, write)| (read, OwnedFd::from(write))).unwrap();
         suspend(&shells).await;

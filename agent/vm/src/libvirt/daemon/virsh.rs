@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_virsh_is_named_with_its_package() {
+    async fn missing_virsh_error_names_the_package_to_install() {
         let virsh = Virsh::with_program("/nowhere/virsh").with_shells();
         let failure = virsh.run(ASK, &["list"]).await.unwrap_err();
         assert_eq!(failure.trouble, Trouble::Missing);

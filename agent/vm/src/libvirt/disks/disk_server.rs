@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn helper_domain_gets_first_free_name_and_no_disk_seclabels() {
+    fn disk_export_helper_vm_gets_first_free_name_and_no_disk_seclabels() {
         let names = HelperNames::default();
         let [first, second] = [names.reserve(), names.reserve()];
         drop(first);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_profile_of_the_destroyed_helper_is_removed() {
+    fn only_the_apparmor_profile_of_the_destroyed_helper_vm_is_removed() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("etc/apparmor.d/libvirt");
         std::fs::create_dir_all(&folder).unwrap();

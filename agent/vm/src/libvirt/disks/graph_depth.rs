@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn all_possibly_critical_chain_lengths_are_refused_if_limit_is_uncertain() {
+    fn backing_chain_lengths_near_qemu_depth_limit_are_refused_if_base_image_is_uninspectable() {
         let remote = "<format type='qcow2'/><source protocol='nbd' name='base'/>";
         assert_eq!(refused_lengths(DRIVER, remote, None), [22, 23, 24, 25]);
         assert_eq!(refused_lengths(DRIVER, "<format type='raw'/><source FILE/>", None), [25, 26]);

@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn small_image_file_with_snapshots_uses_in_memory_bitmaps() {
+    fn qcow2_file_with_internal_snapshots_uses_in_memory_dirty_bitmaps_only_if_small() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk.qcow2");
         std::fs::write(&path, header(3, 0)).unwrap();
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn untracked_raw_disks_are_accepted_only_up_to_size_limit() {
+    fn raw_disks_without_change_tracking_are_accepted_only_up_to_a_size_limit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk.raw");
         let raw = disk(|disk| disk.format = "raw".to_owned());
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_disk_needs_consent_unless_it_is_excluded_or_replicated_already() {
+    fn encrypted_disk_needs_opt_in_to_replicate_decrypted_unless_excluded_or_already_replicated() {
         let found = ["vda", "vdb"].map(|target| {
             describe_qemu_only_disk(&disk(|disk| (disk.target, disk.encrypted) = (target.to_owned(), true)), 1 << 40)
         });

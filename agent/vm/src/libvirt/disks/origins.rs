@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_copy_is_remembered_until_the_disk_may_have_been_replaced() {
+    fn source_path_of_libvirt_block_copy_is_remembered_until_disk_removal_or_vm_stop() {
         let disk = "<disk type='file'><source file='/old'/><target dev='vdb'/></disk>";
         let xml = format!("<domain><uuid>{}</uuid><devices>{disk}</devices></domain>", uuid::Uuid::from_u128(7));
         let domain = Domain::parse(&xml).unwrap();

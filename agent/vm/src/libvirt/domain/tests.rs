@@ -76,7 +76,7 @@ fn equivalent_xml_spellings_parse_to_the_same_domain() {
 }
 
 #[test]
-fn domain_role_is_parsed_and_unknown_role_means_replica() {
+fn replication_role_is_parsed_from_domain_xml_and_unknown_role_means_replica() {
     for (part, role) in [
         (" part='replica'", VmRole::Replica),
         (" part='test'", VmRole::Test),
@@ -117,7 +117,7 @@ fn disk_source_is_parsed_according_to_disk_type() {
 }
 
 #[test]
-fn host_bound_devices_are_listed() {
+fn domain_xml_parser_lists_devices_that_depend_on_the_host() {
     let domain = with(
         "<hostdev mode='subsystem' type='pci' managed='yes'><source><address domain='0x0000' bus='0x3b' slot='0x00' \
          function='0x1'/></source></hostdev><hostdev mode='subsystem' type='usb'><source><vendor id='0x1234'/><product \

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pacemaker_vm_is_found_in_group_and_snapshot_resource_is_unusable() {
+    fn pacemaker_vm_resource_is_found_in_group_and_unsupported_if_it_has_snapshot_parameter() {
         let vm = |id, more| {
             format!(
                 "<primitive id='{id}' type='VirtualDomain'><instance_attributes><nvpair name='config' value='/{id}'/>\

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_disk_is_rebuilt_only_when_its_files_change() {
+    fn disk_holding_kernel_and_initrd_is_rebuilt_only_when_those_files_change() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         let (disk, files) =

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn libvirt_hook_blocks_only_locked_vms_and_only_in_prepare_phase() {
+    fn libvirt_hook_blocks_only_start_of_fenced_vms_and_only_in_prepare_phase() {
         let root = tempfile::tempdir().unwrap();
         let hook = Hook::new(root.path(), root.path().join("it's $(here)/locks"));
         let vm: VmId = VM.parse().unwrap();
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn only_helper_domain_may_start_with_reserved_disk() {
+    fn libvirt_hook_lets_only_helper_vm_start_on_disk_that_is_being_restored() {
         let root = tempfile::tempdir().unwrap();
         let hook = Hook::new(root.path(), root.path().join("locks"));
         hook.install().unwrap();

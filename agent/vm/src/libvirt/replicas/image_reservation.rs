@@ -97,7 +97,7 @@ mod tests {
     use crate::service::ImageFormat;
 
     #[test]
-    fn disk_reservation_covers_all_symlinks_to_the_disk() {
+    fn blocking_vm_starts_on_a_disk_covers_all_symlinks_to_that_disk() {
         let folder = tempfile::tempdir().unwrap();
         let dev = folder.path().canonicalize().unwrap();
         for folder in ["mapper", "vg", "disk/by-id"] {

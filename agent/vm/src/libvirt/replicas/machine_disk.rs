@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_disk_round_trips_and_is_deterministic() {
+    fn vm_config_archive_round_trips_and_is_deterministic() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.raw");
         write(&path, &sample()).unwrap();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_machine_state_is_refused_and_previous_disk_is_kept() {
+    fn oversized_uefi_variables_are_refused_and_previous_vm_config_archive_is_kept() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.raw");
         write(&path, &sample()).unwrap();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn path_traversal_and_links_in_machine_disk_are_refused() {
+    fn path_traversal_and_links_in_vm_config_archive_are_refused() {
         let folder = tempfile::tempdir().unwrap();
         for name in ["tpm/../../etc/passwd", "tpm//etc/passwd", "tpm/..", "tpm/", "tpm/.lock", "tpm/a/b", "files/../a"]
         {
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_machine_disk_is_refused() {
+    fn corrupt_or_truncated_vm_config_archive_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.raw");
         for bytes in [vec![0; 65_536], vec![0xaa; 65_536], vec![0; BYTES as usize + 4096]] {
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn nvram_and_tpm_state_are_gathered_from_paths_in_definition() {
+    fn nvram_and_tpm_state_are_read_from_paths_in_domain_xml() {
         let root = tempfile::tempdir().unwrap();
         let id = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
         let tpm = root.path().join(format!("var/lib/libvirt/swtpm/{id}/tpm2"));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn boot_files_and_custom_tpm_directory_are_gathered_up_to_size_limit() {
+    fn boot_files_and_custom_tpm_directory_are_archived_up_to_size_limit() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("state")).unwrap();
         for (name, bytes) in [("state/permall", 9), ("ignition", 2), ("seed", 4 << 20), ("install", 4 << 20)] {
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn uefi_variables_are_gathered_from_default_path_if_not_named() {
+    fn uefi_variables_are_read_from_default_path_if_domain_xml_names_none() {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join("var/lib/libvirt/qemu/nvram");
         fs::create_dir_all(&folder).unwrap();

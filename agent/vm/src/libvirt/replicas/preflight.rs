@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_cpu_features_do_not_trigger_earlier_preflight_check() {
+    fn missing_cpu_features_warning_does_not_make_failover_readiness_check_rerun_sooner() {
         let note =
             |code: &str| Note { vm: Note::HOST, code: code.to_owned(), message: String::new(), remedy: String::new() };
         assert!(depends_on_host_state(&note(codes::ADAPTER_UNCONNECTED)));

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn inaccessible_directory_does_not_hide_remedy_for_another_error() {
+    fn vm_start_error_suggests_fixes_for_both_tpm_failure_and_inaccessible_directory() {
         let remedy = remedy_for("TPM result for CMD_INIT: 0x101", Some("/srv"));
         assert!(remedy.starts_with("update libtpms") && remedy.contains("setfacl -m u:107:x '/srv'"), "{remedy}");
     }

@@ -61,7 +61,7 @@ mod tests {
     use crate::xml::parse_domain;
 
     #[test]
-    fn role_metadata_round_trips_and_is_ignored_in_clones() {
+    fn replica_role_in_domain_metadata_round_trips_and_is_ignored_in_cloned_vms() {
         for (part, autostart) in [(VmRole::Replica, false), (VmRole::Test, false), (VmRole::FailedOver, true)] {
             let role = Role { part, folder: "/r/it's <a> & \"b\"".to_owned(), autostart };
             let [vm, clone] = [7, 8].map(|number| VmId(uuid::Uuid::from_u128(number)));

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_describe_the_other_host_are_not_extracted() {
+    fn cpu_feature_and_time_zone_files_are_not_extracted_with_vm_boot_files() {
         let images = tempfile::tempdir().unwrap();
         let files = [FEATURES_FILE, TIME_ZONE_FILE, "dtb"].map(|name| (name.to_owned(), vec![1])).into();
         let machine = Machine { files, ..Machine::default() };

@@ -182,7 +182,7 @@ fn replica_operation_futures_are_send() {
 }
 
 #[tokio::test]
-async fn libvirt_replica_goes_through_test_failover_adoption_and_retirement() {
+async fn libvirt_replica_vm_lifecycle_works_from_definition_through_failover_to_removal() {
     let Some(site) = Site::start() else { return };
     replica_is_defined_but_cannot_start(&site).await;
     preflight_check_reports_failover_problems(&site).await;

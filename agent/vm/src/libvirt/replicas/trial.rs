@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failing_preflight_check_backs_off_except_for_interactive_commands() {
+    fn failed_vm_boot_check_is_retried_with_backoff_except_for_interactive_commands() {
         let fail = |before: &CachedOutcome| CachedOutcome::new(Some(before), Outcome::Fails(String::new()));
         let passed = CachedOutcome::new(None, Outcome::Starts);
         let failures: Vec<_> = std::iter::successors(Some(fail(&passed)), |last| Some(fail(last))).take(7).collect();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn preflight_check_copies_tpm_state_only_into_its_own_directory() {
+    fn preflight_boot_check_copies_tpm_state_without_touching_real_vms_tpm_directory() {
         let root = tempfile::tempdir().unwrap();
         let tpm = "<devices><tpm><backend type='emulator' version='2.0'/></tpm></devices>";
         let trial = |uuid: VmId, vm: u128| Trial {

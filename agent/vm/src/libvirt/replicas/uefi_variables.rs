@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_as_qcow2_is_reversible_and_deterministic() {
+    fn encoding_uefi_variables_as_qcow2_is_reversible_and_deterministic() {
         with_qemu_img("UEFI variables in qcow2", |_| {
             let file = encode(&flash(), ImageFormat::Qcow2).unwrap();
             assert!(file.starts_with(&qcow2::MAGIC));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn qcow2_that_names_another_file_or_is_huge_or_truncated_is_refused() {
+    fn uefi_variables_qcow2_that_names_another_file_or_is_huge_or_truncated_is_refused() {
         with_qemu_img("untrusted UEFI variables", |_| {
             let folder = tempfile::tempdir().unwrap();
             let other = folder.path().join("other");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn qcow2_that_internal_snapshots_have_enlarged_is_gathered_without_them() {
+    fn uefi_variables_qcow2_is_replicated_without_its_internal_snapshots() {
         with_qemu_img("UEFI variables with many snapshots", |_| {
             let root = tempfile::tempdir().unwrap();
             let file = root.path().join("own");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_flash_that_looks_like_qcow2_is_not_probed() {
+    fn raw_uefi_variables_that_look_like_qcow2_are_still_read_as_raw() {
         with_qemu_img("forged UEFI variables", |_| {
             let forged = encode(&flash(), ImageFormat::Qcow2).unwrap();
             let machine = Machine { xml: domain(ImageFormat::Raw), variables: Some(forged), ..Machine::default() };
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_over_vm_is_replicated_with_variables_in_the_format_of_its_original_definition() {
+    fn failed_over_vm_replicates_uefi_variables_in_image_format_of_original_domain_xml() {
         with_qemu_img("UEFI variables of a failed-over VM", |_| {
             for (original, local) in [(ImageFormat::Qcow2, ImageFormat::Raw), (ImageFormat::Raw, ImageFormat::Qcow2)] {
                 let folder = tempfile::tempdir().unwrap();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn installed_firmware_is_probed_but_a_variables_file_is_qcow2_only_if_declared() {
+    fn firmware_format_is_probed_but_uefi_variables_are_qcow2_only_if_domain_xml_says_so() {
         with_qemu_img("the sizes of qcow2 firmware", |_| {
             let root = tempfile::tempdir().unwrap();
             for (name, format) in [("code", ImageFormat::Raw), ("new", ImageFormat::Qcow2), ("own", ImageFormat::Qcow2)]

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_round_trip_through_domain_metadata() {
+    fn dirty_bitmap_checkpoint_records_round_trip_through_domain_metadata() {
         let disks = [("vda", vec!["a1".to_owned(), "a0".to_owned()]), ("vdb", vec!["b0".to_owned()])];
         let first = MarkRecord {
             mark: Mark(Root([0xa5; 32])),

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn coverage_check_fails_if_any_dirty_range_is_missing() {
+    fn dirty_range_superset_check_fails_if_any_range_is_not_fully_covered() {
         let all = [0..10, 20..30];
         assert!(covers_all(&all, &[]) && covers_all(&all, &all) && covers_all(&all, &[2..4, 29..30]));
         for lost in [5..11, 19..21, 5..25, 30..31] {

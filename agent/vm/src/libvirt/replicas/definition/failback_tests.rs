@@ -40,14 +40,14 @@ fn add_device(xml: &str, device: &str) -> String {
 }
 
 #[test]
-fn host_specific_adaptations_are_not_replicated_back() {
+fn host_specific_changes_to_domain_xml_are_not_replicated_back() {
     let machine = from_away(PRIMARY, |xml| xml);
     assert!(machine.is_original && !machine.xml.contains("urn:landfall"));
     assert_eq!(differing(&machine.xml), [""; 0]);
 }
 
 #[test]
-fn failback_changes_only_disk_files_and_generation_id() {
+fn failback_changes_only_disk_paths_and_genid_in_domain_xml() {
     let derived = home(PRIMARY, from_away(PRIMARY, |xml| xml)).derive();
     assert_eq!(differing(&derived.xml), ["disk sda", "disk vda", "genid"]);
     assert!(derived.xml.contains("cache='none' io='native'") && !derived.xml.contains("/srv/web/vda.qcow2"));
@@ -93,7 +93,7 @@ fn failback_cannot_make_local_file_writable_or_remove_network_filter() {
 }
 
 #[test]
-fn failback_prefers_retired_definition_over_one_adapted_by_first_release() {
+fn failback_prefers_original_domain_xml_to_one_rewritten_by_an_older_release() {
     let adapted = Case::of(PRIMARY).derive().xml.replace(">524288</memory>", ">1048576</memory>");
     let mut machine = Machine { xml: adapted, ..Machine::default() };
     Origin::new(tempfile::tempdir().unwrap().path(), Case::of("").wanted.id).restore_original(&mut machine).unwrap();
@@ -105,7 +105,7 @@ fn failback_prefers_retired_definition_over_one_adapted_by_first_release() {
 }
 
 #[test]
-fn failback_to_other_host_or_test_gets_no_devices_of_original_host() {
+fn failback_to_other_host_and_test_failover_get_no_devices_of_the_original_host() {
     let mut case = home(PRIMARY, from_away(PRIMARY, |xml| xml));
     case.has = |path| !path.starts_with("/srv/");
     assert!(Case::codes(&case.derive().missing).contains(&"disk_left_out"), "its own host awaits a mount");
@@ -136,7 +136,7 @@ fn devices_missing_at_failback_stay_in_persistent_definition() {
 }
 
 #[test]
-fn replicated_definition_has_live_disks_instead_of_persistent_ones() {
+fn replicated_domain_xml_lists_disks_of_running_vm_instead_of_persistent_config() {
     let disk = |target: &str, bus: &str, slot: u8| {
         format!(
             "<disk type='file' device='disk'><source file='/{target}' index='1'/><target dev='{target}' bus='{bus}'/>\

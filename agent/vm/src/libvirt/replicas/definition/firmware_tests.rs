@@ -81,7 +81,7 @@ fn firmware_that_is_named_by_path_is_matched_by_its_virtual_size() {
 }
 
 #[test]
-fn unreadable_uefi_variables_are_omitted_with_note_and_kept_on_failback() {
+fn unreadable_uefi_variables_are_omitted_with_warning_and_failback_keeps_own_nvram_file() {
     let mut case = failover(Raw, (11, 3), &[(Qcow2, LARGE)]);
     case.machine.xml = uefi_vm("<nvram format='qcow2'>/own.qcow2</nvram>");
     let (derived, _) = derive_os(&case);
@@ -116,7 +116,7 @@ fn failback_uses_default_nvram_file_if_definition_names_none() {
 }
 
 #[test]
-fn a_changed_machine_type_mentions_bitlocker_only_if_the_vm_has_a_tpm() {
+fn machine_type_change_warning_mentions_bitlocker_only_if_the_vm_has_a_tpm() {
     for (devices, mentions) in [("", false), ("<tpm model='tpm-crb'><backend type='emulator'/></tpm>", true)] {
         let derived = Case::of(&vm("", devices).replace("machine='pc'", "machine='pc-q35-99.0'")).derive();
         let note = derived.notes.iter().find(|note| note.code == codes::MACHINE_TYPE).unwrap();

@@ -101,7 +101,7 @@ fn hostile(numbers: &mut Random) -> Element {
 }
 
 #[test]
-fn foreign_paths_programs_and_sockets_never_reach_the_derived_definition() {
+fn host_paths_programs_and_sockets_in_hostile_domain_xml_never_reach_the_replica_vm() {
     for seed in 0..1500 {
         let xml = hostile(&mut Random(seed)).to_string();
         let mut case = Case::of(&xml);
@@ -127,7 +127,7 @@ fn foreign_paths_programs_and_sockets_never_reach_the_derived_definition() {
 }
 
 #[test]
-fn untrusted_elements_are_dropped_with_remedy_and_kept_once_trusted() {
+fn unsafe_domain_xml_elements_are_dropped_with_warning_unless_primary_site_is_trusted() {
     let devices = "<interface type='ethernet'><script path='/etc/up'/><target dev='web0'/></interface>\
                    <rng model='virtio'><backend model='random'>/dev/hwrng</backend></rng>";
     let more = "<q:commandline xmlns:q='urn:q'><q:arg value='-s'/></q:commandline>";
@@ -153,14 +153,14 @@ fn untrusted_elements_are_dropped_with_remedy_and_kept_once_trusted() {
 }
 
 #[test]
-fn a_definition_as_virt_manager_writes_it_needs_no_trust() {
+fn domain_xml_from_virt_manager_raises_no_warning_about_untrusted_elements() {
     let derived = Case::of(include_str!("testdata/windows.xml")).derive();
     assert!(!Case::codes(&derived.notes).contains(&"untrusted_definition"), "{:?}", derived.notes);
     assert!(derived.missing.is_empty() && derived.xml.contains("<spinlocks state='on' retries='8191'/>"));
 }
 
 #[test]
-fn definitions_from_virt_install_on_old_and_new_libvirt_need_no_trust() {
+fn domain_xml_from_old_and_new_virt_install_raises_no_warning_about_untrusted_elements() {
     let nvme = include_str!("testdata/virt-install/12.8-linux-nvme.xml");
     // What is replicated if the disk and the adapter are attached only to the running VM.
     let mut hot_plugged = Element::domain(nvme).unwrap();
@@ -181,7 +181,7 @@ fn definitions_from_virt_install_on_old_and_new_libvirt_need_no_trust() {
 }
 
 #[test]
-fn untrusted_video_device_loses_3d_acceleration_and_opengl() {
+fn video_device_from_untrusted_site_loses_3d_acceleration_and_opengl() {
     let video = "<video><model type='virtio' device='virtio-vga-gl'><acceleration accel3d='yes'/></model></video>";
     let mut case = Case::of(&vm("", video));
     case.host.video.insert("virtio".to_owned());
@@ -191,7 +191,7 @@ fn untrusted_video_device_loses_3d_acceleration_and_opengl() {
 }
 
 #[test]
-fn number_of_notes_from_foreign_definition_is_bounded() {
+fn number_of_warnings_about_domain_xml_from_another_site_is_bounded() {
     let many = "<hostdev/><a/>".repeat(20_000) + &(0..100).map(|number| format!("<b{number}/>")).collect::<String>();
     let derived = Case::of(&vm("", &many)).derive();
     assert_eq!(derived.notes.len(), MAX_NOTES);

@@ -57,7 +57,7 @@ fn the_implicit_watchdog_is_dropped_only_where_libvirt_lacks_it() {
 }
 
 #[test]
-fn on_a_libvirt_without_nvme_a_disk_gets_a_remedy_and_an_unused_controller_is_dropped() {
+fn on_libvirt_without_nvme_support_nvme_disk_is_refused_and_unused_controller_is_dropped() {
     let controller = "<controller type='nvme' index='0'><serial>data</serial></controller>";
     let disk = "<disk type='file' device='disk'><target dev='vda' bus='nvme'/></disk>";
     let on = |version, devices: &str| {
@@ -75,7 +75,7 @@ fn on_a_libvirt_without_nvme_a_disk_gets_a_remedy_and_an_unused_controller_is_dr
 }
 
 #[test]
-fn huge_pages_are_counted_by_their_size() {
+fn vm_keeps_huge_pages_only_if_host_has_enough_free_pages_of_the_requested_size() {
     let memory =
         "<memory unit='GiB'>4</memory><memoryBacking><hugepages><page size='1' unit='G'/></hugepages></memoryBacking>";
     let has_them = |free: &[(u64, u64)]| {
@@ -133,7 +133,7 @@ fn vlan_adapter_is_connected_only_if_its_vlan_can_be_kept() {
 }
 
 #[test]
-fn an_inactive_network_is_noted_with_the_command_that_starts_it() {
+fn inactive_libvirt_network_warning_names_the_command_that_starts_it() {
     let case = Case::of(&vm("", "<interface type='network'><source network='lab'/></interface>"));
     let extras = HostExtras { default_page_kib: 2048, inactive_networks: set(&["lab"]), ..HostExtras::default() };
     let derived = derive_with_extras(&case.machine, &case.terms, &case.wanted, &case.host, &|_| None, &extras);
@@ -157,7 +157,7 @@ fn inactive_network_blocks_planned_failback_but_stays_in_definition() {
 }
 
 #[test]
-fn localtime_clock_keeps_its_time_zone_and_rejects_paths() {
+fn localtime_guest_clock_keeps_source_time_zone_unless_zone_name_is_unsafe_path() {
     let zone = |named: &str| {
         let mut case = Case { has: |_| true, ..Case::of(&vm("<clock offset='localtime'/>", "")) };
         case.host.time_zone = Some("UTC".to_owned());
@@ -171,7 +171,7 @@ fn localtime_clock_keeps_its_time_zone_and_rejects_paths() {
 }
 
 #[test]
-fn preflight_domain_has_no_macs_or_huge_pages_and_its_links_are_down() {
+fn vm_for_preflight_boot_check_has_no_macs_or_huge_pages_and_its_links_are_down() {
     let adapters = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='br0'/></interface>\
                     <interface type='direct'><mac address='52:54:00:00:00:02'/><source dev='ovs0' mode='bridge'/></interface>";
     let mut case = Case::of(&vm("<memoryBacking><hugepages/><locked/></memoryBacking>", adapters));

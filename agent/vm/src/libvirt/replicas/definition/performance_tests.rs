@@ -58,7 +58,7 @@ fn vm_gets_normal_pages_without_hugetlbfs_mount_of_its_page_size() {
 }
 
 #[test]
-fn remedy_covers_both_missing_huge_pages_and_missing_mount() {
+fn huge_page_warning_explains_both_allocating_pages_and_mounting_hugetlbfs() {
     let root = host_root(&[SMALL_MOUNT], &["dev/hugepages"]);
     let remedy = fallback_remedy(derive_on(&root, GIGANTIC_PAGES, 0)).unwrap();
     assert!(remedy.contains("virsh allocpages 1048576 2") && remedy.contains("/etc/fstab"), "{remedy}");
@@ -78,7 +78,7 @@ fn memfd_huge_pages_need_no_hugetlbfs_mount() {
 }
 
 #[test]
-fn hugetlbfs_mount_counts_only_after_libvirt_restart() {
+fn new_hugetlbfs_mount_is_used_for_vms_only_after_libvirt_restart() {
     let table = [SMALL_MOUNT, GIGANTIC_MOUNT];
     let remedy = fallback_remedy(derive_on(&host_root(&table, &["dev/hugepages"]), GIGANTIC_PAGES, 2)).unwrap();
     assert!(remedy.contains("systemctl restart") && !remedy.contains("fstab"), "{remedy}");
@@ -86,7 +86,7 @@ fn hugetlbfs_mount_counts_only_after_libvirt_restart() {
 }
 
 #[test]
-fn hugetlbfs_mount_omitted_from_qemu_conf_does_not_count() {
+fn hugetlbfs_mount_omitted_from_qemu_conf_is_not_used_for_vms() {
     let root = host_root(&[SMALL_MOUNT, GIGANTIC_MOUNT], &["dev/hugepages", "mnt/huge 1G"]);
     for (configuration, is_used) in [
         ("#hugetlbfs_mount = \"/dev/hugepages\"\n", true),

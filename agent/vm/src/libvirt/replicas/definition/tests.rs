@@ -132,7 +132,7 @@ fn failed_over_definition_keeps_vm_settings_and_adapts_to_host() {
 }
 
 #[test]
-fn backing_files_are_not_relabeled() {
+fn disk_backing_files_are_exempt_from_libvirt_security_relabeling() {
     let (xml, ..) = rewritten(PRIMARY, &wanted(VmRole::FailedOver), &host());
     let document = parse_domain(&xml).unwrap();
     let disks = elements(&document, "disk");
@@ -174,7 +174,7 @@ fn test_failover_gets_new_uuid_and_disconnected_adapters() {
 }
 
 #[test]
-fn adapters_connect_to_networks_by_mapped_local_name() {
+fn failed_over_nics_connect_to_host_networks_according_to_network_mapping() {
     let mut host = host();
     host.networks.insert("backup".to_owned());
     host.described.insert("backup".to_owned(), Network { groups: ["slow".to_owned()].into(), ..Network::default() });
@@ -318,7 +318,7 @@ fn boot_files_come_from_recovery_point_and_missing_ones_are_reported() {
 }
 
 #[test]
-fn undeclared_disks_are_added_and_unplugged_tap_adapter_is_reported() {
+fn disks_missing_from_domain_xml_are_added_and_unconnected_tap_nic_is_reported() {
     let mut case = Case::of(&vm("", "<interface type='ethernet'><target dev='web0'/></interface>"));
     case.wanted.disks = wanted(VmRole::FailedOver).disks;
     let derived = case.derive();
@@ -357,7 +357,7 @@ fn uefi_variables_are_used_only_with_firmware_of_matching_size() {
 }
 
 #[test]
-fn adapter_joins_only_networks_authorized_for_its_site_by_local_name() {
+fn failed_over_nic_joins_only_host_networks_that_the_primary_site_is_allowed_to_use() {
     let adapters = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='theirs'/></interface>\
                     <interface type='network'><mac address='52:54:00:00:00:02'/><source network='default'/></interface>";
     let mut case = Case::of(&vm("", adapters));
