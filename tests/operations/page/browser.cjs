@@ -13,7 +13,7 @@ const VIEWS = {
   VMs: "#vms tbody",
   Runs: "#run, #runs .empty",
   "Storage and hosts": "#hosts table",
-  Settings: "#setting",
+  Settings: "form[id^=settings-]",
 };
 
 /** Uncaught errors and violations of the security policy, on any page. */
