@@ -26,8 +26,7 @@ fn at(node: &Node, ip: &str) -> String {
 fn move_to(node: &Node, ip: &str) {
     assert!(node.end_agent().success());
     readdress(node, ip);
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
 }
 
 /// Waits until `node` lists `member` of its cluster, up, at `address`.
@@ -62,8 +61,7 @@ fn primary_finds_a_replica_host_whose_address_changed() {
         readdress(node, ip);
     }
     for node in [p1, r1] {
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
     lists(p1, p1, &at(p1, "127.0.0.8"));
     lists(r1, r1, &at(r1, "127.0.0.9"));

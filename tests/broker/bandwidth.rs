@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Node, VmFolder, eventually};
+use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, R_CAP, SOON, found, goes_on, join_up, number, primaries, replicas};
+use crate::stage::{LONG, R_CAP, SOON, found, goes_on, number, primaries, replicas};
 use crate::traffic::{noise, write};
 
 const MIB: u64 = 1 << 20;
@@ -39,7 +39,7 @@ fn wire(node: &Node, vm: &str, least: u64) -> u64 {
 fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, p2, r1) = (p.node("p1"), p.node("p2"), r.first());
     put(p1, "slow", 1);
     p1.cli(["vm", "enable", "slow", "--to", R_CAP, "--frequency", "30", "--limit", LIMIT.0]);
@@ -91,7 +91,7 @@ fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
 fn slow_change_set_does_not_block_replication_of_other_vms() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
     p1.cli(["settings", "set", "maximum_active_transfers=1", "--wait"]);
     put(p1, "slow", 1);

@@ -1,8 +1,8 @@
 //! Initial replication at full speed must not delay consensus traffic.
 
-use landfall_kit::process::VmFolder;
+use landfall_kit::process::{VmFolder, pair_with_one_copy};
 
-use crate::stage::{R_CAP, found, goes_on, join_up, primaries, replicas};
+use crate::stage::{R_CAP, found, goes_on, primaries, replicas};
 use crate::traffic::{noise, write};
 
 /// Random data, so that every byte is sent. This saturates two cores and a disk for several seconds.
@@ -14,7 +14,7 @@ const DECISIONS: u64 = 3;
 fn full_speed_initial_replication_blocks_no_settings_change_and_causes_no_leader_election() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
     let owners = || [p1, r1].map(|node| node.cli(["broker", "status"])["term"].clone());
     let before = owners();

@@ -1,12 +1,12 @@
 //! Rotation of the replica site's CA during replication. Absent hosts and peers are reported, and catch up later.
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::{Value, json};
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LANDFALL, LONG, R_CAP, SOON, WORK, check, enable, export, findings, goes_on, join_up, named_primaries, owner,
-    primaries, put, replicas, text, workload,
+    LANDFALL, LONG, R_CAP, SOON, WORK, check, enable, export, findings, goes_on, named_primaries, owner, primaries,
+    put, replicas, text, workload,
 };
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";
@@ -36,7 +36,7 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     let r = replicas().node("r1").node("r2").node("r3").witness("rw").start();
     let p = primaries(&["p1", "p2"]).start();
     let q = named_primaries("Cluster-Q", Q_CAP, &["q1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     landfall_kit::process::pair(&q, &r);
     let (p1, r1, rw, q1) = (p.first(), r.first(), r.node("rw"), q.first());
     let vm = workload(WORK);
@@ -47,7 +47,7 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     let old = before["present"].clone();
     assert_eq!((pinned(p1, R_CAP), &before["rotation"]), (Ok(old.clone()), &Value::Null));
     // Made before the rotation, used after it.
-    let token = text(&r1.cli(["token", "create"])["token"]);
+    let token = r1.create_token(&[]);
     let double = Intruder::as_node(r.node("r2"), r1);
     double.probes(r1).expect("a certificate of the old CA counts");
     // One member and one peer are not there.
@@ -147,8 +147,7 @@ fn check_rotation_waits_for_absent_hosts(r: &Cluster, next: &Value) {
 
 /// The peer was down for the whole rotation.
 fn the_peer_comes_back(q1: &Node, next: &Value) {
-    q1.start();
-    q1.wait_ready();
+    q1.start_and_wait();
     follows(q1, R_CAP, next);
     let followed = q1.events().iter().any(|event| event["kind"] == "peer_ca");
     assert!(followed, "it is told: {:?}", q1.events());
@@ -158,9 +157,8 @@ fn the_peer_comes_back(q1: &Node, next: &Value) {
 fn the_witness_comes_back(r: &Cluster) {
     let (r1, rw) = (r.first(), r.node("rw"));
     let id = r1.cli(["node", "show", "rw"])["id"].clone();
-    rw.start();
-    rw.wait_ready();
-    let token = text(&r1.cli(["token", "create", "--witness"])["token"]);
+    rw.start_and_wait();
+    let token = r1.create_token(&["--witness"]);
     let status = rw.try_cli(["cluster", "status"]).unwrap();
     assert_eq!(status["quorate"], json!(false), "nobody talks to it: {status}");
     rw.cli(["cluster", "join", &token]);

@@ -43,7 +43,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     let q = primaries(&["q1"]).start();
     pair(&q, &r);
     let (r1, r2, q1) = (r.node("r1"), r.node("r2"), q.first());
-    let old_token = text(&r1.cli(["token", "create"])["token"]);
+    let old_token = r1.create_token(&[]);
     let double = Intruder::as_node(r2, r1);
     double.probes(r1).expect("a certificate of the old CA counts");
     // The rotation cannot finish while this peer is down.
@@ -55,7 +55,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     let (spare, spare_witness) = (newcomer("r3", false), newcomer("rw", true));
     let (r3, rw) = (spare.first(), spare_witness.node("rw"));
     r3.cli(["cluster", "join", &old_token]);
-    let new_token = text(&r2.cli(["token", "create", "--witness"])["token"]);
+    let new_token = r2.create_token(&["--witness"]);
     rw.cli(["cluster", "join", &new_token]);
     for node in [r3, rw] {
         has_certificate_of(node, &next);

@@ -4,11 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
+use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, export, found, goes_on, join_up, newest, number, primaries, replicas,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, export, found, goes_on, newest, number, primaries, replicas,
 };
 use crate::traffic::{noise, traffic, write};
 
@@ -26,7 +26,7 @@ fn put(node: &Node) -> PathBuf {
 fn replicated(nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
     let r = replicas().node("r1").start();
     let p = primaries(nodes).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let disk = put(p.first());
     enable(p.first(), WORK);
     goes_on(r.first(), WORK);
@@ -81,7 +81,7 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
 fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_recovery_point() {
     let r = replicas().node("r1").start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).node("p1").start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let disk = put(p.first());
     p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--frequency", "900", "--timeout", "120s"]);
     let changed = |label: &str| {
@@ -101,7 +101,7 @@ fn zeroed_blocks_do_not_count_toward_the_changed_bytes_of_a_recovery_point() {
 fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_stale_block_hashes() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let [p1, p2] = ["p1", "p2"].map(|name| p.node(name));
     let disk = put(p1);
     write(&disk, &noise(BLOCK, 1), 7 * BLOCK);

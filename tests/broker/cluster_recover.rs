@@ -1,11 +1,10 @@
 //! `cluster recover`: one of two hosts continues alone, and the other cannot disturb it when it returns.
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, SOON, WORK, check, enable, export, goes_on, holder, join_up, number, owner, primaries, put, replicas, text,
-    workload,
+    LONG, SOON, WORK, check, enable, export, goes_on, holder, number, owner, primaries, put, replicas, workload,
 };
 
 fn names(list: &Value) -> Vec<&str> {
@@ -23,7 +22,7 @@ fn in_sync(node: &Node, copies: usize) {
 fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     let r = replicas().node("r1").node("r2").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     r.first().cli(["settings", "set", "copies=2"]);
     let p1 = p.first();
     put(&workload(WORK), p1);
@@ -94,8 +93,7 @@ fn wait_until_both_sites_know_of_recovery(p1: &Node, left: &Node) {
 /// The lost host returns with its old log, key and certificate. It must commit nothing and be ignored.
 fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
     let term = left.cli(["broker", "status"])["term"].clone();
-    lost.start();
-    lost.wait_ready();
+    lost.start_and_wait();
     lost.wait_for(LONG, "the old host to say that it is none any more", ["cluster", "status"], |status| {
         let told = status["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let says = told.filter(|line| line.contains("cluster leave --force")).count();
@@ -110,8 +108,7 @@ fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
 
 fn joins_anew(r: &Cluster, left: &Node, lost: &Node) {
     lost.cli(["cluster", "leave", "--force"]);
-    let token = text(&left.cli(["token", "create"])["token"]);
-    lost.cli(["cluster", "join", &token]);
+    lost.join_through(left);
     r.wait_formed();
     in_sync(left, 2);
     goes_on(left, WORK);

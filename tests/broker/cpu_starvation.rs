@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Limp, VmFolder, eventually};
+use landfall_kit::process::{Cluster, Limp, NodeSpec, VmFolder, eventually, pair_with_one_copy};
 use landfall_kit::say_skipped;
 
-use crate::stage::{LONG, R_CAP, SLACK, enable, found, goes_on, join_up, named_primaries, replicas};
+use crate::stage::{LONG, R_CAP, SLACK, enable, found, goes_on, named_primaries, replicas};
 
 /// The duration of the starvation: longer than the idle timeout of connections and the timeout of requests.
 const STARVED: Duration = Duration::from_secs(10);
@@ -14,10 +14,10 @@ const STARVED: Duration = Duration::from_secs(10);
 const RECOVERS: Duration = Duration::from_secs(12);
 
 fn recovers(nodes: &[&str]) {
-    let hub = nodes.iter().fold(replicas(), |hub, node| hub.node(node)).start();
+    let hub = replicas().specs(nodes.iter().copied().map(NodeSpec::new)).start();
     let branches = ["a", "b", "c"].map(|name| {
         let branch = named_primaries(name, &format!("{name}.contoso.test"), &["p1"]).start();
-        join_up(&branch, &hub);
+        pair_with_one_copy(&branch, &hub);
         put(&branch, name);
         enable(branch.first(), name);
         (name, branch)

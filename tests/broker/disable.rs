@@ -1,9 +1,9 @@
 //! `vm disable` while the replica site is down: it takes effect there when that site returns.
 
-use landfall_kit::process::{Node, VmFolder, eventually};
+use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::{Value, json};
 
-use crate::stage::{LONG, WORK, enable, findings, found, goes_on, join_up, newest, primaries, replicas, text};
+use crate::stage::{LONG, WORK, enable, findings, found, goes_on, newest, primaries, replicas, text};
 
 /// Returns the VMs for which `doctor` reports that the replica site has not been notified.
 fn vms_with_pending_disable(node: &Node) -> Result<Vec<String>, String> {
@@ -14,7 +14,7 @@ fn vms_with_pending_disable(node: &Node) -> Result<Vec<String>, String> {
 fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_returns() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (r1, p1) = (r.first(), p.first());
     let vm = VmFolder::new(WORK).disk("vda", 2 << 20, 1).writing(50);
     vm.create_in(&p1.vm_path()).unwrap();
@@ -33,8 +33,7 @@ fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_
     assert_eq!(vms_with_pending_disable(p1), Ok(vec![WORK.to_owned()]));
     // The request is committed, so it survives an agent restart.
     p1.restart_agent();
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
     eventually(LONG, "the replica to be ended", || match r1.try_cli(["vm", "show", WORK]) {
         Err(failure) if failure.code == "not_found" => Ok(()),
         other => Err(format!("{other:?}")),

@@ -5,10 +5,10 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use landfall_kit::process::{Cluster, VmFolder, eventually};
+use landfall_kit::process::{Cluster, VmFolder, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, R_CAP, enable, export, found, join_up, newest, number, primaries, replicas, text};
+use crate::stage::{LONG, R_CAP, enable, export, found, newest, number, primaries, replicas, text};
 
 const BRANCH: &str = "Branch_Office";
 
@@ -39,7 +39,7 @@ fn wait_for_point_with_disks(r: &Cluster, folder: &Path, expected: &[(&str, u64)
 fn branch_office() -> (Cluster, Cluster, PathBuf) {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let vm = VmFolder::new(BRANCH).disk("vda", 2 << 20, 3).disk("vdb", 1 << 20, 4);
     let folder = vm.create_in(&p.first().vm_path()).unwrap();
     found(p.first(), BRANCH);
@@ -95,7 +95,7 @@ fn health(p: &Cluster) -> Result<(BTreeMap<String, String>, String), String> {
 fn grown_disk_is_a_health_warning_and_becomes_critical_if_the_new_size_cannot_be_recorded() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).witness("pw").start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let vm = VmFolder::new(BRANCH).disk("vda", 2 << 20, 3);
     let folder = vm.create_in(&p.first().vm_path()).unwrap();
     found(p.first(), BRANCH);
@@ -161,7 +161,7 @@ fn excluded_disk_is_absent_from_the_replica() {
 fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (r1, p1) = (r.first(), p.first());
     let replicate = |vm: &str| p1.cli(["vm", "enable", vm, "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
     let raw = VmFolder::new("raw").disk("vda", (3 << 20) + 512, 6);
@@ -194,7 +194,7 @@ fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
 fn raw_disk_with_a_qcow2_header_stays_raw_after_the_vm_migrates() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, p2) = (p.node("p1"), p.node("p2"));
     let folder = VmFolder::new(BRANCH).disk("vda", 2 << 20, 3).create_in(&p1.vm_path()).unwrap();
     found(p1, BRANCH);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy, quick};
 use serde_json::{Value, json};
 
-use crate::stage::{LANDFALL, LONG, R_CAP, SLACK, WORK, join_up, primaries, quick, replicas, workload};
+use crate::stage::{LANDFALL, LONG, R_CAP, SLACK, WORK, primaries, replicas, workload};
 
 /// Returns the report, the exit code and the duration of `doctor`.
 fn doctor(node: &Node, timeout: &str) -> (Value, i32, Duration) {
@@ -31,7 +31,7 @@ fn wait_for_findings(node: &Node, expected: &[&str]) -> Value {
 fn diagnostics_pass_healthy_sites_and_report_static_addresses_and_unreachable_hosts() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (r1, p1) = (r.first(), p.first());
     workload(WORK).adapter_list("addresses", &["10.1.0.5/16"]).create_in(&p1.vm_path()).unwrap();
     eventually(LONG, "the VM to be found", || p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string()));
@@ -54,7 +54,7 @@ fn diagnostics_pass_healthy_sites_and_report_static_addresses_and_unreachable_ho
     let mut spec = quick("q1");
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     let q = Cluster::of(LANDFALL, "Cluster-Q", "q-broker-cap.contoso.test").spec(spec).start();
-    join_up(&q, &r);
+    pair_with_one_copy(&q, &r);
     let report = wait_for_findings(q.first(), &[]);
     let heard = json!([{"from": "r1.contoso.test", "to": "q1", "port": "control", "route": "heard"}]);
     assert_eq!(report["routes"], heard, "{report}");

@@ -1,9 +1,9 @@
 //! Quarantine of a host whose agent fails repeatedly, and `node restore`.
 
-use landfall_kit::process::{Node, VmFolder, entry, eventually};
+use landfall_kit::process::{Node, VmFolder, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, R_CAP, WORK, findings, found, holder, join_up, owner, primaries, replicas, text};
+use crate::stage::{LONG, R_CAP, WORK, findings, found, holder, owner, primaries, replicas, text};
 
 /// The number of failures after which a host is quarantined.
 const LOSSES: usize = landfall_agent::decide::cluster::flapping::FAILURE_THRESHOLD;
@@ -32,7 +32,7 @@ fn uncounted_failures(asked: &Node, node: &Node) -> usize {
 fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (r1, it, rw, p1) = (r.node("r1"), r.node("r2"), r.node("rw"), p.first());
     r1.cli(["settings", "set", "node_down_after=2s"]);
     assert_eq!(owner(r1), "r1");
@@ -48,8 +48,7 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
             assert_eq!(listed(r1, it).unwrap()["quarantine"], Value::Null, "after {lost} losses");
             it.kill_agent();
             wait_for_host_state(r1, it, false);
-            it.start();
-            it.wait_ready();
+            it.start_and_wait();
             wait_for_host_state(r1, it, true);
             lost += 1;
         }

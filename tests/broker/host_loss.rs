@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, VmFolder, entry, eventually};
+use landfall_kit::process::{Cluster, VmFolder, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, goes_on, holder, join_up, number, owner, primaries, put,
-    replicas, text, workload,
+    LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, goes_on, holder, number, owner, primaries, put, replicas,
+    text, workload,
 };
 
 /// The time limit for a placement after the leader's loss, including the election.
@@ -18,7 +18,7 @@ const PLACE_MAX: Duration = Duration::from_secs(20);
 fn lost_replica_host_and_lost_leader_are_both_replaced() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     r.first().cli(["settings", "set", "node_down_after=2s", "rehome_without_copy_after=3s"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
@@ -37,7 +37,7 @@ fn lost_replica_host_and_lost_leader_are_both_replaced() {
 fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     // The wait for a node that has the only copy stays at 15 minutes.
     r.first().cli(["settings", "set", "node_down_after=2s"]);
     put(&workload(WORK), p.first());
@@ -105,8 +105,7 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
     let failure = export(left, WORK, Some(number(&unreachable["point"])), &r.folder().join("unreachable")).unwrap_err();
     assert!(!failure.message.is_empty() && failure.exit != 0, "{failure}");
 
-    lost.start();
-    lost.wait_ready();
+    lost.start_and_wait();
     lost.wait_for(LONG, "the returned host to answer with the new location", ["vm", "locate", WORK], |found| {
         *found == at
     });
@@ -149,8 +148,7 @@ fn owner_dies(p: &Cluster, r: &Cluster) {
     assert_eq!(status["cap"], R_CAP);
     eventually(LONG, "the second VM's first point", || crate::stage::newest(left, "second"));
 
-    lost.start();
-    lost.wait_ready();
+    lost.start_and_wait();
     lost.wait_for(SOON, "the old owner to follow the new one", ["broker", "status"], |seen| {
         seen["owner"] == left.name()
     });

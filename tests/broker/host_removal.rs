@@ -1,18 +1,18 @@
 //! Removing a host from the primary site.
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{eventually, pair_with_one_copy};
 use landfall_proto::id::Epoch;
 use landfall_proto::message::data::Welcome;
 use serde_json::Value;
 
 use crate::protocol_client::Intruder;
-use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, join_up, primaries, put, replicas, workload};
+use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, primaries, put, replicas, workload};
 
 #[test]
 fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2", "p3"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, p2, r1) = (p.node("p1"), p.node("p2"), r.first());
     let vm = workload(WORK);
     put(&vm, p2);

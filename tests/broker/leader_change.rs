@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use landfall_kit::process::VmFolder;
+use landfall_kit::process::{VmFolder, pair_with_one_copy};
 use landfall_proto::id::{RequestId, VmId};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Place};
 use landfall_proto::model::{DiskSpec, Frequency, VmSpec};
 
 use crate::protocol_client::Intruder;
-use crate::stage::{LONG, holder, join_up, owner, primaries, replicas};
+use crate::stage::{LONG, holder, owner, primaries, replicas};
 
 /// The most attempts, for a machine on which an election takes longer than the agent waits.
 const ASKED_MAX: u32 = 6;
@@ -17,7 +17,7 @@ const ASKED_MAX: u32 = 6;
 fn replica_creation_request_during_leader_loss_is_answered_by_the_next_leader() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let lost = r.node(&owner(r.first()));
     let left = r.data_nodes().find(|node| node.name() != lost.name()).unwrap();
     let client = Intruder::as_node(p.first(), left);

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Node, entry, eventually};
+use landfall_kit::process::{Cluster, Node, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, holder, join_up, number, one_to, owner};
+use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, holder, number, one_to, owner};
 use crate::stage::{primaries, put, replicas, text, workload};
 
 /// The number of leadership moves.
@@ -65,8 +65,7 @@ fn leader_hands_over_before_a_graceful_shutdown() {
     println!("ended with {status} after {ended:?}; then {seen}");
     assert!(status.success());
     assert_eq!(seen["owner"], next.name(), "at the moment at which the process is gone: {seen}");
-    old.start();
-    old.wait_ready();
+    old.start_and_wait();
     r.wait_formed();
     assert_eq!(owner(old), next.name(), "its return disturbs nobody");
     assert_eq!(old.cli(["broker", "status"])["term"], seen["term"]);
@@ -78,7 +77,7 @@ fn state(at: &Node, node: &str) -> Value {
 
 /// Replicates two VMs, and returns their names.
 fn two_vms(p: &Cluster, r: &Cluster) -> [&'static str; 2] {
-    join_up(p, r);
+    pair_with_one_copy(p, r);
     let names = [WORK, "Second"];
     for name in names {
         put(&workload(name), p.first());
@@ -168,8 +167,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     goes_on(stays, WORK);
     // After a restart the agent still waits for `cluster init` or `cluster join`.
     leaving.restart_agent();
-    let token = text(&stays.cli(["token", "create"])["token"]);
-    leaving.cli(["cluster", "join", &token]);
+    leaving.join_through(stays);
     r.wait_formed();
     assert_ne!(entry(&stays.cli(["node", "list"]), leaving.name())["id"], id, "an id is never used again");
     let folder = r.folder().join("after-the-return");
@@ -214,8 +212,7 @@ fn long_absent_voter_is_replaced_and_returns_as_a_learner() {
         if replaced && voters.len() == 3 { Ok(()) } else { Err(format!("{voters:?}")) }
     });
     let term = asker.cli(["broker", "status"])["term"].clone();
-    gone.start();
-    gone.wait_ready();
+    gone.start_and_wait();
     r.wait_formed();
     eventually(SOON, "its return", || state(asker, gone.name()) == "up");
     // Watch for longer than a reachable learner must wait to become a voter.

@@ -1,17 +1,17 @@
 //! A sender that is partitioned from its site keeps replicating until another host becomes the sender.
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, WORK, check, enable, export, goes_on, join_up, newest, number, primaries, put, replicas, text, workload,
+    LONG, WORK, check, enable, export, goes_on, newest, number, primaries, put, replicas, text, workload,
 };
 
 #[test]
 fn primary_host_in_a_minority_partition_replicates_until_another_host_takes_over() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1", "p2"]).witness("pw").start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, p2, r1) = (p.node("p1"), p.node("p2"), r.first());
     let away = ["p2", "pw"].map(|name| p.node(name));
     put(&workload(WORK), p1);

@@ -1,18 +1,18 @@
 //! Checks that protect an operator from stopping, powering off or addressing the wrong thing.
 
-use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::process::{Cluster, NodeSpec, eventually, pair_with_one_copy, quick};
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, enable, goes_on, join_up, one_to_one, primaries, put, quick,
-    replicas, testing, text, workload,
+    DISKS, LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, enable, goes_on, one_to_one, primaries, put, replicas, text,
+    workload,
 };
 
 #[test]
 fn drained_host_may_be_powered_off_once_the_other_host_has_every_copy() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let r1 = r.first();
     r1.cli(["settings", "set", "copies=2"]);
     put(&workload(WORK), p.first());
@@ -123,8 +123,8 @@ fn enabling_replication_is_refused_and_creates_no_replica_if_the_data_port_is_cl
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:9".into());
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).start();
     // Disable callbacks, which would bypass the closed port through a connection of r1.
-    let p = primaries(&[]).spec(testing("p1", "never_call_back", true.into())).start();
-    join_up(&p, &r);
+    let p = primaries(&[]).spec(NodeSpec::new("p1").with_testing("never_call_back = true")).start();
+    pair_with_one_copy(&p, &r);
     let p1 = p.first();
     put(&workload(WORK), p1);
     let refused = p1.try_cli(["vm", "enable", WORK, "--to", R_CAP]).unwrap_err();
@@ -143,7 +143,7 @@ fn replication_can_be_enabled_right_after_pairing_with_a_site_that_accepts_no_co
     r1.cli(["settings", "set", "replication_enabled=true", "copies=1"]);
     r1.cli(["authorization", "add", P_CAP]);
     put(&workload(WORK), p1);
-    r1.cli(["peer", "accept", p1.cli(["peer", "invite"])["code"].as_str().unwrap()]);
+    r1.cli(["peer", "accept", p1.invite().as_str()]);
     enable(p1, WORK);
     goes_on(r1, WORK);
 }

@@ -3,12 +3,12 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, join_up, newest, number,
-    one_to, one_to_one, primaries, put, replicas, text, workload,
+    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, newest, number, one_to,
+    one_to_one, primaries, put, replicas, text, workload,
 };
 
 /// The time limit for a sender to resume. It is notified, and does not wait for its next retry.
@@ -21,7 +21,7 @@ const QUIET_LOOKS: u32 = 40;
 fn pause_at_either_site_survives_restarts_and_moves_and_resume_sends_only_changes() {
     let r = replicas().node("r1").node("r2").start();
     let p = primaries(&["p1", "p2"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     goes_on(r.first(), WORK);
@@ -51,7 +51,7 @@ fn timed_pause_expires_automatically_but_does_not_end_an_indefinite_pause() {
 fn paused_at_replica_error_clears_on_resume_even_during_a_long_initial_replication() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
     put(&workload(WORK), p1);
     // At 0.1 Mbit/s the copy outlasts the test.
@@ -96,7 +96,7 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
         p.first().lose();
         holder.cli(["peer", "remove", P_CAP, "--yes"]);
         p = primaries(&["p1"]).start();
-        join_up(&p, &r);
+        pair_with_one_copy(&p, &r);
         put(&workload(WORK), p.first());
 
         holder.stop_agent();
@@ -117,7 +117,7 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
 fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync_setting() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
     put(&workload(WORK), p1);
     let enable = |start| ["vm", "enable", WORK, "--to", R_CAP, "--frequency", "30", "--start", start];

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, entry, eventually};
+use landfall_kit::process::{Cluster, QUICK_INTERVAL_MS, entry, eventually, pair_with_one_copy};
 use landfall_proto::id::VmId;
 use landfall_vm::attach::Remote;
 use landfall_vm::directory::service_socket;
@@ -10,8 +10,8 @@ use landfall_vm::service::VmService;
 use serde_json::Value;
 
 use crate::stage::{
-    INTERVAL_MS, LONG, P_CAP, R_CAP, SOON, WORK, enable, found, goes_on, holder, join_up, newest, number, primaries,
-    put, replicas, service_has, text, workload,
+    LONG, P_CAP, R_CAP, SOON, WORK, enable, found, goes_on, holder, newest, number, primaries, put, replicas,
+    service_has, text, workload,
 };
 
 /// The number of VMs placed while one VM service is stopped. Random placement would avoid it with probability 2^-20.
@@ -21,7 +21,7 @@ const SMALL: u64 = 20;
 fn replication_needs_authorization_and_new_replicas_avoid_hosts_whose_vm_service_is_stopped() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     r.first().cli(["authorization", "remove", P_CAP]);
     let vm = workload(WORK);
     put(&vm, p.first());
@@ -155,6 +155,6 @@ fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
         other => Err(format!("{other:?}")),
     });
     // Nothing was acknowledged while unauthorized, so the point numbers continue without a gap.
-    let cycles = allowed.elapsed().as_millis() as u64 / INTERVAL_MS as u64;
+    let cycles = allowed.elapsed().as_millis() as u64 / QUICK_INTERVAL_MS;
     assert!(point <= last + 3 + cycles, "{last} to {point} in {cycles} cycles");
 }

@@ -1,11 +1,10 @@
 //! A recovery point is a consistent image of all disks at one point in time.
 
-use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::process::{Cluster, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, WORK, check, enable, export, goes_on, hashes, join_up, newest, number, primaries, put, replicas, text,
-    workload,
+    LONG, WORK, check, enable, export, goes_on, hashes, newest, number, primaries, put, replicas, text, workload,
 };
 
 /// Points looked at before the VM is stopped.
@@ -15,7 +14,7 @@ const LOOKS: u64 = 3;
 fn recovery_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let folder = put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     let mut earlier = 0;
@@ -71,7 +70,7 @@ fn standalone_host_is_both_primary_and_replica_host() {
     // A cluster of one needs no CAP: its connection point is its own name.
     let fqdn = "s1.contoso.test";
     let s = crate::stage::named_primaries("Standalone", fqdn, &["s1"]).start();
-    join_up(&s, &r);
+    pair_with_one_copy(&s, &r);
     s.first().cli(["settings", "set", "replication_enabled=true"]);
     s.first().cli(["authorization", "add", crate::stage::R_CAP, "--storage", "default"]);
     put(&workload(WORK), s.first());

@@ -1,15 +1,15 @@
 //! Consensus while voters are lost, suspended, or all restarted.
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, P_CAP, R_CAP, SOON, WORK, join_up, number, owner, primaries, replicas, text};
+use crate::stage::{LONG, P_CAP, R_CAP, SOON, WORK, number, owner, primaries, replicas, text};
 
 #[test]
 fn two_hosts_and_a_witness_keep_quorum_after_one_loss_but_not_after_two() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     landfall_kit::process::VmFolder::new(WORK).disk("vda", 1 << 20, 1).create_in(&p.first().vm_path()).unwrap();
     crate::stage::found(p.first(), WORK);
     p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
@@ -20,8 +20,7 @@ fn two_hosts_and_a_witness_keep_quorum_after_one_loss_but_not_after_two() {
 }
 
 fn restart_and_rejoin(cluster: &Cluster, node: &Node) {
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     cluster.wait_formed();
 }
 
@@ -86,8 +85,7 @@ fn two_lost_of_three_leave_no_quorum(r: &Cluster) {
     });
     assert_eq!(left.cli(["broker", "status"])["owner"], Value::Null);
     for node in r.nodes() {
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
     r.wait_formed();
     // A refused write must not be committed later.

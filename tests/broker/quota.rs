@@ -3,10 +3,10 @@
 use std::os::unix::fs::FileExt;
 
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Node, VmFolder, eventually};
+use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::json;
 
-use crate::stage::{LONG, R_CAP, WORK, export, found, goes_on, join_up, named_primaries, newest, one_to_one};
+use crate::stage::{LONG, R_CAP, WORK, export, found, goes_on, named_primaries, newest, one_to_one};
 
 const BIG: &str = "big";
 
@@ -24,7 +24,7 @@ fn says_over_quota(node: &Node, size: &str) {
 fn site_over_its_quota_waits_without_blocking_others_until_the_quota_is_raised() {
     let (_p, r) = one_to_one();
     let q = named_primaries("Cluster-Q", "q.contoso.test", &["q1"]).start();
-    join_up(&q, &r);
+    pair_with_one_copy(&q, &r);
     let (r1, q1) = (r.first(), q.first());
     let quota = |size| r1.try_cli(["authorization", "add", q.cap(), "--quota", size, "--networks", "br1, br0"]);
     // A new cluster reaches its level within seconds.

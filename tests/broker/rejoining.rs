@@ -6,7 +6,7 @@ use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::{Value, json};
 
 use crate::api::Api;
-use crate::stage::{LANDFALL, LONG, R_CAP, SOON, number, replicas, text};
+use crate::stage::{LANDFALL, LONG, R_CAP, SOON, number, replicas};
 
 /// Commits that the absent node misses: a snapshot is made every 1,000, and 200 entries are kept behind it.
 const MISSED: u64 = 2_000;
@@ -30,7 +30,7 @@ fn running_voter_is_replaced_without_losing_quorum() {
     let machines = Cluster::of(LANDFALL, "new-machines", R_CAP).node("r1").node("r2").create();
     machines.start_agents();
     machines.nodes().iter().for_each(Node::wait_ready);
-    let token = |name: &str| text(&owner.cli(["token", "create", "--replaces", name])["token"]);
+    let token = |name: &str| owner.create_token(&["--replaces", name]);
 
     let refused = machines.node(owner.name()).try_cli(["cluster", "join", &token(owner.name())]).unwrap_err();
     assert_eq!((refused.exit, refused.code.as_str()), (3, "is_owner"), "{refused}");
@@ -66,12 +66,8 @@ fn missed_two_thousand_commits(r: &Cluster) {
     });
     assert_stream_is_complete_or_resyncs(&mut unread, revision, &now["settings"]["maximum_active_transfers"]);
 
-    r3.start();
-    r3.wait_ready();
-    eventually(LONG, "the returned host to catch up", || {
-        let shown = r3.try_cli(["settings", "show"]).map_err(|failure| failure.to_string())?;
-        if shown["revision"] == revision { Ok(()) } else { Err(shown["revision"].to_string()) }
-    });
+    r3.start_and_wait();
+    r3.wait_for(LONG, "the returned host to catch up", ["settings", "show"], |shown| shown["revision"] == revision);
     for read in [["settings", "show"], ["settings", "history"], ["authorization", "list"]] {
         assert_eq!(r3.cli(read), r1.cli(read));
     }
@@ -136,11 +132,10 @@ fn wiped_and_replaced(r: &Cluster) {
     let aside = r3.folder().join("data.aside");
     std::fs::rename(r3.data_dir(), &aside).unwrap();
     std::fs::create_dir(r3.data_dir()).unwrap();
-    r3.start();
-    r3.wait_ready();
+    r3.start_and_wait();
     assert_eq!(r3.try_cli(["cluster", "status"]).unwrap_err().code, "no_cluster");
 
-    let plain = text(&r1.cli(["token", "create"])["token"]);
+    let plain = r1.create_token(&[]);
     let failure = r3.try_cli(["cluster", "join", &plain]).unwrap_err();
     assert_eq!(
         (failure.exit, failure.code.as_str(), failure.field.as_deref()),
@@ -148,7 +143,7 @@ fn wiped_and_replaced(r: &Cluster) {
         "{failure}"
     );
     assert!(failure.remedy.unwrap().contains("--replaces r3"));
-    let token = text(&r1.cli(["token", "create", "--replaces", "r3"])["token"]);
+    let token = r1.create_token(&["--replaces", "r3"]);
     r3.cli(["cluster", "join", &token]);
     r.wait_formed();
     let new = r2.wait_for(SOON, "the new member to be seen", ["node", "show", "r3"], |new| new["id"] != old["id"]);
@@ -169,8 +164,7 @@ fn old_identity_is_refused(r: &Cluster, aside: &std::path::Path) {
         .each(|spec| _ = spec.config.insert("data_dir".to_owned(), data.clone()))
         .create();
     let ghost = ghost.first();
-    ghost.start();
-    ghost.wait_ready();
+    ghost.start_and_wait();
     let before = r.first().cli(["settings", "show"]);
     let failure = ghost.try_cli(["settings", "set", "apply_vm_limit=66"]).unwrap_err();
     // Its messages are ignored, so it starts no election. It asks the last known leader, which rejects it.

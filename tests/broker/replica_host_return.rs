@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, VmFolder, entry, eventually};
+use landfall_kit::process::{Cluster, VmFolder, eventually, pair_with_one_copy};
 use landfall_proto::id::Epoch;
 use landfall_proto::message::data::Welcome;
 use serde_json::Value;
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LONG, R_CAP, SOON, WORK, check, enable, export, found, goes_on, holder, join_up, newest, number, one_to_one,
-    primaries, put, replicas, text, workload,
+    LONG, R_CAP, SOON, WORK, check, enable, export, found, goes_on, holder, newest, number, one_to_one, primaries, put,
+    replicas, text, workload,
 };
 
 /// The reasons that `shown` gives for its health.
@@ -37,8 +37,7 @@ fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
     let before = newest_in(&r1.storage_path());
     fs::rename(r1.storage_path(), &away).unwrap();
     fs::create_dir(r1.storage_path()).unwrap();
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
 
     let shown = r1.wait_for(LONG, "the fault to be shown", ["vm", "show", WORK], |shown| {
         reasons(shown).contains("holds no recovery point")
@@ -69,7 +68,7 @@ fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
 fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     let r = replicas().node("r1").node("r2").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     r.first().cli(["settings", "set", "node_down_after=2s", "rehome_without_copy_after=3s"]);
     let p1 = p.first();
     let (work, second) = (workload(WORK), VmFolder::new("second").disk("vda", 1 << 20, 2));
@@ -91,8 +90,7 @@ fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     old.lose();
     let away = old.folder().join("lost");
     fs::rename(old.storage_path().join(work.uuid().to_string()), &away).unwrap();
-    old.start();
-    old.wait_ready();
+    old.start_and_wait();
     let after = other
         .wait_for(LONG, "the lost replica to get a new home", ["vm", "locate", WORK], |at| at["node"] == other.name());
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
@@ -118,7 +116,7 @@ fn newest_at(r: &Cluster, vm: &str) -> u64 {
 fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     r.first().cli(["settings", "set", "node_down_after=2s", "rehome_without_copy_after=10m"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
@@ -128,14 +126,10 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     let before = left.cli(["vm", "locate", WORK]);
     let point = newest(left, WORK).unwrap();
     lost.lose();
-    eventually(LONG, "the holder to be held for lost", || {
-        let seen = entry(&left.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?, lost.name());
-        if seen["state"] == "down" { Ok(()) } else { Err(seen.to_string()) }
-    });
+    left.wait_until_down(LONG, lost.name());
     assert!(newest(left, WORK).is_err(), "nobody else has the points");
 
-    lost.start();
-    lost.wait_ready();
+    lost.start_and_wait();
     eventually(LONG, "the points to be listed again", || {
         let now = newest(left, WORK)?;
         if now >= point { Ok(()) } else { Err(now.to_string()) }
@@ -155,7 +149,7 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
 fn replica_host_lost_before_the_first_connection_is_replaced_without_waiting() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     // The replica site does not mark the host down during the test, so the primary must request a new placement.
     r.first().cli(["settings", "set", "node_down_after=1h"]);
     let p1 = p.first();

@@ -1,9 +1,9 @@
 //! Moving a replica between hosts during replication.
 
-use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::process::{Cluster, NodeSpec, eventually};
 
 use crate::stage::{
-    DISKS, LONG, R_CAP, WORK, check, export, goes_on, holder, newest, number, one_to, replicas, testing, text, workload,
+    DISKS, LONG, R_CAP, WORK, check, export, goes_on, holder, newest, number, one_to, replicas, text, workload,
 };
 
 /// The limit for all change sets of a test. The guest rewrites only a small part of the disks.
@@ -19,7 +19,7 @@ fn primary_sends_to_the_new_host_of_a_moved_replica_after_being_notified() {
 
 #[test]
 fn primary_finds_the_new_host_of_a_moved_replica_without_being_notified() {
-    let quiet = |name| testing(name, "drop_moved_notices", true.into());
+    let quiet = |name| NodeSpec::new(name).with_testing("drop_moved_notices = true");
     let r = replicas().spec(quiet("r1")).spec(quiet("r2")).start();
     check_primary_follows_moves(&r);
     for node in r.nodes() {

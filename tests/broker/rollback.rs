@@ -24,8 +24,7 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     let aside = victim.folder().join("data.copy");
     victim.end_agent();
     copy(&victim.data_dir(), &aside);
-    victim.start();
-    victim.wait_ready();
+    victim.start_and_wait();
     let settings = set(lead, 10..30);
     wait_for_settings(victim, &settings);
     victim.kill_agent();
@@ -33,8 +32,7 @@ fn host_with_a_rolled_back_data_directory_does_not_vote_until_it_rejoins() {
     copy(&aside, &victim.data_dir());
 
     for start in 0..2 {
-        victim.start();
-        victim.wait_ready();
+        victim.start_and_wait();
         assert_all_hosts_report_rollback(&r, victim, start == 0);
         if start == 0 {
             victim.kill_agent();
@@ -141,8 +139,7 @@ fn assert_rolled_back_host_elects_no_leader(lead: &Node, victim: &Node, third: &
     }
     let failure = lead.try_cli(["settings", "set", "--timeout", "1s", "apply_vm_limit=5"]).unwrap_err();
     assert_eq!(failure.exit, 5, "{failure}");
-    third.start();
-    third.wait_ready();
+    third.start_and_wait();
     for node in [lead, third] {
         assert_ne!(owner(node), victim.name());
     }

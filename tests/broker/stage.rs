@@ -1,4 +1,6 @@
 //! Shared setup: paired sites, VMs with a writing guest, and helpers that inspect them.
+//!
+//! The replica site keeps one copy. `tests/copies` covers two.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, ClusterBuilder, Failure, Node, NodeSpec, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, ClusterBuilder, Failure, Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 /// The deadline for quick events, such as a report, an applied entry or a small change set. It allows for a tenfold
@@ -26,8 +28,6 @@ pub const P_CAP: &str = "p-broker-cap.contoso.test";
 /// The workload's name.
 pub const WORK: &str = "VirtualMachine_Workload";
 
-/// Change sets are due this often.
-pub const INTERVAL_MS: i64 = 300;
 /// Where the guest writes: in the hole that the harness leaves in the second MiB of every disk.
 const GUEST_OFFSET: u64 = 1 << 20;
 /// How much of each disk it writes, over and over. Little, because each change set carries all of it: a bound on the
@@ -51,28 +51,7 @@ pub fn primaries(nodes: &[&str]) -> ClusterBuilder {
 
 /// As [`primaries`], under another name.
 pub fn named_primaries(name: &str, cap: &str, nodes: &[&str]) -> ClusterBuilder {
-    let cluster = Cluster::of(LANDFALL, name, cap);
-    nodes.iter().fold(cluster, |cluster, node| cluster.spec(quick(node)))
-}
-
-/// A node whose change sets are due at once.
-pub fn quick(name: &str) -> NodeSpec {
-    testing(name, "interval_ms", INTERVAL_MS.into())
-}
-
-/// A node with one key in `[testing]`.
-pub fn testing(name: &str, key: &str, value: toml::Value) -> NodeSpec {
-    let mut spec = NodeSpec::new(name);
-    let mut table = toml::Table::new();
-    table.insert(key.to_owned(), value);
-    spec.config.insert("testing".to_owned(), table.into());
-    spec
-}
-
-/// Pairs the sites and enables replication at `r`, with one copy. `tests/copies` covers two.
-pub fn join_up(p: &Cluster, r: &Cluster) {
-    pair(p, r);
-    r.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
+    Cluster::of(LANDFALL, name, cap).quick_nodes(nodes)
 }
 
 /// Replicates the workload between two single-host sites. Returns the primary site and the replica site.
@@ -84,7 +63,7 @@ pub fn one_to_one() -> (Cluster, Cluster) {
 /// The workload at a cluster of one that replicates to `r`, with its first point.
 pub fn one_to(r: &Cluster) -> Cluster {
     let p = primaries(&["p1"]).start();
-    join_up(&p, r);
+    pair_with_one_copy(&p, r);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     p

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Node, VmFolder, entry, eventually};
+use landfall_kit::process::{Node, VmFolder, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LONG, SOON, WORK, check, enable, export, goes_on, holder, join_up, newest, number, one_to, one_to_one,
-    primaries, replicas, runs_at, text,
+    DISKS, LONG, SOON, WORK, check, enable, export, goes_on, holder, newest, number, one_to, one_to_one, primaries,
+    replicas, runs_at, text,
 };
 
 /// The memory that an agent may take for reading or receiving a disk of any size.
@@ -31,10 +31,7 @@ fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
     // As an administrator does it: the VM is taken off the node, its images go to another disk, and it is put back.
     let (folder, aside) = (p1.vm_path().join(WORK), p1.folder().join("aside"));
     fs::rename(&folder, &aside).unwrap();
-    eventually(SOON, "the VM to be off", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["vm_state"] == "running" { Err(shown.to_string()) } else { Ok(()) }
-    });
+    p1.wait_for(SOON, "the VM to be off", ["vm", "show", WORK], |shown| shown["vm_state"] != "running");
     let elsewhere = p1.folder().join("other-disk");
     fs::create_dir(&elsewhere).unwrap();
     let file = aside.join("vm.toml");
@@ -61,7 +58,7 @@ fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
 fn large_disk_is_replicated_and_resynced_in_bounded_memory() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
     // Made elsewhere, so that it is never seen with its written part alone.
     let aside = p1.folder().join("aside");
@@ -121,10 +118,7 @@ fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     assert_eq!(list["silent_nodes"][0]["reason"], "does not answer", "{list}");
     assert!(list["replicas"].as_array().is_some_and(Vec::is_empty), "{list}");
     // The command does not wait for a host that is known to be down.
-    eventually(SOON, "the host to be missed", || {
-        let nodes = other.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?;
-        if entry(&nodes, &at)["state"] == "up" { Err(nodes.to_string()) } else { Ok(()) }
-    });
+    other.wait_for(SOON, "the host to be missed", ["node", "list"], |nodes| entry(nodes, &at)["state"] != "up");
     let begun = Instant::now();
     other.cli(["storage", "list"]);
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());

@@ -14,8 +14,7 @@ fn unmount(node: &Node) -> PathBuf {
     node.lose();
     fs::rename(node.storage_path(), &old).unwrap();
     fs::create_dir(node.storage_path()).unwrap();
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     old
 }
 

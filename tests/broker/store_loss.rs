@@ -29,8 +29,7 @@ fn first_host_with_a_missing_or_damaged_raft_store_exits_and_rejoins_by_the_prin
     eventually(SOON, "another owner", || owner(other) != founder.name());
 
     fs::rename(&away, &store).unwrap();
-    founder.start();
-    founder.wait_ready();
+    founder.start_and_wait();
     r.wait_formed();
 
     founder.end_agent();
@@ -66,8 +65,7 @@ fn cluster_reset_is_refused_while_the_agent_runs_and_archives_only_its_state() {
     assert!(done["next"].to_string().contains("landfall storage import"), "{done}");
     assert!(reset(r1).unwrap()["set_aside"].is_null(), "nothing is left to move");
 
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
     r1.cli(["cluster", "init", "--name", "Again", "--cap", R_CAP]);
 }
 
@@ -92,8 +90,7 @@ fn run_printed_recovery_steps(r: &Cluster, node: &Node, other: &Node, told: &str
     let [first, token, join, ..] = commands[..] else { panic!("three commands: {told}") };
     assert_eq!(first, "landfall cluster reset");
     reset(node).unwrap();
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     let words = |command: &str| command.split(' ').skip(1).map(str::to_owned).collect::<Vec<_>>();
     let made = other.cli(words(token).iter().map(String::as_str));
     let join = words(&join.replace("TOKEN", &text(&made["token"])));

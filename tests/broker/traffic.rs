@@ -5,11 +5,11 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use landfall_kit::process::{Node, VmFolder, eventually};
+use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-use crate::stage::{LONG, WORK, enable, export, found, goes_on, join_up, number, primaries, replicas};
+use crate::stage::{LONG, WORK, enable, export, found, goes_on, number, primaries, replicas};
 
 const MIB: u64 = 1 << 20;
 /// The disk: text, then noise, then a hole, 8 MiB each.
@@ -58,7 +58,7 @@ fn cost(p: &Node, r: &Node, change: impl FnOnce()) -> (u64, u64) {
 fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
     let folder = VmFolder::new(WORK).disk("vda", 3 * PART, 1).create_in(&p1.vm_path()).unwrap();
     let disk = folder.join("vda.raw");

@@ -1,15 +1,15 @@
 //! `authorization add --trusted`, on an entry and while any server is allowed.
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{eventually, pair_with_one_copy};
 use serde_json::json;
 
-use crate::stage::{LONG, WORK, enable, goes_on, join_up, primaries, put, replicas, workload};
+use crate::stage::{LONG, WORK, enable, goes_on, primaries, put, replicas, workload};
 
 #[test]
 fn granting_and_revoking_trust_in_a_site_does_not_interrupt_replication() {
     let (r, p) = (replicas().node("r1").start(), primaries(&["p1"]).start());
     let r1 = r.first();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     // A trust group of its own, so that falling back to the default one would stop the replica.
     r1.cli(["authorization", "add", p.cap(), "--trust-group", "T1"]);
     put(&workload(WORK), p.first());

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, SOON, WORK, check, enable, export, flip, goes_on, join_up, newest, number, one_to_one, primaries, put,
-    replicas, testing, workload,
+    LONG, SOON, WORK, check, enable, export, flip, goes_on, newest, number, one_to_one, primaries, put, replicas,
+    workload,
 };
 
 /// How far apart points are here: many change sets.
@@ -26,9 +26,9 @@ fn listed(node: &Node) -> Vec<Value> {
 
 #[test]
 fn older_recovery_points_are_spaced_by_the_interval_and_the_newest_never_regresses() {
-    let r = replicas().spec(testing("r1", "point_interval_ms", (APART.as_millis() as i64).into())).start();
+    let r = replicas().node("r1").with_testing(&format!("point_interval_ms = {}", APART.as_millis())).start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     let mut last = 0;

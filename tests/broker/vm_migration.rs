@@ -1,11 +1,11 @@
 //! A VM that migrates between the hosts of its primary site.
 
-use landfall_kit::process::{Cluster, Node, entry, eventually};
+use landfall_kit::process::{Cluster, Node, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LONG, P_CAP, SOON, WORK, check, enable, export, goes_on, join_up, newest, number, primaries, put, replicas,
-    runs_at, text, workload,
+    DISKS, LONG, SOON, WORK, check, enable, export, goes_on, newest, number, primaries, put, replicas, runs_at, text,
+    workload,
 };
 
 /// What may be sent after a migration: 2 % of the first disk.
@@ -17,28 +17,25 @@ fn migrated_vm_needs_no_full_copy_and_a_vm_on_two_hosts_is_a_conflict() {
     let p = primaries(&["p1", "p2", "p3"]).create();
     let [p1, p2, p3] = ["p1", "p2", "p3"].map(|name| p.node(name));
     for node in [p1, p2] {
-        node.start();
-        node.wait_ready();
+        node.start_and_wait();
     }
-    p1.cli(["cluster", "init", "--name", p.name(), "--cap", P_CAP]);
+    p.init_first();
     join(p1, p2);
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     put(&workload(WORK), p1);
     enable(p1, WORK);
     goes_on(r.first(), WORK);
     check_migration(&r, p1, p2);
 
     // R does not know this host yet, so the sites must exchange their member lists.
-    p3.start();
-    p3.wait_ready();
+    p3.start_and_wait();
     join(p1, p3);
     check_migration(&r, p2, p3);
     conflict(&r, p3, p1);
 }
 
 fn join(at: &Node, node: &Node) {
-    let token = text(&at.cli(["token", "create"])["token"]);
-    node.cli(["cluster", "join", &token]);
+    node.join_through(at);
     eventually(SOON, "the members to see each other", || {
         let seen = entry(&at.cli(["node", "list"]), node.name());
         if seen["state"] == "up" { Ok(()) } else { Err(seen.to_string()) }
@@ -84,10 +81,9 @@ fn check_migration(r: &Cluster, from: &Node, to: &Node) {
 
 fn conflict(r: &Cluster, sender: &Node, rival: &Node) {
     let copy = put(&workload(WORK), rival);
-    let shown = eventually(LONG, "the conflict to be seen", || {
-        let shown = sender.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
+    let shown = sender.wait_for(LONG, "the conflict to be seen", ["vm", "show", WORK], |shown| {
         // Do not wait on health: an answer that began before the commit already shows it as critical.
-        if shown["rivals"] != Value::Array(Vec::new()) { Ok(shown) } else { Err(shown.to_string()) }
+        shown["rivals"] != Value::Array(Vec::new())
     });
     assert_eq!(shown["health"], "critical");
     assert_eq!(shown["rivals"], Value::from(vec![rival.name()]));

@@ -9,8 +9,7 @@ const LONG: Duration = Duration::from_secs(120);
 
 fn site(name: &str, mut node: NodeSpec, panics_in: &str) -> Cluster {
     node.environment.push(("LANDFALL_PLANTED_PANIC".to_owned(), panics_in.to_owned()));
-    let cluster =
-        Cluster::of(env!("CARGO_BIN_EXE_landfall"), name, &format!("{name}.contoso.test")).spec(node).create();
+    let cluster = Cluster::named(env!("CARGO_BIN_EXE_landfall"), name).spec(node).create();
     cluster.start_agents();
     cluster
 }

@@ -4,11 +4,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use landfall_kit::power::PowerDisk;
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, other, reasons, replicated};
-use crate::stage::{LONG, WORK, enable, goes_on, holder, join_up, primaries, put, replicas, workload};
+use crate::stage::{LONG, WORK, enable, goes_on, holder, primaries, put, replicas, workload};
 
 /// Starts two hosts with fault-injecting replica disks. Returns `None` if such disks cannot be mounted.
 fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
@@ -18,8 +18,7 @@ fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
         fs::remove_dir(node.storage_path()).unwrap();
         symlink(disk.path(), node.storage_path()).unwrap();
     }
-    r.start_agents();
-    r.form();
+    r.start_and_form();
     Some((disks, r))
 }
 
@@ -77,10 +76,9 @@ fn full_disk_error_clears_when_space_is_freed_even_while_replication_is_paused()
     let r = replicas().node("r1").create();
     fs::remove_dir(r.first().storage_path()).unwrap();
     symlink(disk.path(), r.first().storage_path()).unwrap();
-    r.start_agents();
-    r.form();
+    r.start_and_form();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     r.first().cli(["settings", "set", "node_down_after=2s"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use landfall_kit::process::{Cluster, Node, entry, eventually};
+use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, quick};
 
 use crate::links::Lines;
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, noted, other, replicate, replicated};
-use crate::stage::{DISKS, LONG, WORK, goes_on, holder, newest, number, primaries, quick, replicas, testing};
+use crate::stage::{DISKS, LONG, WORK, goes_on, holder, newest, number, primaries, replicas};
 
 /// Two nodes that keep replicas, and a witness.
 fn two_hosts_and_witness() -> Cluster {
@@ -34,15 +34,11 @@ fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
     });
     held.lose();
     second.continue_agent();
-    eventually(LONG, "the holder to be held for lost", || {
-        let seen = entry(&second.try_cli(["node", "list"]).map_err(|failure| failure.to_string())?, held.name());
-        if seen["state"] == "down" { Ok(()) } else { Err(seen.to_string()) }
-    });
+    second.wait_until_down(LONG, held.name());
     assert_eq!(holder(second, WORK), held.name(), "a copy that lags does not take over");
     assert_eq!(members(second), Ok(vec![held.name().to_owned()]));
 
-    held.start();
-    held.wait_ready();
+    held.start_and_wait();
     in_sync(second, 2);
     assert!(eventually(LONG, "the holder's points", || newest(second, WORK)) > alone);
     goes_on(second, WORK);
@@ -83,11 +79,9 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_recovery_poi
     // Suspend the primary, so that the replacement gets no point.
     p.first().stop_agent();
     held.lose();
-    second.start();
-    second.wait_ready();
+    second.start_and_wait();
     let seeding = held_by(second, second.name());
-    held.start();
-    held.wait_ready();
+    held.start_and_wait();
     let back = held_by(second, held.name());
     assert!(number(&back["epoch"]) > number(&seeding["epoch"]));
     assert!(eventually(LONG, "the holder's points", || newest(second, WORK)) >= told);
@@ -123,7 +117,7 @@ const LEASE_MS: i64 = 6000;
 #[test]
 fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_primary_reaches_it() {
     let mut lines = Lines::default();
-    let nodes = ["r1", "r2", "r3"].map(|name| testing(name, "lease_ms", LEASE_MS.into()));
+    let nodes = ["r1", "r2", "r3"].map(|name| NodeSpec::new(name).with_testing(&format!("lease_ms = {LEASE_MS}")));
     let r = lines.start(replicas(), nodes.into());
     let p = lines.start(primaries(&[]), vec![quick("p1")]);
     replicate(&p, &r, 2);
@@ -140,10 +134,7 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
     held_by(second, second.name());
     assert_eq!(members(held), Ok(both), "the old one has not heard of it");
     // Points that both copies had staged may still be acknowledged, but none after the first failure.
-    let shown = eventually(LONG, "the primary to be refused", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["fault"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
-    });
+    let shown = p1.wait_for(LONG, "the primary to be refused", ["vm", "show", WORK], |shown| !shown["fault"].is_null());
     eventually(LONG, "two other tries to fail", || {
         let now = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         let failed = |shown: &serde_json::Value| number(&shown["statistics"]["failures"]);

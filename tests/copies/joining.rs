@@ -5,7 +5,7 @@ use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 use crate::links::Lines;
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, replicated};
-use crate::stage::{LONG, SOON, WORK, goes_on, holder, newest, number, owner, replicas, testing, workload};
+use crate::stage::{LONG, SOON, WORK, goes_on, holder, newest, number, owner, replicas, workload};
 
 /// An isolated replica host keeps acknowledging for two leases, which must cover the scenario.
 const LEASE_MS: i64 = 6000;
@@ -27,7 +27,8 @@ struct Stage {
 
 impl Stage {
     fn set() -> Self {
-        let mut specs: Vec<NodeSpec> = ["r1", "r2", "r3"].map(|name| testing(name, "lease_ms", LEASE_MS.into())).into();
+        let mut specs: Vec<NodeSpec> =
+            ["r1", "r2", "r3"].map(|name| NodeSpec::new(name).with_testing(&format!("lease_ms = {LEASE_MS}"))).into();
         specs[0].config.insert("storage".into(), toml::Value::Array(Vec::new()));
         let mut lines = Lines::default();
         let r = lines.start(replicas(), specs);
@@ -96,8 +97,7 @@ fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its
     in_sync_at(owner, &[joiner.name()]);
     p.first().continue_agent();
     goes_on(owner, WORK);
-    held.start();
-    held.wait_ready();
+    held.start_and_wait();
     in_sync(owner, 2);
     goes_on(owner, WORK);
     every_member_has_what_was_acknowledged(&p, r, owner);

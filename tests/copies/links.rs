@@ -16,15 +16,14 @@ impl Lines {
     pub fn start(&mut self, cluster: ClusterBuilder, mut specs: Vec<NodeSpec>) -> Cluster {
         let before = |spec: &mut NodeSpec| [Port::Control, Port::Data].map(|port| Relay::before(port, spec));
         let relays: Vec<[Relay; 2]> = specs.iter_mut().map(before).collect();
-        let cluster = specs.into_iter().fold(cluster, ClusterBuilder::spec).create();
+        let cluster = cluster.specs(specs).create();
         for (node, [control, data]) in cluster.nodes().iter().zip(relays) {
             control.lead_to(node);
             data.lead_to(node);
             self.control.insert(node.name().to_owned(), control);
             self.data.insert(node.name().to_owned(), data);
         }
-        cluster.start_agents();
-        cluster.form();
+        cluster.start_and_form();
         cluster
     }
 

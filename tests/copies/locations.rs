@@ -16,8 +16,7 @@ fn start_with_large(r: &Cluster) {
         let section = format!("\n[[storage]]\nname = \"large\"\npath = \"{}\"\n", large(node).display());
         fs::write(node.config_file(), fs::read_to_string(node.config_file()).unwrap() + &section).unwrap();
     }
-    r.start_agents();
-    r.form();
+    r.start_and_form();
 }
 
 fn large(node: &Node) -> PathBuf {
@@ -75,8 +74,7 @@ fn manually_moved_replica_directory_is_reported_and_reused_by_a_storage_move() {
     node.kill_agent();
     let moved = large(node).join(folder_name());
     fs::rename(node.storage_path().join(folder_name()), &moved).unwrap();
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     eventually(LONG, "the VM's status to name the directory", || {
         let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?.to_string();
         if shown.contains(moved.to_str().unwrap()) { Ok(()) } else { Err(shown) }

@@ -4,15 +4,14 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::PathBuf;
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Node, NodeSpec, eventually, pair_with_one_copy};
 use landfall_replica::folder::Manifest;
 use landfall_replica::image::durable;
 use serde_json::{Value, json};
 
 use crate::setup::{held_by, in_sync, other, reasons, replicated};
 use crate::stage::{
-    LONG, WORK, check, enable, export, flip, flip_at_once, goes_on, holder, join_up, newest, primaries, put, replicas,
-    testing, workload,
+    LONG, WORK, check, enable, export, flip, flip_at_once, goes_on, holder, newest, primaries, put, replicas, workload,
 };
 
 fn states(node: &Node) -> Vec<Value> {
@@ -187,10 +186,10 @@ fn every_point_restores(node: &Node) {
 #[test]
 fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy() {
     // The first point stays, whatever comes after it.
-    let apart = |name: &str| testing(name, "point_interval_ms", 900_000.into());
+    let apart = |name: &str| NodeSpec::new(name).with_testing("point_interval_ms = 900000");
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
     let p = primaries(&["p1"]).start();
-    join_up(&p, &r);
+    pair_with_one_copy(&p, &r);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     let held = r.node(&holder(r.first(), WORK));

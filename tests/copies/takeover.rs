@@ -1,11 +1,11 @@
 //! A second copy takes over from a lost replica host, which later catches up.
 
-use landfall_kit::process::{Node, eventually};
+use landfall_kit::process::{Node, NodeSpec, eventually};
 use serde_json::{Value, json};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, noted, other, reasons, replicated};
-use crate::stage::{DISKS, LONG, WORK, check, export, goes_on, holder, number, replicas, testing};
+use crate::stage::{DISKS, LONG, WORK, check, export, goes_on, holder, number, replicas};
 
 #[test]
 fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta() {
@@ -32,8 +32,7 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
     let sent = number(&after["sent_bytes"]) - number(&before["sent_bytes"]);
     assert!(sent < DISKS[0].1 / 4, "change sets only: {sent} bytes; {listed}");
 
-    lost.start();
-    lost.wait_ready();
+    lost.start_and_wait();
     in_sync(left, 2);
     let copied = eventually(LONG, "the host to say what it copied", || noted(lost, "copy_joined", "bytes"));
     println!("{copied} bytes were copied to the host that returned");
@@ -51,7 +50,7 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
 
 #[test]
 fn retained_recovery_points_survive_a_takeover_by_either_replica_copy() {
-    let apart = |name: &str| testing(name, "point_interval_ms", 3000.into());
+    let apart = |name: &str| NodeSpec::new(name).with_testing("point_interval_ms = 3000");
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
     let p = replicated(&r, 2);
     // `vm enable` retains a few older points. A point that is listed only while it is read does not count.
@@ -76,8 +75,7 @@ fn retained_recovery_points_survive_a_takeover_by_either_replica_copy() {
             assert!(after.contains(point), "turn {turn}: {point} was listed, and is not: {before:?}, {after:?}");
         }
         goes_on(left, WORK);
-        lost.start();
-        lost.wait_ready();
+        lost.start_and_wait();
         in_sync(left, 2);
     }
     every_member_has_what_was_acknowledged(&p, &r, r.first());

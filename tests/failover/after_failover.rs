@@ -60,8 +60,7 @@ fn disable_after_completed_failover_keeps_the_vm_running_as_a_local_vm() {
     runs(r1);
     assert_eq!(r1.family().with_argument("write"), guest, "the same process");
     // If the old site returns, it places no replica here and names the remedy.
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     at_step(p1, "branched");
     let barred = p1.try_cli(["vm", "disable", WORK]).unwrap_err();
     assert!(barred.code == "branched" && format!("{barred:?}").contains("--keep there"), "{barred}");
@@ -77,8 +76,7 @@ fn disks_of_the_losing_side_of_a_split_brain_are_kept_until_discarded() {
     let (r1, p1) = (r.first(), p.first());
     p1.lose();
     let begun = failover(r1, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     at_step(p1, "branched");
     refused(p1, &["resolve", WORK, "--keep", "here"], "not_confirmed");
     let plan = failover(p1, &["resolve", WORK, "--keep", "here", "--dry-run"]).unwrap();

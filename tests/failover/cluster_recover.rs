@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
+use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair_with_one_copy, quick};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, begin_to_stop, enable, failover, goes_on, guests, lingering, quick,
-    records, refused, run_images, runs, status,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, begin_to_stop, enable, failover, goes_on, guests, lingering, records,
+    refused, run_images, runs, status,
 };
 
 /// The number of attempts to reach the release before the replica site notices that it has lost quorum.
@@ -19,8 +19,7 @@ fn replicated(second: &str) -> (Cluster, Cluster, std::path::PathBuf) {
     let (r, p) = (r.spec(quick("r1")), p.spec(quick("p1")));
     let (r, p) = if second.starts_with('r') { (r.spec(spec), p) } else { (r, p.spec(spec)) };
     let (r, p) = (r.start(), p.start());
-    pair(&p, &r);
-    r.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
+    pair_with_one_copy(&p, &r);
     let folder = lingering(&gate(p.first())).create_in(&p.first().vm_path()).unwrap();
     runs(p.first());
     enable(&p, &["--timeout", "55s"]);
@@ -64,8 +63,7 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
         }
         std::fs::remove_file(gate(p1)).unwrap();
         failover(p1, &["cancel", WORK, "--timeout", "50s"]).unwrap();
-        gone.start();
-        gone.wait_ready();
+        gone.start_and_wait();
         // R lists points without a majority, too. The next try needs one that counts at P.
         let counted = || p1.cli(["vm", "show", WORK])["last_point_at"].clone();
         let before = counted();
@@ -115,8 +113,7 @@ fn site_that_lost_its_record_of_a_planned_failover_in_quorum_recovery_waits_for_
     released(p1, holder, left);
     let last = records(p1, &folder);
     holder.lose();
-    left.start();
-    left.wait_ready();
+    left.start_and_wait();
     recover(left, holder);
     at_step(left, "unknown");
     let open = eventually(LONG, "P to be told that R does not know", || {

@@ -110,8 +110,7 @@ fn failover_is_refused_if_no_host_has_an_intact_copy_of_the_recovery_point() {
     assert!(failure.code == "damaged" && !failure.remedy.unwrap().contains("--force"), "its disks are copied");
 
     // The primary still has the correct data.
-    p.first().start();
-    p.first().wait_ready();
+    p.first().start_and_wait();
     r1.cli(["vm", "resume", WORK]);
     goes_on(r1);
     failover(r1, &["test", WORK, "--timeout", "55s"]).unwrap();
@@ -131,7 +130,6 @@ fn weekly_scrub_finds_and_repairs_silent_corruption() {
     }
     fs::write(files.join("proofs"), proofs.to_string()).unwrap();
     File::open(files.join("lock")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-    other.start();
-    other.wait_ready();
+    other.start_and_wait();
     eventually(LONG, "the repair", || other.events().iter().any(|event| event["kind"] == "point_repaired"));
 }

@@ -5,11 +5,11 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair_both_ways};
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair_both_ways, quick};
 use serde_json::{Value, json};
 
 use crate::site::{sites, until};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, quick, run_images};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, run_images};
 
 /// A VM with the disks vda and vdb, whose guest writes nothing.
 pub fn make(home: &Node, name: &str) -> PathBuf {

@@ -12,8 +12,7 @@ fn restart_with(node: &Node, change: impl Fn(String) -> String) {
     let text = std::fs::read_to_string(node.config_file()).unwrap();
     std::fs::write(node.config_file(), change(text)).unwrap();
     node.kill_agent();
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! Two VMs with the same UUID, such as clones of a template, must not share a replica.
 
-use landfall_kit::process::{Cluster, eventually, pair};
+use landfall_kit::process::{Cluster, eventually, pair, quick};
 
 use crate::stage::{
-    LANDFALL, LONG, R_CAP, WORK, goes_on, points, quick, records_of_newest, records_of_point, replicated, runs,
-    workload,
+    LANDFALL, LONG, R_CAP, WORK, goes_on, points, records_of_newest, records_of_point, replicated, runs, workload,
 };
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";

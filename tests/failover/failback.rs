@@ -37,8 +37,7 @@ fn disaster(lost: &Cluster, other: &Cluster) {
 }
 
 fn revive(node: &Node) {
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
 }
 
 fn is_barred(node: &Node) {

@@ -89,8 +89,7 @@ fn untrusted_site_cannot_stop_the_failed_over_vm_before_or_after_replication_is_
     // The old site decides while the refusal cannot reach it, and its agent asks later.
     r1.kill_agent();
     failover(p1, &keep_here[..5]).unwrap();
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
     until(p1, &["failover", "status", WORK], "its choice to be open again", |is| is["branch"]["keep"].is_null());
 
     // An older point can be tested beside the VM.

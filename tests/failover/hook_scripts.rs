@@ -86,8 +86,7 @@ fn failing_hook_blocks_planned_but_not_unplanned_failover_and_reruns_after_a_cra
     at("begin", "");
     at("end", "exit 3");
     install(p1, folder);
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
     let home = p1.call_within(2 * LONG, ["site", "failback", "--yes"]);
     assert!(home.code == Some(1) && format!("{home}").contains("exited with status 3 at end"), "{home}");

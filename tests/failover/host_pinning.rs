@@ -20,10 +20,7 @@ fn failed_over_vm_is_not_started_elsewhere_while_its_host_is_unreachable() {
     holder.freeze();
     // Both hosts must agree, because the leader informs the other one.
     for asked in r.nodes().iter().filter(|node| node.name() != holder.name()) {
-        asked.wait_for(LONG, "the host to be held for lost", ["node", "list"], |nodes| {
-            let mut listed = nodes.as_array().into_iter().flatten();
-            listed.any(|node| node["node"] == holder.name() && node["state"] == "down")
-        });
+        asked.wait_until_down(LONG, holder.name());
     }
     let since = Instant::now();
     while since.elapsed() < WATCHED {

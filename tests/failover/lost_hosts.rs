@@ -1,10 +1,10 @@
 //! Hosts that are lost during a failover: the one that runs the VM, or the original primary host.
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair_both_ways};
+use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair_both_ways, quick};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, is, node_of, quick, refused,
-    replicated, run_images, runs, twice, workload,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, is, node_of, refused, replicated,
+    run_images, runs, twice, workload,
 };
 
 #[test]
@@ -39,8 +39,7 @@ fn forced_failover_cancel_works_without_the_lost_host_which_cleans_up_when_it_re
     goes_on(left);
     assert_ne!(left.cli(["vm", "locate", WORK])["node"], gone.name());
 
-    gone.start();
-    gone.wait_ready();
+    gone.start_and_wait();
     let branch = begun["promotion"].as_str().unwrap();
     eventually(LONG, "what ran there to be kept aside", || {
         let events = gone.events();

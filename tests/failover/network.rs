@@ -121,8 +121,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     assert!(!file.contains_key("seed") && !Path::new(&seed).exists());
 
     // The original VM never got a seed. It is off now, because its process died with the host.
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     assert!(!fs::read_to_string(folder.join("stdout.log")).unwrap().contains("instance-id"), "no seed at home");
     goes_on(r1);
     network(r1, &["clear", WORK, "--adapter", "eth0", "--ipv6"]);

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, Port, Relay, eventually, pair_and_enable};
+use landfall_kit::process::{Cluster, NodeSpec, Port, Relay, eventually, pair_and_enable, quick};
 
 use crate::data_preservation::attach;
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, begin_to_stop, enable, failover, goes_on, guests, insist, lingering,
-    quick, records, refused, replicated, run_images, runs, status,
+    records, refused, replicated, run_images, runs, status,
 };
 
 #[test]
@@ -28,8 +28,7 @@ fn planned_failover_loses_no_writes_and_cancel_restarts_the_vm_at_the_primary() 
 
     // Neither the restarted VM service nor the agent may start the VM at the old site.
     p1.lose();
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     p1.wait_for(LONG, "p1 to see its VM again", ["vm", "show", WORK], |shown| shown["vm_state"] == "stopped");
     assert_eq!((guests(p1), records(p1, &folder)), (0, last));
     refused(p1, &["cancel", WORK], "departed");
@@ -94,8 +93,7 @@ fn planned_failover_to_an_unreachable_site_keeps_the_vm_running_and_can_be_cance
     refused(p1, &["planned", WORK, "--yes"], "failing_over");
     failover(p1, &["cancel", WORK, "--timeout", "50s"]).unwrap();
     runs(p1);
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
     goes_on(r1);
     assert_eq!(guests(r1), 0);
 }
@@ -107,11 +105,9 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let relay = Relay::before(Port::Control, &mut spec);
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).create();
     relay.lead_to(r.first());
-    r.start_agents();
-    r.form();
+    r.start_and_form();
     // A call back through the connection of r1 would go round the relay.
-    let mut p1 = quick("p1");
-    p1.config["testing"].as_table_mut().unwrap().insert("never_call_back".to_owned(), true.into());
+    let p1 = NodeSpec::new("p1").with_testing("interval_ms = 300\nnever_call_back = true");
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
     pair_and_enable(&p, &r);
     lingering(gate).create_in(&p.first().vm_path()).unwrap();
@@ -175,8 +171,7 @@ fn planned_failover_waits_until_a_new_disk_is_replicated() {
     eventually(LONG, "the failover to wait for it", || status(p1)["fault"].to_string().contains("disk vdc"));
     assert_eq!(guests(p1), 1, "the VM runs meanwhile");
 
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
     at_step(r1, "running");
     let exported = r.folder().join("arrived");
     r1.cli(["point", "export", WORK, &exported.display().to_string()]);

@@ -12,9 +12,8 @@ use crate::stage::{
 
 /// Waits for the resync, and returns the wire bytes since the sender started.
 fn wire_bytes_after_resync(node: &Node) -> u64 {
-    let shown = eventually(LONG, "the comparison", || {
-        let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["compared"].is_null() || shown["sent_point"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
+    let shown = node.wait_for(LONG, "the comparison", ["vm", "show", WORK], |shown| {
+        !shown["compared"].is_null() && !shown["sent_point"].is_null()
     });
     shown["wire_bytes"].as_u64().unwrap()
 }
@@ -113,8 +112,7 @@ fn reversing_replication_completes_although_the_agents_of_both_sites_are_killed(
     at_step(r1, "running");
     p1.kill_agent();
     failover(r1, &["reverse", WORK]).unwrap_err();
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     insist(r1, &["reverse", WORK], &[]);
     r1.restart_agent();
     p1.restart_agent();
@@ -138,8 +136,7 @@ fn unplanned_failover_is_completed_and_reversed_and_the_original_vms_disks_stay_
     refused(r1, &["reverse", WORK], "not_completed");
     failover(r1, &["complete", WORK]).unwrap();
     at_step(r1, "completed");
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     let branched = at_step(p1, "branched");
     assert_eq!((&branched["branch"]["at"], &branched["right_to_run"]), (&R_CAP.into(), &true.into()), "{branched}");
     let shown = p1.cli(["vm", "show", WORK]);

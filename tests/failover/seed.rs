@@ -66,10 +66,8 @@ fn after_a_seed_import_only_later_changes_are_sent() {
     r.node(&holder).restart_agent();
     p1.cli(["vm", "resume", WORK]);
     goes_on(r1);
-    let shown = eventually(LONG, "the comparison to be shown", || {
-        let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
-        if shown["compared"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
-    });
+    let shown =
+        p1.wait_for(LONG, "the comparison to be shown", ["vm", "show", WORK], |shown| !shown["compared"].is_null());
     let (disks, wire) = (20 << 20, shown["wire_bytes"].as_u64().unwrap());
     assert!(wire < disks / 5, "{wire} bytes on the wire for {disks} of disks");
     println!("a seed of {disks} bytes was carried; {wire} bytes crossed the line since");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair_both_ways};
+use landfall_kit::process::{Cluster, Node, NodeSpec, QUICK_INTERVAL_MS, VmFolder, eventually, pair_both_ways};
 use serde_json::{Value, json};
 
 use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP};
@@ -13,9 +13,7 @@ const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "2000
 
 /// A node with `testing` in its file.
 pub fn spec(node: &str, testing: &str) -> NodeSpec {
-    let mut spec = NodeSpec::new(node);
-    spec.config
-        .insert("testing".to_owned(), format!("interval_ms = 300\n{testing}").parse::<toml::Table>().unwrap().into());
+    let mut spec = NodeSpec::new(node).with_testing(&format!("interval_ms = {QUICK_INTERVAL_MS}\n{testing}"));
     // As all guests of the tests, that of `guestfish` runs without KVM.
     spec.environment.push(("LIBGUESTFS_BACKEND_SETTINGS".to_owned(), "force_tcg".to_owned()));
     spec
@@ -23,9 +21,8 @@ pub fn spec(node: &str, testing: &str) -> NodeSpec {
 
 /// Both sites, each with a way to the other; `testing` shortens their times.
 pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
-    let spec = |node: &str| spec(node, testing);
-    let r = r_nodes.iter().fold(Cluster::of(LANDFALL, "Away", R_CAP), |cluster, node| cluster.spec(spec(node))).start();
-    let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1")).start();
+    let r = Cluster::of(LANDFALL, "Away", R_CAP).specs(r_nodes.iter().map(|node| spec(node, testing))).start();
+    let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", testing)).start();
     pair_both_ways(&p, &r);
     (r, p)
 }
@@ -138,8 +135,7 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
     assert_eq!(r1.try_cli(["site", "failback", "--yes"]).unwrap_err().code, "peer_unreachable");
 
     // One old copy runs again, and writes what the other site never gets.
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     drop(p1.try_cli(["vm", "start", "db"]));
     until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
     let home = p1.cli(["site", "failback", "--name", "Home"]);
@@ -197,8 +193,7 @@ fn site_failovers_can_be_cancelled_and_an_oversized_vm_blocks_no_other_vm() {
     assert!(night.stderr.contains("--overcommit") && !night.stderr.contains("--force"), "{night}");
     let first = r1.cli(["site", "status", "last"])["id"].to_string();
     r1.cli(["site", "failover", "Home", "--yes", "--force"]);
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     let asked = || p1.try_cli(["site", "failback", "--yes", "--force"]).unwrap_err().code;
     eventually(LONG, "home to be refused", || asked() == "only_from_away");
     assert_eq!(r1.try_cli(["site", "cancel"]).unwrap_err().code, "not_confirmed");

@@ -97,8 +97,7 @@ fn more_vms_than_fit_in_one_log_entry_are_protected_and_failed_over() {
 fn more_vms_than_fit_in_one_log_entry_fail_back() {
     let (_r, p) = many_failed_over();
     let p1 = p.first();
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
     run_with_many(p1, "site failback --yes");
     assert_eq!(p1.cli(["site", "status"])["peers"][0]["sent"], many());

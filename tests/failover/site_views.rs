@@ -66,8 +66,7 @@ fn api_lists_of_vms_and_site_failovers_reflect_an_outage_and_a_cancellation() {
     assert_eq!((&screenshot["run"], &screenshot["png"]), (&first["id"], &json!("cG5n")));
     assert_eq!(get(r1, "/v1/vms/dns/screenshot?run=99").unwrap_err().class, Class::NotFound);
 
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     let plan = until(r1, &["site", "resolve", "--keep", R_CAP, "--dry-run"], "both versions", |plan| {
         plan["vms"][0]["activity"][1].is_object()
     });

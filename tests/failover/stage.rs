@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, Failure, Node, NodeSpec, VmFolder, eventually, pair_and_enable};
+use landfall_kit::process::{Cluster, Failure, Node, VmFolder, eventually, pair_and_enable, quick};
 use serde_json::Value;
 
 /// The deadline for an election, a host's loss or an initial replication on a busy machine.
@@ -25,13 +25,6 @@ pub const GUEST_LENGTH: &str = "16384";
 pub const DISKS_BYTES: u64 = (20 << 20) + 3 * 512;
 /// The disks and their sizes.
 const DISKS: [(&str, u64); 2] = [("vda", 16 << 20), ("vdb", (4 << 20) + 3 * 512)];
-
-/// A node whose change sets are due at once.
-pub fn quick(node: &str) -> NodeSpec {
-    let mut spec = NodeSpec::new(node);
-    spec.config.insert("testing".to_owned(), toml::toml! { interval_ms = 300 }.into());
-    spec
-}
 
 /// A [`workload`] that does not stop before the file `gate` exists.
 pub fn lingering(gate: &Path) -> VmFolder {
@@ -75,8 +68,7 @@ fn guest(program: &str) -> Vec<&str> {
 
 /// The replica's cluster and the primary's, paired.
 pub fn clusters(r_nodes: &[&str]) -> (Cluster, Cluster) {
-    let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP);
-    let r = r_nodes.iter().fold(r, |cluster, node| cluster.spec(quick(node))).start();
+    let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).quick_nodes(r_nodes).start();
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).start();
     pair_and_enable(&p, &r);
     (r, p)
@@ -112,9 +104,7 @@ pub fn replicated_vm(r_nodes: &[&str], vm: &VmFolder) -> (Cluster, Cluster, Path
 /// Waits until the workload runs at some node of `node`'s cluster.
 #[track_caller]
 pub fn runs(node: &Node) {
-    node.wait_for(LONG, &format!("{WORK} to run where {} is", node.name()), ["vm", "show", WORK], |shown| {
-        shown["vm_state"] == "running"
-    });
+    node.wait_until_running(LONG, WORK);
 }
 
 /// How many guests run at a node.
@@ -205,9 +195,7 @@ pub fn node_of<'a>(cluster: &'a Cluster, status: &Value) -> &'a Node {
 /// Waits until the VM has `role` at the site of `node`.
 #[track_caller]
 pub fn is(node: &Node, role: &str) -> Value {
-    node.wait_for(LONG, &format!("the VM to be a {role} at {}", node.name()), ["vm", "show", WORK], |shown| {
-        shown["role"] == role
-    })
+    node.wait_for_role(LONG, WORK, role)
 }
 
 /// Retries the subcommand until it succeeds, or fails with a code in `taken`, which means that an earlier attempt

@@ -70,8 +70,7 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     assert_eq!((holder.family().with_argument("write"), guests(other)), (guest, 0));
 
     // The old primary is back: two branches, and nothing is sent.
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     let branched = at_step(p1, "branched");
     assert_eq!(branched["branch"]["promotion"], begun["promotion"], "{branched}");
     let shown = p1.cli(["vm", "show", WORK]);

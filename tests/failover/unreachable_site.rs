@@ -1,22 +1,20 @@
 //! A site behind a one-way link still counts as alive. Once it is dead, the estimate of its data loss stops growing.
 
-use landfall_kit::process::{Cluster, Node, eventually, pair};
+use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy, quick};
 use serde_json::Value;
 
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, failover, goes_on, quick, refused, runs, workload};
+use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, failover, goes_on, refused, runs, workload};
 
 /// A hub of two nodes that do not call back, and a branch whose ports lead nowhere, which sends its VM to the hub.
 fn hub_and_branch() -> (Cluster, Cluster) {
-    let hub = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(quick("r1")).spec(quick("r2"));
-    let testing = toml::toml! { interval_ms = 300 never_call_back = true };
-    let hub = hub.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).start();
+    let hub = Cluster::of(LANDFALL, "Cluster-R", R_CAP).node("r1").node("r2");
+    let hub = hub.with_testing("interval_ms = 300\nnever_call_back = true").start();
     let mut spec = quick("p1");
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:10".into());
     let branch = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start();
-    pair(&branch, &hub);
     // One copy: the other node hears the branch only if that happens to ask it.
-    hub.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
+    pair_with_one_copy(&branch, &hub);
     workload("").create_in(&branch.first().vm_path()).unwrap();
     runs(branch.first());
     enable(&branch, &["--timeout", "55s"]);

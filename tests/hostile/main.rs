@@ -19,7 +19,7 @@ mod unauthorized;
 
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, ClusterBuilder, NodeSpec};
+use landfall_kit::process::{Cluster, ClusterBuilder};
 
 /// The deadline for quick events.
 const SOON: Duration = Duration::from_secs(60);
@@ -31,10 +31,5 @@ const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 
 /// A cluster called `name` whose change sets are due at once.
 fn cluster(name: &str, nodes: &[&str]) -> ClusterBuilder {
-    let cap = format!("{}.contoso.test", name.to_lowercase());
-    nodes.iter().fold(Cluster::of(LANDFALL, name, &cap), |cluster, node| {
-        let mut spec = NodeSpec::new(node);
-        spec.config.insert("testing".to_owned(), toml::toml! { interval_ms = 300 }.into());
-        cluster.spec(spec)
-    })
+    Cluster::named(LANDFALL, name).quick_nodes(nodes)
 }

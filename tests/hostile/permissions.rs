@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
 use landfall_agent::cluster::membership::raft_wire::RaftFrame;
-use landfall_kit::process::{Node, VmFolder, eventually, pair};
+use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use landfall_kit::say_skipped;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::codec;
@@ -83,9 +83,8 @@ fn count_events(node: &Node, kind: &str, peer: &str) -> usize {
 fn requests_outside_the_callers_role_are_refused_and_logged() {
     let r = cluster("R", &["r1", "r2", "r3"]).witness("rw").start();
     let p = cluster("P", &["p1"]).start();
-    pair(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (r1, p1) = (r.first(), p.first());
-    r1.cli(["settings", "set", "replication_enabled=true", "copies=1"]);
     let folder = VmFolder::new("web").disk("vda", 1 << 20, 1);
     let vm = VmId(folder.uuid());
     folder.create_in(&p1.vm_path()).unwrap();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::{Node, VmFolder, eventually, fresh_wish, pair};
+use landfall_kit::process::{Node, VmFolder, eventually, fresh_wish, pair_with_one_copy};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
@@ -75,9 +75,8 @@ fn placed(p1: &Node, r: &landfall_kit::process::Cluster, name: &str) {
 fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() {
     let r = cluster("R", &["r1", "r2"]).witness("rw").start();
     let p = cluster("P", &["p1"]).start();
-    pair(&p, &r);
+    pair_with_one_copy(&p, &r);
     let (r1, p1) = (r.first(), p.first());
-    r1.cli(["settings", "set", "replication_enabled=true", "copies=1"]);
     placed(p1, &r, "first");
     let owner = r1.cli(["broker", "status"])["owner"].clone();
     let owner = r.node(owner.as_str().unwrap());

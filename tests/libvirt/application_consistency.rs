@@ -87,8 +87,7 @@ fn check_freeze_and_thaw(test: &str, with_late_freeze: bool) {
         in_guest("/bin/rm");
         // Otherwise the guest is asked again only after five minutes.
         p1.kill_agent();
-        p1.start();
-        p1.wait_ready();
+        p1.start_and_wait();
     }
 
     p1.cli(["settings", "set", "application_points=1"]);

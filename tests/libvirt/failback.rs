@@ -53,8 +53,7 @@ fn failback_restores_grown_changed_missing_and_undefined_images() {
     Machine::at(&site, away, "gone").write("vda", 0x22, "1M 1M");
     ["db", "gone"].into_iter().for_each(|vm| _ = away.virsh(&["destroy", vm, "--graceful"]));
 
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     for vm in ["db", "gone"] {
         r1.cli(["failover", "complete", vm]);
         eventually(LONG, "the reversal", || r1.try_cli(["failover", "reverse", vm, "--wait"]));
@@ -135,8 +134,7 @@ fn vms_failed_over_to_their_original_site_return_to_their_original_images_with_a
     home.virsh(&["setmaxmem", "db", "96M", "--config"]);
     // libvirt refuses it while a recovery point is read.
     eventually(LONG, "the resize", || home.try_virsh(&["blockresize", "grown", "vda", "4M"]));
-    r1.start();
-    r1.wait_ready();
+    r1.start_and_wait();
 
     let own = vms[0].folder.join("vda.qcow2").display().to_string();
     wait_for_output(p1, "site failback --dry-run", |plan| {

@@ -76,8 +76,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     assert!(number_after(&told, "begun at") >= known, "{told}");
 
     // Failback sends only the changes.
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     r1.cli(["failover", "complete", MAIL]);
     allow_return(&p);
     eventually(LONG, "the reversal to be taken", || r1.try_cli(["failover", "reverse", MAIL, "--timeout", "2m"]));
@@ -135,8 +134,7 @@ fn test_failover_and_failover_work_with_the_maximum_number_of_recovery_points() 
         exported_record(&r, &name) > number_after(&told, "begun at")
     });
 
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     allow_return(&p);
     eventually(LONG, "a way home", || r1.cli(["site", "failback", "--dry-run"])["blockers"] == serde_json::json!([]));
     assert_eq!(r1.cli(["site", "failback", "--yes"])["state"], "succeeded");

@@ -153,8 +153,7 @@ impl<'a> History<'a> {
                 self.write();
                 wait_for_vm_show(self.p.first(), "the line to be missed", |shown| shown["activity"] == "retrying");
                 self.write();
-                self.r.first().start();
-                self.r.first().wait_ready();
+                self.r.first().start_and_wait();
             }
             Step::Kill(victim, word) => {
                 let trap = Trap::set(host, word);

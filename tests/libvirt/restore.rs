@@ -242,8 +242,7 @@ fn vm_started_from_an_image_that_a_restore_replaced_is_not_replicated() {
 
     outdated.image("vda", "256M");
     outdated.start();
-    p2.start();
-    p2.wait_ready();
+    p2.start_and_wait();
     let is_on_hold = || p1.cli(["vm", "show", MAIL]).to_string().contains("the VM uses another image on p2");
     eventually(LONG, "replication to wait", is_on_hold);
     other.virsh(&["destroy", MAIL]);

@@ -13,7 +13,7 @@ use crate::contract::{self, FIRST, Hosts, OldDefinition, SECOND, Vm};
 use crate::machine::{Disk, Machine, uuid};
 use crate::site::{Host, Site, Users};
 use crate::site_histories::files::{BLOCK, blank};
-use crate::stage::{LANDFALL, LONG, P_CAP, node};
+use crate::stage::{LANDFALL, LONG, P_CAP, cluster_builder};
 
 /// A VM service process and its client.
 struct Service {
@@ -122,8 +122,7 @@ fn libvirt_backend_passes_the_shared_hypervisor_interface_tests() {
         return;
     }
     let site = Site::of(&["h1", "h2"], Users::Qemu);
-    let nodes = site.hosts().iter().map(|host| node(&site, host));
-    let cluster = nodes.fold(Cluster::of(LANDFALL, "Home", P_CAP), |cluster, node| cluster.spec(node)).create();
+    let cluster = cluster_builder(&site, "Home", P_CAP, "h").create();
     let hosts = Real::new(&site, &cluster);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let unknown: VmId = uuid("unknown").parse().unwrap();

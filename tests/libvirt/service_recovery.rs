@@ -135,8 +135,7 @@ impl<'a> Scenario<'a> {
         self.is_reached_at(ADDRESSES[1]);
         check(host);
 
-        p1.start();
-        p1.wait_ready();
+        p1.start_and_wait();
         wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
         run_cli(p1, "site failback --yes");
         self.is_reached_at(ADDRESSES[0]);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use landfall_api::shapes::Utc;
-use landfall_kit::process::{Cluster, Node, NodeSpec, pair_and_enable};
+use landfall_kit::process::{Cluster, ClusterBuilder, Node, NodeSpec, pair_and_enable};
 use landfall_proto::id::UnixMillis;
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ const PORT: u16 = 7443;
 
 /// A node that runs in the namespaces of `host` and protects its domains.
 pub fn node(site: &Site, host: &Host) -> NodeSpec {
-    let mut spec = NodeSpec::new(host.name());
+    let mut spec = NodeSpec::new(host.name()).with_testing("interval_ms = 1000\npoint_interval_ms = 0");
     // With the umask of the package's unit.
     let entrance = ["/bin/sh", "-c", "umask 066; exec nsenter \"$@\"", "sh"].map(str::to_owned);
     spec.within = [&entrance[..], &host.entrance()].concat();
@@ -42,20 +42,21 @@ pub fn node(site: &Site, host: &Host) -> NodeSpec {
     spec.config.insert("vm_service".to_owned(), service.into());
     spec.config.insert("listen".to_owned(), format!("0.0.0.0:{PORT}").into());
     spec.config.insert("advertise".to_owned(), format!("{}:{PORT}", host.address()).into());
-    spec.config.insert(
-        "testing".to_owned(),
-        "interval_ms = 1000\npoint_interval_ms = 0".parse::<toml::Table>().expect("TOML").into(),
-    );
     // Where `trap` puts its `virsh`.
     let programs = format!("{}/trap:{}", host.folder().display(), std::env::var("PATH").expect("a PATH"));
     spec.environment.push(("PATH".to_owned(), programs));
     spec
 }
 
-/// A cluster of the hosts whose names begin with `prefix`.
-pub fn cluster(site: &Site, name: &str, cap: &str, prefix: &str) -> Cluster {
+/// Describes a cluster of the hosts whose names begin with `prefix`.
+pub fn cluster_builder(site: &Site, name: &str, cap: &str, prefix: &str) -> ClusterBuilder {
     let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
-    hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(site, host))).start()
+    Cluster::of(LANDFALL, name, cap).specs(hosts.map(|host| node(site, host)))
+}
+
+/// Starts a cluster of the hosts whose names begin with `prefix`.
+pub fn cluster(site: &Site, name: &str, cap: &str, prefix: &str) -> Cluster {
+    cluster_builder(site, name, cap, prefix).start()
 }
 
 /// Starts and pairs the replica site and the primary site, and returns them in that order.
@@ -146,9 +147,7 @@ pub fn sent_bytes(node: &Node) -> u64 {
 /// Waits until the VM has `role` at the site of `node`.
 #[track_caller]
 pub fn wait_for_role(node: &Node, role: &str) {
-    node.wait_for(LONG, &format!("{MAIL} to be a {role} at {}", node.name()), ["vm", "show", MAIL], |shown| {
-        shown["role"] == role
-    });
+    node.wait_for_role(LONG, MAIL, role);
 }
 
 /// Waits for a line with `words` on a failed-over domain's console, which is a pseudoterminal and keeps no history.

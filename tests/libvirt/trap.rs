@@ -120,8 +120,7 @@ impl Victim {
         }
         drop(trap);
         if self == Self::Agent {
-            node.start();
-            node.wait_ready();
+            node.start_and_wait();
         } else if self == Self::Libvirtd {
             eventually(LONG, "the service to miss libvirtd", || {
                 node.cli(["node", "list"])[0]["vm_service"] == "degraded"

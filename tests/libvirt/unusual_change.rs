@@ -19,10 +19,9 @@ const FLOOR_BYTES: usize = 1024;
 fn recovery_point_before_a_mass_overwrite_outlives_retention_and_disabling_replication() {
     let Some(site) = site("an unusual change", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
-    let testing: toml::Table = "interval_ms = 500\npoint_interval_ms = 0\nday_ms = 4000".parse().unwrap();
+    let testing = "interval_ms = 500\npoint_interval_ms = 0\nday_ms = 4000";
     let [r, p] = [("Away", R_CAP, away), ("Home", P_CAP, home)].map(|(name, cap, host)| {
-        let mut spec = node(&site, host);
-        spec.config.insert("testing".to_owned(), testing.clone().into());
+        let mut spec = node(&site, host).with_testing(testing);
         spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), FLOOR_BYTES.to_string()));
         Cluster::of(LANDFALL, name, cap).spec(spec).start()
     });

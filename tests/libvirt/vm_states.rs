@@ -184,10 +184,8 @@ fn refused(home: Place<'_>, code: &str) {
     assert!(command.contains(&uuid(row.vm)), "{remedy}");
     // In place of an editor.
     home.shell(if remedy.contains("virsh edit") { "virsh define $1/live.xml" } else { command }).unwrap();
-    eventually(LONG, "the remedy to help", || {
-        let plan =
-            home.node.try_cli(["failover", "planned", row.vm, "--dry-run"]).map_err(|failure| failure.to_string())?;
-        if plan["blockers"] == serde_json::json!([]) { Ok(()) } else { Err(plan.to_string()) }
+    home.node.wait_for(LONG, "the remedy to help", ["failover", "planned", row.vm, "--dry-run"], |plan| {
+        plan["blockers"] == serde_json::json!([])
     });
 }
 

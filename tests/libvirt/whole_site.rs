@@ -15,7 +15,7 @@ use crate::guest::System;
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP, node};
+use crate::stage::{LONG, MAC, P_CAP, R_CAP, cluster_builder};
 
 pub const AGENT: &str = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
 const SCREEN: &str = "<video><model type='vga'/></video>";
@@ -28,12 +28,8 @@ pub fn adapter(mac: &str) -> String {
 
 /// Starts the replica site and the primary site, paired both ways, with `testing` in each configuration file.
 pub fn sites(site: &Site, testing: &str) -> (Cluster, Cluster) {
-    let [r, p] = [("Away", R_CAP, "r"), ("Home", P_CAP, "p")].map(|(name, cap, prefix)| {
-        let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
-        let testing = testing.parse::<toml::Table>().unwrap();
-        let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(site, host)));
-        cluster.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).start()
-    });
+    let [r, p] = [("Away", R_CAP, "r"), ("Home", P_CAP, "p")]
+        .map(|(name, cap, prefix)| cluster_builder(site, name, cap, prefix).with_testing(testing).start());
     pair_both_ways(&p, &r);
     (r, p)
 }
@@ -251,8 +247,7 @@ fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
     assert_eq!(column(&night["vms"], "result"), json!(["booted", "unproven", "unproven", "off", "unproven"]));
     let counted = crate::stage::wait_for_console_line(&site.hosts()[1], "db", "RECORDS begun");
 
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     let plan = wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
     assert_eq!(
         plan["vms"][2]["notes"],

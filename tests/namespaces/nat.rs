@@ -104,10 +104,10 @@ fn site_behind_nat_finds_its_peer_by_name_fails_back_and_learns_of_a_new_host() 
     let branch = Cluster::of(LANDFALL, "Branch", "branch.example.test").spec(b1).start();
     hub.start_agents();
     let (h1, h2) = (hub.first(), hub.node("h2"));
-    h1.cli(["cluster", "init", "--name", hub.name(), "--cap", hub.cap()]);
+    hub.init_first();
     fail_over_and_back(&branch, &hub, ["outside", "heard"]);
 
-    h2.cli(["cluster", "join", h1.cli(["token", "create"])["token"].as_str().unwrap()]);
+    h2.join_through(h1);
     until(branch.first(), "the new host", &["peer", "list"], |peers| peers[0]["members"][1]["outside"].is_string());
     let is_heard = |line: &&Value| line["from"] == "h2" && line["route"] == "heard";
     until(h2, "both ports of the branch", &["doctor"], |report| {

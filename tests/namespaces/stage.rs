@@ -37,7 +37,7 @@ impl Stage {
     /// Forms the cluster, and lets auditor and client begin.
     pub fn set() -> Self {
         let net = Net::new(&[&NODES[..], &[OUTSIDE, INTRUDER]].concat());
-        let r = NODES.iter().fold(Cluster::of(LANDFALL, "Cluster-R", CAP), |r, node| r.spec(spec(&net, node)));
+        let r = Cluster::of(LANDFALL, "Cluster-R", CAP).specs(NODES.map(|node| spec(&net, node)));
         let both = format!("{ADDRESS},{ADDRESS_V6}/64");
         let r = r.init(["--cap-address", &both, "--cap-interface", CLIENTS]).start();
         r.first().cli(["settings", "set", "replication_enabled=true", "copies=1", "--wait"]);
@@ -46,8 +46,7 @@ impl Stage {
         let at: SocketAddr = format!("10.78.0.50:{PORT}").parse().expect("an address");
         let auditor = Auditor::start(&audited, [at.ip(), ADDRESS_V6.parse().expect("an address")]);
         eventually(LONG, "somebody to have the address", || auditor.holders().first().cloned());
-        let invited = r.first().cli(["peer", "invite"]);
-        let code = invited["code"].as_str().expect("a pairing code").to_owned();
+        let code = r.first().invite();
         let agents = NODES.map(|name| format!("{}:{PORT}", net.address(name)).parse().expect("an address")).to_vec();
         let client = Client::start(net.of(OUTSIDE), code, at, agents);
         r.first().cli(["authorization", "add", client::CAP, "--storage", "default"]);

@@ -3,10 +3,10 @@
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 
-use landfall_kit::process::{Cluster, Node, eventually, pair_and_enable};
+use landfall_kit::process::{Cluster, Node, eventually, pair_and_enable, quick};
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, goes_on, guests, is, paired, quick, replicated, runs, workload,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, goes_on, guests, is, paired, replicated, runs, workload,
 };
 
 fn terminal(node: &Node, line: &str) -> Child {
@@ -128,8 +128,7 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     let started = confirmed(r1, &format!("failover unplanned {WORK} --wait"));
     assert!(shows(r1, "status").contains("0 received, 0 not replicated, 1 failed over"));
     has(shows(r1, &named(&started, "complete")), &["is final", "does not answer"]).unwrap();
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     at_step(p1, "branched");
     advised(r1, &format!("failover status {WORK}"), "--keep here");
     let resolved = confirmed(p1, &advised(p1, "status", "--keep there"));

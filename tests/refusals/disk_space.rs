@@ -176,9 +176,8 @@ fn recovery_points_made_after_failover_are_pruned_on_low_space_and_resume_once_s
 #[test]
 fn low_disk_space_does_not_prune_the_recovery_point_kept_from_before_a_mass_overwrite() {
     let p = cluster("P", &["p1"]).create();
-    let r = cluster("R", &["r1"]).each(|spec| {
-        let testing: toml::Table = "interval_ms = 300\npoint_interval_ms = 0\nday_ms = 10000".parse().unwrap();
-        spec.config.insert("testing".to_owned(), testing.into());
+    let r = cluster("R", &["r1"]).with_testing("interval_ms = 300\npoint_interval_ms = 0\nday_ms = 10000");
+    let r = r.each(|spec| {
         // Data that follows a gap is divided by the gap's hours, so the floor is far below the 12 MiB of `write`.
         spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "12288".to_owned()));
     });

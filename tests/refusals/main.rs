@@ -12,7 +12,7 @@ mod vms;
 
 use std::time::Duration;
 
-use landfall_kit::process::{Cluster, ClusterBuilder, Failure, Node, NodeSpec};
+use landfall_kit::process::{Cluster, ClusterBuilder, Failure, Node};
 
 /// The deadline for quick events.
 const SOON: Duration = Duration::from_secs(30);
@@ -24,14 +24,7 @@ const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 
 /// A cluster called `name` whose change sets are due at once.
 fn cluster(name: &str, nodes: &[&str]) -> ClusterBuilder {
-    let cap = format!("{}.contoso.test", name.to_lowercase());
-    nodes.iter().fold(Cluster::of(LANDFALL, name, &cap), |cluster, node| cluster.spec(quick(node)))
-}
-
-fn quick(node: &str) -> NodeSpec {
-    let mut spec = NodeSpec::new(node);
-    spec.config.insert("testing".to_owned(), toml::toml! { interval_ms = 300 }.into());
-    spec
+    Cluster::named(LANDFALL, name).quick_nodes(nodes)
 }
 
 /// Asserts that the command fails with this exit status, code and field, and with a remedy.

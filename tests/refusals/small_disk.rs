@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair, pair_and_enable};
+use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair, pair_and_enable};
 use landfall_kit::say_skipped;
 use landfall_replica::folder::Manifest;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
@@ -104,8 +104,7 @@ fn disk_changes_too_large_for_the_data_dir_neither_crash_the_agent_nor_corrupt_i
     let mut torn = File::create(&spool).unwrap();
     while torn.write_all(&[7; 1 << 16]).is_ok() {}
     drop(torn);
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     assert_eq!(node.cli(["settings", "show"])["settings"]["apply_vm_limit"], 7);
     wait_for_disk_full(node);
 
@@ -125,8 +124,7 @@ fn wait_for_content(holder: &Node, disk: &Path) {
 }
 
 pub fn start(p: &Cluster) {
-    p.start_agents();
-    p.form();
+    p.start_and_form();
 }
 
 #[test]
@@ -174,9 +172,7 @@ fn recovery_points_leave_space_reserved_for_failover_free_and_can_be_removed_to_
     };
     start(&r);
     // Idle cycles make points too: at 300 ms they can push the written ones out before the storage is full.
-    let mut slower = NodeSpec::new("p1");
-    slower.config.insert("testing".to_owned(), toml::toml! { interval_ms = 1000 }.into());
-    let p = cluster("P", &[]).spec(slower).start();
+    let p = cluster("P", &["p1"]).with_testing("interval_ms = 1000").start();
     let p1 = p.first();
     pair(&p, &r);
     r1.cli(["settings", "set", "replication_enabled=true", "keep_days=7d"]);

@@ -43,7 +43,7 @@ fn malformed_expired_revoked_used_and_foreign_cluster_join_tokens_are_rejected()
     refused(a.first(), ["token", "revoke", &id], (4, "not_found", "id"));
     unmoved(s1);
 
-    let code = a.first().cli(["peer", "invite"])["code"].as_str().unwrap().to_owned();
+    let code = a.first().invite();
     let failure = refused(s1, ["cluster", "join", &code], (2, "invalid_value", "token"));
     assert!(failure.message.contains("pairing code"), "{failure}");
     refused(a.first(), ["peer", "accept", &code], (3, "own_code", "code"));
@@ -51,7 +51,7 @@ fn malformed_expired_revoked_used_and_foreign_cluster_join_tokens_are_rejected()
     assert_eq!([a.first(), b.first()].map(|node| node.cli(["peer", "list"])), [const { Value::Array(Vec::new()) }; 2]);
     unmoved(s1);
 
-    let witness = a.first().cli(["token", "create", "--witness"])["token"].as_str().unwrap().to_owned();
+    let witness = a.first().create_token(&["--witness"]);
     refused(s1, ["cluster", "join", &witness], (3, "witness_mismatch", "witness"));
     unmoved(s1);
 
@@ -60,8 +60,7 @@ fn malformed_expired_revoked_used_and_foreign_cluster_join_tokens_are_rejected()
     b.first().kill_agent();
     fs::remove_dir_all(b.first().data_dir()).unwrap();
     fs::create_dir(b.first().data_dir()).unwrap();
-    b.start_agents();
-    b.form();
+    b.start_and_form();
     let failure = refused(s1, ["cluster", "join", &token], (3, "other_cluster", "token"));
     assert!(failure.remedy.as_ref().is_some_and(|remedy| remedy.contains("`landfall token create`")), "{failure}");
     assert!(failure.message.contains(&b.first().address()), "{failure}");

@@ -3,12 +3,12 @@
 use std::fs::{self, OpenOptions};
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
+use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair, quick};
 use landfall_kit::say_skipped;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::Value;
 
-use crate::{LANDFALL, LONG, SOON, cluster, quick, refused};
+use crate::{LANDFALL, LONG, SOON, cluster, refused};
 
 fn vm(name: &str) -> VmFolder {
     VmFolder::new(name).disk("vda", 2 << 20, 1)

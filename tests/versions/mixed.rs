@@ -14,13 +14,6 @@ fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
 }
 
-#[track_caller]
-fn runs(node: &Node) {
-    node.wait_for(LONG, &format!("the VM to run at {}", node.name()), ["vm", "show", WORK], |shown| {
-        shown["vm_state"] == "running"
-    });
-}
-
 #[test]
 fn sites_of_different_versions_replicate_fail_over_and_fail_back() {
     fail_over_and_back(&partners("paired sites of different versions"));
@@ -41,11 +34,11 @@ fn fail_over_and_back(programs: &[PathBuf]) {
         let (r1, p1) = (r.first(), p.first());
         p1.accept_replicas_from(r.cap());
         p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
-        runs(r1);
+        r1.wait_until_running(LONG, WORK);
         r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
         wait_for_new_points(p1);
         r1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
-        runs(p1);
+        p1.wait_until_running(LONG, WORK);
     }
 }
 
@@ -63,8 +56,7 @@ fn site_fails_back_between_versions_and_across_an_upgrade() {
             p1.lose();
             eventually(LONG, "the failover", || r1.try_cli(["site", "failover", p.cap(), "--yes"]));
             wait_for_new_points(r1);
-            p1.start();
-            p1.wait_ready();
+            p1.start_and_wait();
             eventually(LONG, "the failback to begin", || r1.try_cli(["site", "failback", "--yes", "--no-wait"]));
             if is_upgraded {
                 change(if is_home_older { p1 } else { r1 }, NEW);
@@ -72,7 +64,7 @@ fn site_fails_back_between_versions_and_across_an_upgrade() {
             let state = || Some(r1.try_cli(["site", "status", "last"]).ok()?["state"].clone());
             let ended = eventually(LONG, "its end", || state().filter(|state| state != "running").ok_or("it runs"));
             assert_eq!(ended, "succeeded", "{}", r1.cli(["site", "status", "last"]));
-            runs(p1);
+            p1.wait_until_running(LONG, WORK);
             wait_for_new_points(r1);
         }
     }
@@ -110,7 +102,7 @@ fn too_old(old: &Path) {
     let (r1, r2) = (r.node("r1"), r.node("r2"));
     at_level(r1, LEVEL);
     at_level(r2, LEVEL);
-    let token = r1.cli(["token", "create"])["token"].as_str().unwrap().to_owned();
+    let token = r1.create_token(&[]);
     let stranger = Cluster::of(old, "none", "none.example.test").spec(quick("r3")).create();
     stranger.start_agents();
     let refused = stranger.first().try_cli(["cluster", "join", &token]).unwrap_err();
@@ -132,8 +124,7 @@ fn too_old(old: &Path) {
 fn change_back(node: &Node) {
     node.kill_with_argument("vm-service");
     node.install(Path::new(NEW));
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
 }
 
 #[test]

@@ -72,14 +72,7 @@ pub fn before_level_4(test: &str) -> Option<PathBuf> {
 
 /// A node whose change sets are due at once, and whose points stay a second apart.
 pub fn quick(node: &str) -> NodeSpec {
-    let mut spec = NodeSpec::new(node);
-    let testing = toml::Table::from_iter([("interval_ms", 500), ("point_interval_ms", 1000)].map(milliseconds));
-    spec.config.insert("testing".to_owned(), testing.into());
-    spec
-}
-
-fn milliseconds((key, value): (&str, i64)) -> (String, toml::Value) {
-    (key.to_owned(), value.into())
+    NodeSpec::new(node).with_testing("interval_ms = 500\npoint_interval_ms = 1000")
 }
 
 /// A VM that never stops writing, replicated from `p` to `r`.
@@ -90,7 +83,7 @@ pub fn replicate(p: &Cluster, r: &Cluster) {
                  dd of=\"$1\" bs=512 seek=$((n * 7919 % 2048)) conv=notrunc 2>/dev/null; sleep 0.1; done";
     let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1).command(["/bin/sh", "-c", guest, "guest", "vda.raw"]);
     vm.create_in(&p.first().vm_path()).unwrap();
-    p.first().wait_for(LONG, "the VM to run", ["vm", "show", WORK], |shown| shown["vm_state"] == "running");
+    p.first().wait_until_running(LONG, WORK);
     let points = ["--frequency", "30", "--recovery-points", "3"];
     p.first().cli(["vm", "enable", WORK, "--to", r.cap(), "--timeout", "55s"].into_iter().chain(points));
     wait_for_new_points(r.first());
@@ -107,8 +100,7 @@ pub fn change(node: &Node, program: impl Into<PathBuf>) {
     node.end_agent();
     node.kill_with_argument("vm-service");
     node.install(&program.into());
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
 }
 
 /// `cluster status` at a node once its level is `level`.

@@ -69,8 +69,7 @@ fn assert_opens_intact(stored: &Path) {
     let node = cluster.first();
     tar(&["-xzf", stored.to_str().unwrap(), "-C", node.folder().to_str().unwrap()]);
     let expected = std::fs::read_to_string(node.folder().join("points.json")).unwrap();
-    node.start();
-    node.wait_ready();
+    node.start_and_wait();
     // Its certificate expired long ago.
     eventually(LONG, "the host to own its CAP again", || match cluster.owner_seen_by("r1") {
         Some(owner) if owner == "r1" => Ok(()),

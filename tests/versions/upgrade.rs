@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
+use landfall_kit::process::{Cluster, Node, eventually};
 use landfall_kit::rounds;
 
 use crate::stage::{
@@ -42,7 +42,7 @@ fn every_earlier_release_can_be_upgraded() {
 fn upgraded(old: &Path, order: &[&str]) {
     println!("upgraded from {} in the order {order:?}", old.display());
     let r = Cluster::of(old, "Cluster-R", "r.example.test");
-    let r = ["r1", "r2", "r3"].iter().fold(r, |r, node| r.spec(quick(node))).spec(NodeSpec::witness("rw")).start();
+    let r = r.specs(["r1", "r2", "r3"].map(quick)).witness("rw").start();
     let p = Cluster::of(old, "Cluster-P", "p.example.test").spec(quick("p1")).start();
     replicate(&p, &r);
     let level = settled_level(r.first());

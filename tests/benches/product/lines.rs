@@ -39,8 +39,7 @@ fn copied_over(line: Line, source: &Image) -> f64 {
     let relay = Relay::before(Port::Data, &mut spec).over(line);
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).create();
     relay.lead_to(r.first());
-    r.start_agents();
-    r.form();
+    r.start_and_form();
     let p = Cluster::of(LANDFALL, "Cluster-P", "p-lines-cap.contoso.test").spec(primaries("p1", 1000)).start();
     pair(&p, &r);
     r.first().cli(["settings", "set", "replication_enabled=true", "--wait"]);

@@ -56,7 +56,7 @@ impl Stage {
         // One copy, but where two are what is measured.
         r.first().cli(["settings", "set", "replication_enabled=true", "copies=1", "--wait"]);
         let runtime = Runtime::new().expect("a runtime");
-        let asker = runtime.block_on(Asker::pair(&invitation(&r)));
+        let asker = runtime.block_on(Asker::pair(&r.first().invite()));
         r.first().cli(["authorization", "add", asker.cap().as_str(), "--storage", "default"]);
         Self { r, p, asker, runtime }
     }
@@ -147,13 +147,7 @@ pub fn found(node: &Node, vm: &str) {
 
 /// A node whose senders run and log a cycle every `millis`.
 pub fn primaries(name: &str, millis: i64) -> NodeSpec {
-    let mut spec = NodeSpec::new(name);
-    spec.config.insert("testing".to_owned(), toml::toml! { interval_ms = millis }.into());
+    let mut spec = NodeSpec::new(name).with_testing(&format!("interval_ms = {millis}"));
     spec.environment.push(("LANDFALL_LOG".to_owned(), SENDER_LOG.to_owned()));
     spec
-}
-
-fn invitation(r: &Cluster) -> String {
-    let invited = r.first().cli(["peer", "invite"]);
-    invited["code"].as_str().expect("a pairing code").to_owned()
 }

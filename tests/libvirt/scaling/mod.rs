@@ -58,8 +58,7 @@ pub fn one_host(site: &Site, host: &Host, cap: &str, sizes: [u64; 2]) -> Cluster
     for (folder, size) in [cluster.first().data_dir(), cluster.first().storage_path()].iter().zip(sizes) {
         host.mount_over(folder, &["-t", "tmpfs", "-o", &format!("size={size}"), "none"]);
     }
-    cluster.start_agents();
-    cluster.form();
+    cluster.start_and_form();
     cluster
 }
 
@@ -146,8 +145,7 @@ impl Scenario<'_> {
         self.pause_amid_a_night();
         for node in [self.home.node, self.away.node] {
             node.kill_agent();
-            node.start();
-            node.wait_ready();
+            node.start_and_wait();
         }
         eventually(LONG, "the limit", || self.home.node.try_cli(["settings", "set", "bandwidth_limit=200"]));
         self.measure("rest of a night, after kills", NIGHT + ROOM / 2, 0, |story| story.type_for_each("vm resume VM"));

@@ -41,17 +41,15 @@ fn replication_cycle_needs_few_write_requests_and_syncs_on_the_replica_host() {
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
     let [p, r] = [(home, P_CAP), (away, R_CAP)].map(|(host, cap)| {
-        let mut spec = node(&site, host);
         // With long intervals, a cycle runs when the test resumes replication, and its point does not stay.
-        spec.config.insert("testing".to_owned(), "point_interval_ms = 900000".parse::<toml::Table>().unwrap().into());
+        let spec = node(&site, host).with_testing("point_interval_ms = 900000");
         Cluster::of(program.clone(), host.name(), cap).spec(spec).create()
     });
     let storage = r.first().storage_path();
     away.run("mkfs.ext4", &["-q", "-E", "lazy_journal_init=1,nodiscard", &volume.device]);
     away.mount_over(&storage, &["-o", "noinit_itable", &volume.device]);
     for cluster in [&p, &r] {
-        cluster.start_agents();
-        cluster.form();
+        cluster.start_and_form();
     }
     pair_and_enable(&p, &r);
     let machine = Machine::at(&site, home, VM);

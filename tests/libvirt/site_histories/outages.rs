@@ -111,8 +111,7 @@ impl History<'_> {
         self.disaster(HOME);
         self.burn(HOME);
         self.carry_out(AWAY, &format!("peer remove {} --yes", home.cap()));
-        home.start_agents();
-        home.form();
+        home.start_and_form();
         pair(home, away);
         allow_return(home);
         self.lost[HOME] = None;

@@ -1,7 +1,6 @@
 //! Rewind points and restores in a history.
 
 use landfall_kit::ledger::{Disks, Permit};
-use landfall_kit::process::eventually;
 
 use super::History;
 use super::commands::Accident;
@@ -59,10 +58,8 @@ impl History<'_> {
         if let Some(accident) = [Accident::Agent, Accident::VmService, Accident::FullStorage].get(self.aside(5)) {
             self.strike(*accident, self.aside(self.world.hosts().len()));
         }
-        let run = eventually(LONG, "the restore to end", || {
-            let run = node.try_cli(["site", "status", "last"]).map_err(|failure| failure.to_string())?;
-            if run["state"] == "running" { Err(run.to_string()) } else { Ok(run) }
-        });
+        let run =
+            node.wait_for(LONG, "the restore to end", ["site", "status", "last"], |run| run["state"] != "running");
         self.record(&format!("  {} {}", run["summary"], run["vms"][0]["fault"]));
         let undo = (run["state"] == "succeeded").then(|| number_after(&run.to_string(), "--point"));
         if undo.is_none() {

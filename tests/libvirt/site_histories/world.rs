@@ -13,7 +13,7 @@ use super::files;
 use super::storage::Kind;
 use crate::machine::{path, uuid};
 use crate::site::{Host, Site, Users, outcome};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
+use crate::stage::{LONG, P_CAP, R_CAP, cluster_builder};
 
 /// Each host has its own.
 pub const IMAGES: &str = "/var/lib/libvirt/images";
@@ -83,12 +83,9 @@ impl World {
     /// A spare host belongs to neither site, and has no number.
     pub fn of(names: &[&str], has_spare: bool) -> Self {
         let site = Site::of(&[names, has_spare.then_some("s1").as_slice()].concat(), Users::Qemu);
-        let testing: toml::Table = "interval_ms = 1500\nminute_ms = 3000".parse().unwrap();
-        let clusters = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")].map(|(name, cap, prefix)| {
-            let hosts = site.hosts().iter().filter(|host| host.name().starts_with(prefix));
-            let cluster = hosts.fold(Cluster::of(LANDFALL, name, cap), |cluster, host| cluster.spec(node(&site, host)));
-            cluster.each(|spec| drop(spec.config.insert("testing".to_owned(), testing.clone().into()))).create()
-        });
+        let testing = "interval_ms = 1500\nminute_ms = 3000";
+        let clusters = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")]
+            .map(|(name, cap, prefix)| cluster_builder(&site, name, cap, prefix).with_testing(testing).create());
         let world = Self { clusters, site };
         for number in 0..names.len() {
             let (host, storage) = (world.host(number), world.node(number).storage_path());
@@ -97,10 +94,7 @@ impl World {
         }
         std::thread::scope(|scope| {
             for cluster in &world.clusters {
-                scope.spawn(|| {
-                    cluster.start_agents();
-                    cluster.form();
-                });
+                scope.spawn(|| cluster.start_and_form());
             }
         });
         let [home, away] = &world.clusters;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use landfall_kit::process::{Cluster, as_soon_as, pair_and_enable};
+use landfall_kit::process::{as_soon_as, pair_and_enable};
 use landfall_kit::table::{Aim, Row, Unit};
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use super::sites::LONG;
 use crate::guest::System;
 use crate::machine::{Disk, Machine};
 use crate::site::{Site, Users};
-use crate::stage::{LANDFALL, P_CAP, R_CAP, node};
+use crate::stage::{P_CAP, R_CAP, cluster_builder};
 
 const VMS: usize = 50;
 
@@ -18,11 +18,9 @@ const VMS: usize = 50;
 pub fn rows() -> Vec<Row> {
     let Some(_) = System::made("the rows of libvirt") else { return Vec::new() };
     let site = Site::of(&["p1", "r1", "r2"], Users::Qemu);
-    let [p, r] =
-        [("Home", P_CAP, &site.hosts()[..1]), ("Away", R_CAP, &site.hosts()[1..])].map(|(name, cap, hosts)| {
-            let cluster = hosts.iter().fold(Cluster::of(LANDFALL, name, cap), |all, host| all.spec(node(&site, host)));
-            cluster.each(|spec| drop(spec.config.remove("testing"))).start()
-        });
+    let [p, r] = [("Home", P_CAP, "p"), ("Away", R_CAP, "r")].map(|(name, cap, prefix)| {
+        cluster_builder(&site, name, cap, prefix).each(|spec| drop(spec.config.remove("testing"))).start()
+    });
     pair_and_enable(&p, &r);
     let vms: Vec<_> = (0..VMS).map(|number| Machine::at(&site, &site.hosts()[0], &format!("vm{number}"))).collect();
     for vm in &vms {

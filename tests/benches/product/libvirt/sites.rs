@@ -47,8 +47,7 @@ impl Sites {
             if let Some(zeroes) = zeroes {
                 fs::copy(zeroes, cluster.first().data_dir().join("zeroes")).expect("a folder of the bench");
             }
-            cluster.start_agents();
-            cluster.form();
+            cluster.start_and_form();
             cluster
         });
         pair_and_enable(&p, &r);

@@ -84,8 +84,7 @@ fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
     wait_for(r1, &["failover", "test", VM, "--stop"]);
     let failover = fail_over_to_a_new_point(&sites, &machine);
 
-    p1.start();
-    p1.wait_ready();
+    p1.start_and_wait();
     r1.cli(["failover", "complete", VM]);
     allow_return(&sites.p);
     let mut accepted = Instant::now();

@@ -8,7 +8,8 @@ use uuid::Uuid;
 
 use super::eventually::eventually;
 use super::guardian::Guardian;
-use super::node::{Node, NodeSpec};
+use super::node::Node;
+use super::spec::{NodeSpec, quick};
 
 /// How many members vote at least, where there are as many.
 const VOTERS: usize = 3;
@@ -45,6 +46,26 @@ impl ClusterBuilder {
         self
     }
 
+    /// Adds each of `specs`, in order.
+    #[must_use]
+    pub fn specs(mut self, specs: impl IntoIterator<Item = NodeSpec>) -> Self {
+        self.nodes.extend(specs);
+        self
+    }
+
+    /// Adds a [`quick`] node for each of `names`.
+    #[must_use]
+    pub fn quick_nodes(self, names: &[&str]) -> Self {
+        self.specs(names.iter().copied().map(quick))
+    }
+
+    /// Replaces the `[testing]` table of every node added so far with the TOML text `testing`.
+    #[must_use]
+    pub fn with_testing(mut self, testing: &str) -> Self {
+        self.nodes = self.nodes.into_iter().map(|spec| spec.with_testing(testing)).collect();
+        self
+    }
+
     /// Changes every node named so far.
     #[must_use]
     pub fn each(mut self, change: impl FnMut(&mut NodeSpec)) -> Self {
@@ -72,8 +93,7 @@ impl ClusterBuilder {
     /// Starts every agent and forms the cluster.
     pub fn start(self) -> Cluster {
         let cluster = self.create();
-        cluster.start_agents();
-        cluster.form();
+        cluster.start_and_form();
         cluster
     }
 }
@@ -102,6 +122,11 @@ impl Cluster {
             nodes: Vec::new(),
             init: Vec::new(),
         }
+    }
+
+    /// As [`Cluster::of`], with a client access point derived from `name`: `p.contoso.test` for `P`.
+    pub fn named(binary: impl AsRef<Path>, name: &str) -> ClusterBuilder {
+        Self::of(binary, name, &format!("{}.contoso.test", name.to_lowercase()))
     }
 
     /// The cluster's name.
@@ -147,21 +172,25 @@ impl Cluster {
         self.nodes.iter().for_each(Node::wait_ready);
     }
 
-    /// `cluster init` at the first node, `cluster join` at the others, each with a token of its own; returns once every
-    /// member lists all of them.
-    pub fn form(&self) {
-        let first = self.first();
+    /// Starts every agent and forms the cluster. For a test that prepares something after [`ClusterBuilder::create`].
+    pub fn start_and_form(&self) {
+        self.start_agents();
+        self.form();
+    }
+
+    /// Runs `cluster init` at the first node.
+    pub fn init_first(&self) {
         let mut init = vec!["cluster", "init", "--name", &self.name, "--cap", &self.cap];
         init.extend(self.init.iter().map(String::as_str));
-        first.cli(init);
+        self.first().cli(init);
+    }
+
+    /// Runs `cluster init` at the first node and `cluster join` at the others, and waits until the cluster is formed.
+    pub fn form(&self) {
+        self.init_first();
+        let first = self.first();
         for node in self.nodes.iter().filter(|node| node.name() != first.name()) {
-            let mut create = vec!["token", "create"];
-            if node.is_witness() {
-                create.push("--witness");
-            }
-            let created = first.cli(create);
-            let token = created["token"].as_str().unwrap_or_else(|| panic!("no token in {created}"));
-            node.cli(["cluster", "join", token]);
+            node.join_through(first);
         }
         self.wait_formed();
     }
@@ -194,6 +223,23 @@ impl Cluster {
     pub fn owner_seen_by(&self, node: &str) -> Option<String> {
         let status = self.node(node).try_cli(["broker", "status"]).ok()?;
         status["owner"].as_str().map(str::to_owned)
+    }
+}
+
+impl Node {
+    /// Runs `token create` with `options`, and returns the token.
+    #[track_caller]
+    pub fn create_token(&self, options: &[&str]) -> String {
+        let created = self.cli(["token", "create"].into_iter().chain(options.iter().copied()));
+        created["token"].as_str().unwrap_or_else(|| panic!("no token in {created}")).to_owned()
+    }
+
+    /// Joins the cluster of `member` with a new token.
+    #[track_caller]
+    pub fn join_through(&self, member: &Self) {
+        let options: &[&str] = if self.is_witness() { &["--witness"] } else { &[] };
+        let token = member.create_token(options);
+        self.cli(["cluster", "join", token.as_str()]);
     }
 }
 

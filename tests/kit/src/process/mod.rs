@@ -21,6 +21,7 @@ mod pairing;
 mod port;
 mod reinstall;
 mod relay;
+mod spec;
 mod waiting;
 mod wish;
 
@@ -32,11 +33,12 @@ pub use family::Family;
 pub use folder::VmFolder;
 pub use limp::Limp;
 pub use line::Line;
-pub use node::{Node, NodeSpec};
-pub use pairing::{pair, pair_and_enable, pair_both_ways};
+pub use node::Node;
+pub use pairing::{pair, pair_and_enable, pair_both_ways, pair_with_one_copy};
 pub use port::PortPair;
 pub use reinstall::{pair_again, reinstall, wait_for_vm_services};
 pub use relay::{Port, Relay};
+pub use spec::{NodeSpec, QUICK_INTERVAL_MS, quick};
 pub use wish::fresh_wish;
 
 #[cfg(test)]

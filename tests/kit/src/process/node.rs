@@ -18,48 +18,12 @@ use super::command::{Answer, CALL_MAX, Failure};
 use super::eventually::eventually;
 use super::family::Family;
 use super::port::PortPair;
+use super::spec::NodeSpec;
 
 /// How long an agent may take until its socket answers, or until it is gone after SIGTERM.
 const START_MAX: Duration = Duration::from_secs(30);
 /// How many lines of a log are shown when a test fails.
 const LOG_LINES_SHOWN: usize = 60;
-
-/// What a node is to be.
-#[derive(Clone, Debug)]
-pub struct NodeSpec {
-    /// Its name.
-    pub name: String,
-    /// Whether it only votes and stores the log.
-    pub witness: bool,
-    /// Further keys of its file, which replace those that the harness writes; a `[testing]` table goes here, over the
-    /// harness's own, in which every change set is a point (`point_interval_ms = 0`).
-    pub config: Table,
-    /// Further environment of its agent.
-    pub environment: Vec<(String, String)>,
-    /// The command that starts its agent, in front of the program: `ip netns exec NAME`.
-    pub within: Vec<String>,
-    /// Whether `config new` creates its storage location, with the owner and mode that an installed host has.
-    pub has_installed_storage: bool,
-}
-
-impl NodeSpec {
-    /// A node that hosts VMs.
-    pub fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            witness: false,
-            config: Table::new(),
-            environment: Vec::new(),
-            within: Vec::new(),
-            has_installed_storage: false,
-        }
-    }
-
-    /// A witness.
-    pub fn witness(name: &str) -> Self {
-        Self { witness: true, ..Self::new(name) }
-    }
-}
 
 /// A node of a running test.
 #[derive(Debug)]
@@ -229,6 +193,12 @@ impl Node {
         running.agent = Some(agent.unwrap_or_else(|fault| panic!("{} cannot be started: {fault}", binary.display())));
     }
 
+    /// Starts the agent, and waits until its socket answers.
+    pub fn start_and_wait(&self) {
+        self.start();
+        self.wait_ready();
+    }
+
     /// Waits until the agent's socket answers.
     ///
     /// # Panics
@@ -272,8 +242,7 @@ impl Node {
     /// Kills and starts the agent, and waits until it answers.
     pub fn restart_agent(&self) {
         self.kill_agent();
-        self.start();
-        self.wait_ready();
+        self.start_and_wait();
     }
 
     /// Stops the agent's process (SIGSTOP), as a hung machine's would be; VM service and guests go on.

@@ -11,9 +11,8 @@ use super::node::Node;
 /// Where one of the calls fails.
 #[track_caller]
 pub fn pair(p: &Cluster, r: &Cluster) {
-    let invited = r.first().cli(["peer", "invite"]);
-    let code = invited["code"].as_str().unwrap_or_else(|| panic!("no code in {invited}"));
-    p.first().cli(["peer", "accept", code]);
+    let code = r.first().invite();
+    p.first().cli(["peer", "accept", code.as_str()]);
     r.first().cli(["authorization", "add", p.cap(), "--storage", "default"]);
 }
 
@@ -24,6 +23,13 @@ pub fn pair_and_enable(p: &Cluster, r: &Cluster) {
     r.first().cli(["settings", "set", "replication_enabled=true"]);
 }
 
+/// As [`pair_and_enable`], but `r` keeps only one copy of each replica.
+#[track_caller]
+pub fn pair_with_one_copy(p: &Cluster, r: &Cluster) {
+    pair(p, r);
+    r.first().cli(["settings", "set", "replication_enabled=true", "copies=1"]);
+}
+
 /// As [`pair_and_enable`], and `p` also accepts replicas from `r`, which reverse replication and failback need.
 #[track_caller]
 pub fn pair_both_ways(p: &Cluster, r: &Cluster) {
@@ -32,6 +38,13 @@ pub fn pair_both_ways(p: &Cluster, r: &Cluster) {
 }
 
 impl Node {
+    /// Runs `peer invite`, and returns the pairing code.
+    #[track_caller]
+    pub fn invite(&self) -> String {
+        let invited = self.cli(["peer", "invite"]);
+        invited["code"].as_str().unwrap_or_else(|| panic!("no code in {invited}")).to_owned()
+    }
+
     /// Enables replication at this node's site, and authorizes the paired site `cap` for the storage location `default`.
     #[track_caller]
     pub fn accept_replicas_from(&self, cap: &str) {

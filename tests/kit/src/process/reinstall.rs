@@ -20,8 +20,7 @@ pub fn reinstall(site: &Cluster) {
     site.nodes().iter().for_each(Node::lose);
     site.nodes().iter().for_each(|node| empty(&node.data_dir()));
     site.data_nodes().for_each(|node| empty(&vm_service_path(node)));
-    site.start_agents();
-    site.form();
+    site.start_and_form();
     wait_for_vm_services(site);
 }
 

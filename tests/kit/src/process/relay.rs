@@ -8,7 +8,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::line::{Line, Way};
-use super::node::{Node, NodeSpec};
+use super::node::Node;
+use super::spec::NodeSpec;
 
 /// The longest datagram there is.
 const DATAGRAM_MAX: usize = 65_535;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::entry::entry;
 use super::eventually::eventually;
 use super::node::Node;
 
@@ -26,6 +27,27 @@ impl Node {
             let output = self.try_cli(command.iter().copied()).map_err(|failure| failure.to_string())?;
             if is_expected(&output) { Ok(output) } else { Err(output.to_string()) }
         })
+    }
+
+    /// Waits until `vm` runs on a host of this node's site.
+    #[track_caller]
+    pub fn wait_until_running(&self, deadline: Duration, vm: &str) {
+        let what = format!("{vm} to run at the site of {}", self.name());
+        self.wait_for(deadline, &what, ["vm", "show", vm], |shown| shown["vm_state"] == "running");
+    }
+
+    /// Waits until `vm` has `role` at this node's site, and returns the output of `vm show`.
+    #[track_caller]
+    pub fn wait_for_role(&self, deadline: Duration, vm: &str, role: &str) -> Value {
+        let what = format!("{vm} to be a {role} at {}", self.name());
+        self.wait_for(deadline, &what, ["vm", "show", vm], |shown| shown["role"] == role)
+    }
+
+    /// Waits until this node lists `host` as down.
+    #[track_caller]
+    pub fn wait_until_down(&self, deadline: Duration, host: &str) {
+        let what = format!("{} to list {host} as down", self.name());
+        self.wait_for(deadline, &what, ["node", "list"], |nodes| entry(nodes, host)["state"] == "down");
     }
 
     /// Waits for a recovery point of `vm` and then for two newer ones, because the first new one may already have been
