@@ -66,7 +66,7 @@ fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
         if shown["activity"] == "queued" { Ok(()) } else { Err(shown.to_string()) }
     });
     let before = number(&shown(p1, "slow").unwrap()["wire_bytes"]);
-    assert!(before < DISK, "the first one is not through");
+    assert!(before < DISK, "the first one has not finished");
     p1.cli(["vm", "set", "slow", "--limit", "unlimited"]);
     for vm in ["slow", "next"] {
         goes_on(r1, vm);
@@ -118,7 +118,7 @@ fn slow_change_set_does_not_block_replication_of_other_vms() {
     }
     let after = sending("still under way");
     assert_eq!(before["sent_point"], after["sent_point"], "one change set, all the time: {before}, {after}");
-    assert!(number(&after["wire_bytes"]) > number(&before["wire_bytes"]), "it goes on in its turn");
+    assert!(number(&after["wire_bytes"]) > number(&before["wire_bytes"]), "it continues when its turn comes");
     p1.cli(["vm", "set", "slow", "--limit", "unlimited"]);
     goes_on(r1, "slow");
 }

@@ -122,7 +122,7 @@ fn kill_agents_during_rotation(r: &Cluster, p: &Cluster, next: &Value) {
 
 fn check_rotation_waits_for_absent_hosts(r: &Cluster, next: &Value) {
     let r1 = r.first();
-    let status = eventually(LONG, "everybody who is there to have followed", || {
+    let status = eventually(LONG, "all reachable members and peers to have followed", || {
         let ca = ca(r1)?;
         let rotation = &ca["rotation"];
         let waits = (&rotation["waits_for_nodes"], &rotation["waits_for_peers"]);
@@ -150,7 +150,7 @@ fn the_peer_comes_back(q1: &Node, next: &Value) {
     q1.start_and_wait();
     follows(q1, R_CAP, next);
     let followed = q1.events().iter().any(|event| event["kind"] == "peer_ca");
-    assert!(followed, "it is told: {:?}", q1.events());
+    assert!(followed, "it is notified: {:?}", q1.events());
 }
 
 /// The witness's certificate is no longer valid, so it rejoins with a token and keeps its ID.
@@ -160,7 +160,7 @@ fn the_witness_comes_back(r: &Cluster) {
     rw.start_and_wait();
     let token = r1.create_token(&["--witness"]);
     let status = rw.try_cli(["cluster", "status"]).unwrap();
-    assert_eq!(status["quorate"], json!(false), "nobody talks to it: {status}");
+    assert_eq!(status["quorate"], json!(false), "no member talks to it: {status}");
     rw.cli(["cluster", "join", &token]);
     rw.wait_for(LONG, "the witness to take part", ["cluster", "status"], |status| status["quorate"] == json!(true));
     assert_eq!(r1.cli(["node", "show", "rw"])["id"], id);

@@ -34,7 +34,7 @@ fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     let before = left.cli(["vm", "locate", WORK]);
 
     lost.lose();
-    let plan = left.wait_for(LONG, "nothing to stand in the way", ["cluster", "recover", "--dry-run"], |plan| {
+    let plan = left.wait_for(LONG, "all blockers to clear", ["cluster", "recover", "--dry-run"], |plan| {
         plan["blockers"].as_array().is_some_and(Vec::is_empty)
     });
     assert_eq!((plan["recovered"].as_bool(), names(&plan["removed"])), (Some(false), vec![lost.name()]), "{plan}");
@@ -94,14 +94,14 @@ fn wait_until_both_sites_know_of_recovery(p1: &Node, left: &Node) {
 fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
     let term = left.cli(["broker", "status"])["term"].clone();
     lost.start_and_wait();
-    lost.wait_for(LONG, "the old host to say that it is none any more", ["cluster", "status"], |status| {
+    lost.wait_for(LONG, "the old host to report that it is no longer a member", ["cluster", "status"], |status| {
         let told = status["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let says = told.filter(|line| line.contains("cluster leave --force")).count();
         says == 1 && status["quorate"] == false
     });
     goes_on(left, WORK);
     assert_is_only_member(left);
-    assert_eq!(left.cli(["broker", "status"])["term"], term, "nobody was disturbed");
+    assert_eq!(left.cli(["broker", "status"])["term"], term, "the term has not changed");
     assert_eq!(lost.try_cli(["settings", "set", "apply_vm_limit=9"]).unwrap_err().exit, 5);
     assert_eq!(r.owner_seen_by(left.name()).as_deref(), Some(left.name()));
 }

@@ -38,7 +38,7 @@ fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_
         Err(failure) if failure.code == "not_found" => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    eventually(LONG, "that to be told", || {
+    eventually(LONG, "the end of the replica to be reported", || {
         let told = p1.events().iter().any(|event| event["kind"] == "replica_ended");
         if told && vms_with_pending_disable(p1)?.is_empty() { Ok(()) } else { Err("not yet") }.map_err(str::to_owned)
     });

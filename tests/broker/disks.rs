@@ -106,7 +106,7 @@ fn grown_disk_is_a_health_warning_and_becomes_critical_if_the_new_size_cannot_be
     let away = ["p2", "pw"].map(|name| p.node(name));
     away.iter().for_each(|node| node.stop_agent());
     grow(&folder.join("vda.raw"), 3 << 20);
-    let told = eventually(LONG, "the grown disk to be told", || match health(&p)? {
+    let told = eventually(LONG, "the grown disk to be reported", || match health(&p)? {
         (codes, told) if codes.contains_key("disk_growing") => {
             assert!(codes.values().all(|severity| severity == "warning"), "{codes:?}");
             Ok(told)
@@ -114,17 +114,17 @@ fn grown_disk_is_a_health_warning_and_becomes_critical_if_the_new_size_cannot_be
         (codes, _) => Err(format!("{codes:?}")),
     });
     assert!(told.contains("from 2097152 to 3145728 bytes") && told.contains("automatically"), "{told}");
-    let told = eventually(LONG, "what is in the way to be told", || match health(&p)? {
+    let told = eventually(LONG, "the blocker to be reported", || match health(&p)? {
         (codes, told) if codes.get("cannot_send").is_some_and(|severity| severity == "critical") => Ok(told),
         (codes, told) => Err(format!("{codes:?}: {told}")),
     });
     assert!(told.contains("no reachable leader"), "{told}");
     let events = p.first().events();
-    assert_eq!(events.iter().filter(|event| event["kind"] == "disks_not_followed").count(), 1, "told once");
+    assert_eq!(events.iter().filter(|event| event["kind"] == "disks_not_followed").count(), 1, "reported once");
 
     away.iter().for_each(|node| node.continue_agent());
     wait_for_point_with_disks(&r, &folder, &[("vda", 3 << 20)], "grown");
-    eventually(LONG, "nothing to be wrong any more", || match health(&p)? {
+    eventually(LONG, "all problems to clear", || match health(&p)? {
         (codes, _) if codes.is_empty() => Ok(()),
         (codes, told) => Err(format!("{codes:?}: {told}")),
     });

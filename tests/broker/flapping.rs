@@ -42,7 +42,7 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
         seen => Err(seen.to_string()),
     };
     let mut lost = 0;
-    eventually(LONG, "the quarantine after so many losses that count", || {
+    eventually(LONG, "the quarantine after enough counted failures", || {
         // On a busy machine the leader may stall and not count a failure, so one more is needed.
         while lost < LOSSES + uncounted_failures(r1, it) {
             assert_eq!(listed(r1, it).unwrap()["quarantine"], Value::Null, "after {lost} losses");
@@ -58,7 +58,7 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
     assert!(!it.log().contains("was refused"), "{}", it.log());
     // This includes the quarantined host, which has counted no failures itself.
     for asked in [r1, rw, it] {
-        let seen = eventually(LONG, "the quarantine to be told", || held(asked));
+        let seen = eventually(LONG, "the quarantine to be reported", || held(asked));
         assert_eq!(seen["state"], "up", "{seen}");
         let reason = text(&seen["quarantine"]["reason"]);
         assert!(reason.contains(&format!("went down {LOSSES} times within 10 minutes")), "{reason}");

@@ -58,7 +58,7 @@ fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     p.first().cli(["vm", "set", WORK, "--limit", "unlimited"]);
 
     let at =
-        left.wait_for(LONG, "the replica to get another home", ["vm", "locate", WORK], |at| at["node"] == left.name());
+        left.wait_for(LONG, "the replica to get another host", ["vm", "locate", WORK], |at| at["node"] == left.name());
     assert!(number(&at["epoch"]) > epoch);
     goes_on(left, WORK);
     let points = left.cli(["point", "list", WORK]);
@@ -85,9 +85,9 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
     lost.lose();
 
     let at =
-        left.wait_for(LONG, "the replica to get a new home", ["vm", "locate", WORK], |at| at["node"] == left.name());
+        left.wait_for(LONG, "the replica to get a new host", ["vm", "locate", WORK], |at| at["node"] == left.name());
     assert!(number(&at["epoch"]) > epoch);
-    let points = left.wait_for(LONG, "the new home's first point", ["point", "list", WORK], |points| {
+    let points = left.wait_for(LONG, "the first point on the new host", ["point", "list", WORK], |points| {
         points.as_array().into_iter().flatten().any(|point| point["state"] == "listed")
     });
     let of_state = |state: &str| -> Vec<u64> {
@@ -115,7 +115,11 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
         let seen = entry(&left.cli(["node", "list"]), lost.name());
         if seen["state"] == "up" && seen["vm_service"] == "running" { Ok(()) } else { Err(seen.to_string()) }
     });
-    assert_eq!(holder(lost, WORK), left.name(), "a returning host takes nothing back that went on elsewhere");
+    assert_eq!(
+        holder(lost, WORK),
+        left.name(),
+        "a returning host does not take back a replica that continued elsewhere"
+    );
     // The old copy still exists, and a sender that does not know of the loss connects to it.
     assert!(lost.storage_path().join(workload(WORK).uuid().to_string()).exists(), "seeding removes no old copy");
     let sender = Intruder::as_node(p.first(), lost);
@@ -127,7 +131,7 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
 
 fn owner_dies(p: &Cluster, r: &Cluster) {
     let lost = r.node(&owner(r.first()));
-    assert!(!lost.is_witness(), "a witness never owns");
+    assert!(!lost.is_witness(), "a witness is never the leader");
     let left = r.data_nodes().find(|node| node.name() != lost.name()).unwrap();
     // This host may just have started, so wait until it knows the leader.
     owner(left);

@@ -30,7 +30,7 @@ fn leadership_moves_quickly_and_only_to_eligible_hosts() {
         assert_eq!(owner(next), next.name());
     }
     gaps.sort_unstable();
-    println!("nobody acted for {gaps:?} ms at most");
+    println!("there was no acting leader for at most {gaps:?} ms");
     assert!(gaps[MOVES / 2] < GAP_MAX_MS, "{gaps:?}");
 
     let refused = |to: &str| at.try_cli(["broker", "move", to]).unwrap_err();
@@ -50,7 +50,7 @@ fn leadership_moves_quickly_and_only_to_eligible_hosts() {
         if failure.code == "node_down" { Ok(failure) } else { Err(failure.to_string()) }
     });
     assert_eq!(down.exit, 3);
-    assert_eq!(owner(asker), present, "what is refused changes nothing");
+    assert_eq!(owner(asker), present, "a refused command changes nothing");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn leader_hands_over_before_a_graceful_shutdown() {
     assert_eq!(seen["owner"], next.name(), "at the moment at which the process is gone: {seen}");
     old.start_and_wait();
     r.wait_formed();
-    assert_eq!(owner(old), next.name(), "its return disturbs nobody");
+    assert_eq!(owner(old), next.name(), "its return does not change the leader");
     assert_eq!(old.cli(["broker", "status"])["term"], seen["term"]);
 }
 
@@ -161,7 +161,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     assert!(!leaving.data_dir().join("enrolment").exists());
     let none = leaving.try_cli(["cluster", "status"]).unwrap_err();
     assert_eq!((none.exit, none.code.as_str()), (3, "no_cluster"));
-    eventually(SOON, "the others to list it no more", || !members(stays).contains(&leaving.name().to_owned()));
+    eventually(SOON, "the other hosts to stop listing it", || !members(stays).contains(&leaving.name().to_owned()));
     assert_ne!(owner(stays), leaving.name());
     assert_ne!(holder(stays, WORK), leaving.name());
     goes_on(stays, WORK);
@@ -182,7 +182,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     eventually(SOON, "the death to be noticed", || state(stays, lost.name()) != "up");
     let refused = stays.try_cli(["cluster", "leave"]).unwrap_err();
     assert_eq!((refused.exit, refused.code.as_str()), (3, "vote_needed"), "{refused}");
-    assert!(members(stays).contains(&stays.name().to_owned()), "what is refused changes nothing");
+    assert!(members(stays).contains(&stays.name().to_owned()), "a refused command changes nothing");
     assert_eq!(state(stays, stays.name()), "up", "it is not drained either");
 }
 fn voters(at: &Node) -> Vec<String> {
@@ -221,5 +221,5 @@ fn long_absent_voter_is_replaced_and_returns_as_a_learner() {
         let voters = voters(asker);
         assert!(!voters.contains(&gone.name().to_owned()), "{voters:?}");
     }
-    assert_eq!(asker.cli(["broker", "status"])["term"], term, "nobody was disturbed");
+    assert_eq!(asker.cli(["broker", "status"])["term"], term, "the term has not changed");
 }

@@ -41,7 +41,7 @@ fn primary_host_in_a_minority_partition_replicates_until_another_host_takes_over
         event["message"].as_str().is_some_and(|told| told.ends_with("is now replicated from this host"))
     };
     let roles = p2.events().iter().filter(told).count();
-    assert_eq!(roles, 1, "it asks again and again, and commits only what its owner agrees with");
+    assert_eq!(roles, 1, "it keeps retrying, and commits only what its leader accepts");
     let before = goes_on(r1, WORK);
 
     // p1 returns with its VM, which is now on two hosts. Its data in flight must be rejected.

@@ -77,7 +77,7 @@ fn left_files_are_listed_and_removed(r: &Cluster, ended: &str, replicated: &str)
         let rows = list["replicas"].as_array().cloned().unwrap_or_default();
         rows.into_iter().find(|row| row["uuid"] == uuid).ok_or_else(|| list.to_string())
     };
-    let left = eventually(SOON, "the files to be nobody's", || match row(ended) {
+    let left = eventually(SOON, "the files to have no owner", || match row(ended) {
         Ok(row) if row["state"] == "ended" => Ok(row),
         other => Err(format!("{other:?}")),
     });

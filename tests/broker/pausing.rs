@@ -149,7 +149,7 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
 
     p1.cli(["settings", "set", "auto_resync=always"]);
     lose_indexes(p1);
-    p1.wait_for(LONG, "the comparison by itself", ["vm", "show", WORK], |shown| {
+    p1.wait_for(LONG, "the automatic comparison", ["vm", "show", WORK], |shown| {
         shown["compared"]["code"] == "index_lost"
     });
     goes_on(r1, WORK);
@@ -222,7 +222,7 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
     restart(r);
     let shown = wait_for_state(p1, "suspended", "warning");
     assert_eq!(shown["vm_state"], "running", "{shown}");
-    assert_eq!(wait_until_points_stop(r), last, "it is paused over restarts");
+    assert_eq!(wait_until_points_stop(r), last, "it stays paused across restarts");
 
     // The VM goes to another node meanwhile, and the role with it.
     fs::rename(p1.vm_path().join(WORK), p2.vm_path().join(WORK)).unwrap();
@@ -267,7 +267,7 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
     restart(p);
     restart(r);
     wait_for_state(p.first(), "suspended", "critical");
-    assert_eq!(wait_until_points_stop(r), last, "it is paused over restarts and a move");
+    assert_eq!(wait_until_points_stop(r), last, "it stays paused across restarts and a move");
 
     let begun = Instant::now();
     r2.cli(["vm", "resume", WORK]);
@@ -276,9 +276,9 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
         other => Err(format!("{other:?}")),
     });
     let took = begun.elapsed();
-    assert!(took < RESUMED_WITHIN + SLACK, "the sender went on only {took:?} after the replica's resume");
+    assert!(took < RESUMED_WITHIN + SLACK, "the sender continued only {took:?} after the replica was resumed");
     let told = |node: &Node| node.log().contains("replica_resumed");
-    assert!(p.nodes().iter().any(told), "the sender is told, and does not only try again");
+    assert!(p.nodes().iter().any(told), "the sender is notified, and does not merely retry");
     goes_on(r1, WORK);
     let folder = r.folder().join("after-the-pause");
     export(r.node(to), WORK, None, &folder).unwrap();

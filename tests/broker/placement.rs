@@ -150,7 +150,7 @@ fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
     }
     let (last, allowed) = (newest(r.first(), WORK).unwrap(), Instant::now());
     r.first().cli(["authorization", "add", P_CAP, "--storage", "default", "--trust-group", "T1"]);
-    let point = eventually(LONG, "replication to go on", || match newest(r.first(), WORK) {
+    let point = eventually(LONG, "replication to continue", || match newest(r.first(), WORK) {
         Ok(point) if point > last => Ok(point),
         other => Err(format!("{other:?}")),
     });

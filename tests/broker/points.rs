@@ -96,7 +96,7 @@ fn standalone_host_is_both_primary_and_replica_host() {
     let status = s.first().cli(["cluster", "status"]);
     assert_eq!((&status["cap"], &status["owner"]), (&fqdn.into(), &"s1".into()));
 
-    // Both go on after the one agent that they depend on was killed.
+    // Both continue after the one agent that they depend on was killed.
     s.first().restart_agent();
     goes_on(r.first(), WORK);
     assert!(newest(s.first(), "Branch_Office").is_ok());

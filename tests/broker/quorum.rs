@@ -79,7 +79,7 @@ fn two_lost_of_three_leave_no_quorum(r: &Cluster) {
     assert_eq!(left.cli(["settings", "show"]), before);
     assert_eq!(left.cli(["authorization", "list"])[0]["primary"], P_CAP);
     assert!(left.cli(["vm", "locate", WORK])["node"].is_string());
-    eventually(SOON, "the one that is left to say that nobody owns", || {
+    eventually(SOON, "the surviving host to report that there is no leader", || {
         let status = left.cli(["cluster", "status"]);
         if status["owner"].is_null() && status["quorate"] == false { Ok(()) } else { Err(status.to_string()) }
     });

@@ -92,7 +92,7 @@ fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     fs::rename(old.storage_path().join(work.uuid().to_string()), &away).unwrap();
     old.start_and_wait();
     let after = other
-        .wait_for(LONG, "the lost replica to get a new home", ["vm", "locate", WORK], |at| at["node"] == other.name());
+        .wait_for(LONG, "the lost replica to get a new host", ["vm", "locate", WORK], |at| at["node"] == other.name());
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     newest_at(&r, WORK);
     goes_on(other, WORK);
@@ -127,7 +127,7 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     let point = newest(left, WORK).unwrap();
     lost.lose();
     left.wait_until_down(LONG, lost.name());
-    assert!(newest(left, WORK).is_err(), "nobody else has the points");
+    assert!(newest(left, WORK).is_err(), "no other host has the points");
 
     lost.start_and_wait();
     eventually(LONG, "the points to be listed again", || {
@@ -136,7 +136,7 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     });
     goes_on(left, WORK);
     let after = left.cli(["vm", "locate", WORK]);
-    assert_eq!((&after["node"], &after["epoch"]), (&before["node"], &before["epoch"]), "it was never re-homed");
+    assert_eq!((&after["node"], &after["epoch"]), (&before["node"], &before["epoch"]), "it was never reassigned");
     let points = left.cli(["point", "list", WORK]);
     let unreachable = points.as_array().unwrap().iter().any(|point| point["state"] != "listed");
     assert!(!unreachable, "{points}");
@@ -165,7 +165,7 @@ fn replica_host_lost_before_the_first_connection_is_replaced_without_waiting() {
     // The witness makes a majority, so this host may apply the placement later.
     eventually(SOON, "the placement", || left.try_cli(["vm", "locate", vm.name()]));
     lost.lose();
-    assert_eq!(left.cli(["vm", "locate", vm.name()]), before, "nobody has connected, and nothing has moved");
+    assert_eq!(left.cli(["vm", "locate", vm.name()]), before, "no sender has connected, and nothing has moved");
     p1.cli(["vm", "resume", vm.name()]);
     let after = left.wait_for(LONG, "the primary to be given another host", ["vm", "locate", vm.name()], |at| {
         at["node"] == left.name()

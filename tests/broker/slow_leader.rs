@@ -40,7 +40,7 @@ fn assert_no_other_host_marked_down(r: &Cluster, slow: &Node) {
                 "{}: {event}",
                 node.name()
             );
-            assert_ne!(node.name(), slow.name(), "who limps doubts itself first: {event}");
+            assert_ne!(node.name(), slow.name(), "a slow host suspects itself first: {event}");
         }
     }
 }
@@ -68,7 +68,7 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
         println!("with {percent} % of a core for {} the CAP was owned by {owners:?}", slow.name());
         assert!(owners.len() <= CHANGES_MAX + 1, "{owners:?}");
         assert_no_other_host_marked_down(&r, slow);
-        assert_eq!(holder(well, WORK), home, "what is on a host that is well stays there");
+        assert_eq!(holder(well, WORK), home, "a replica on a healthy host stays there");
         goes_on(well, WORK);
     }
     // A primary gets an answer whether or not the slow host stays leader. If the replica is placed on that host, the
@@ -80,7 +80,7 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
     p.first().call_within(Duration::from_secs(360), enable).json().unwrap();
     assert_no_other_host_marked_down(&r, slow);
     drop(limp);
-    well.wait_for(LONG, "the host that limped to be up again", ["node", "list"], |nodes| {
+    well.wait_for(LONG, "the throttled host to be up again", ["node", "list"], |nodes| {
         nodes.as_array().into_iter().flatten().all(|node| node["state"] == "up")
     });
     assert_no_other_host_marked_down(&r, slow);

@@ -30,8 +30,8 @@ pub const WORK: &str = "VirtualMachine_Workload";
 
 /// Where the guest writes: in the hole that the harness leaves in the second MiB of every disk.
 const GUEST_OFFSET: u64 = 1 << 20;
-/// How much of each disk it writes, over and over. Little, because each change set carries all of it: a bound on the
-/// bytes that are sent would be one on time.
+/// How much of each disk it writes, over and over. It is small because each change set carries all of it, so
+/// a limit on the bytes sent would otherwise depend on timing.
 const GUEST_LENGTH: u64 = 16 << 10;
 /// The disks' sizes. The second does not end with a block of any size that is used.
 pub const DISKS: [(&str, u64); 2] = [("vda", 64 << 20), ("vdb", (4 << 20) + 3 * 512)];
@@ -39,12 +39,12 @@ pub const DISKS: [(&str, u64); 2] = [("vda", 64 << 20), ("vdb", (4 << 20) + 3 * 
 /// The program under test.
 pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 
-/// A cluster that is to keep replicas.
+/// The replica site, without nodes.
 pub fn replicas() -> ClusterBuilder {
     Cluster::of(LANDFALL, "Cluster-R", R_CAP)
 }
 
-/// A cluster that is to keep primaries, with change sets that are due at once.
+/// The primary site, whose nodes replicate at short intervals.
 pub fn primaries(nodes: &[&str]) -> ClusterBuilder {
     named_primaries("Cluster-P", P_CAP, nodes)
 }
@@ -95,7 +95,7 @@ pub fn found(node: &Node, vm: &str) {
 /// Returns the findings of `doctor` at `node` that have one of `codes`.
 pub fn findings(node: &Node, codes: &[&str]) -> Result<Vec<Value>, String> {
     let answer = node.call(["doctor", "-o", "json"]);
-    // It ends with 1 where something is critical.
+    // It exits with 1 if a finding is critical.
     let report: Value = serde_json::from_str(&answer.stdout).map_err(|_| answer.to_string())?;
     let all = report["findings"].as_array().into_iter().flatten();
     Ok(all.filter(|finding| codes.contains(&finding["code"].as_str().unwrap_or_default())).cloned().collect())

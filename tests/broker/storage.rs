@@ -118,7 +118,9 @@ fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     assert_eq!(list["silent_nodes"][0]["reason"], "does not answer", "{list}");
     assert!(list["replicas"].as_array().is_some_and(Vec::is_empty), "{list}");
     // The command does not wait for a host that is known to be down.
-    other.wait_for(SOON, "the host to be missed", ["node", "list"], |nodes| entry(nodes, &at)["state"] != "up");
+    other.wait_for(SOON, "the loss of the host to be detected", ["node", "list"], |nodes| {
+        entry(nodes, &at)["state"] != "up"
+    });
     let begun = Instant::now();
     other.cli(["storage", "list"]);
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());

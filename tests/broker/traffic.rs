@@ -71,7 +71,7 @@ fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
 
     let (sent, wire) = traffic(p1);
     assert_eq!(sent, 2 * PART, "a hole is not sent");
-    assert!((PART..PART + PART / 2).contains(&wire), "noise as it is, text as a part of it: {wire}");
+    assert!((PART..PART + PART / 2).contains(&wire), "random data keeps its size, and text is compressed: {wire}");
     let (_, received) = traffic(r1);
     assert!(wire.abs_diff(traffic(p1).1.min(received)) < OPENING, "{wire} sent, {received} received");
 
@@ -85,7 +85,7 @@ fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
         write(&disk, &vec![0; MIB as usize], 0);
         write(&disk, &same, PART);
     });
-    assert_eq!(sent, 0, "zeroes are no content, and what did not change does not travel");
+    assert_eq!(sent, 0, "zeroes and unchanged blocks are not sent");
     assert!(wire < OPENING, "{wire}");
 
     p1.cli(["settings", "set", "compression=off", "--wait"]);

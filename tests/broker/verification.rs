@@ -109,7 +109,7 @@ fn background_scrub_finds_damaged_recovery_points() {
     let (p, r) = replicated();
     let r1 = r.first();
     r1.pause_replica(WORK, p.first());
-    assert!(listed(r1).iter().all(|point| point["verified_at"].is_null()), "a week has not gone by");
+    assert!(listed(r1).iter().all(|point| point["verified_at"].is_null()), "a week has not passed");
     for bad in ["scrub_interval=1m", "scrub_rate=-1", "scrub_rate=fast", "point_interval=1s", "point_interval=2d"] {
         assert_eq!(r1.try_cli(["settings", "set", bad]).unwrap_err().exit, 2, "{bad}");
     }

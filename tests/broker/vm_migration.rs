@@ -92,7 +92,7 @@ fn conflict(r: &Cluster, sender: &Node, rival: &Node) {
     // A change set in flight at the commit of the conflict may still arrive, but no later one.
     let mut quiet = 0;
     let mut last = newest(r.first(), WORK).unwrap();
-    eventually(LONG, "sending to cease", || {
+    eventually(LONG, "sending to stop", || {
         let now = newest(r.first(), WORK).unwrap();
         quiet = if now == last { quiet + 1 } else { 0 };
         last = now;

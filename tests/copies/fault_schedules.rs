@@ -135,7 +135,7 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
     assert_eq!(members(held), Ok(both), "the old one has not heard of it");
     // Points that both copies had staged may still be acknowledged, but none after the first failure.
     let shown = p1.wait_for(LONG, "the primary to be refused", ["vm", "show", WORK], |shown| !shown["fault"].is_null());
-    eventually(LONG, "two other tries to fail", || {
+    eventually(LONG, "two more attempts to fail", || {
         let now = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         let failed = |shown: &serde_json::Value| number(&shown["statistics"]["failures"]);
         if failed(&now) > failed(&shown) + 1 { Ok(()) } else { Err(now["statistics"].to_string()) }

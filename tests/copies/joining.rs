@@ -82,7 +82,7 @@ fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its
         if now > before { Ok(()) } else { Err(now.to_string()) }
     });
     assert_eq!(members(held), Ok(vec![held.name().to_owned()]), "the holder has not heard of it");
-    assert_eq!(members(joiner).map(|members| members.len()), Ok(2), "nobody has left the set");
+    assert_eq!(members(joiner).map(|members| members.len()), Ok(2), "no host has left the in-sync set");
     held.lose();
     let acknowledged = told();
     // Suspend the primary, so that new points cannot hide a missing one.
@@ -117,7 +117,7 @@ fn finished_replica_copy_is_not_resent_if_its_connection_breaks_before_it_is_mar
     eventually(SOON, "the copy to be in its place", || if in_place.exists() { Ok(()) } else { Err("not yet") });
     // The joining host reports completion, but gets no answer.
     data[held.name()].lose_to(joiner);
-    eventually(LONG, "the session to break off", || match joiner.log().contains(WAITS) {
+    eventually(LONG, "the session to be interrupted", || match joiner.log().contains(WAITS) {
         true => Ok(()),
         false => Err(joiner.log().lines().last().unwrap_or_default().to_owned()),
     });

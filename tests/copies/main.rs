@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 #[path = "../broker/stage.rs"]
-#[allow(dead_code, reason = "the stories of the broker use the rest of their stage")]
+#[allow(dead_code, reason = "the broker suite uses the rest of its setup")]
 mod stage;
 
 mod disk_faults;

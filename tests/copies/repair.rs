@@ -53,7 +53,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
     assert!(states(held).iter().all(|state| state == "listed"), "{:?}", states(held));
     assert!(events(held).contains("point_repaired") && !events(held).contains("point_damaged"), "{}", events(held));
     let again = held.cli(["point", "verify", WORK, "--wait"]);
-    assert!(again["repaired"].is_null() && again["verified_at"].is_string(), "it is whole on the disk, too: {again}");
+    assert!(again["repaired"].is_null() && again["verified_at"].is_string(), "it is intact on disk, too: {again}");
 
     // The second copy's host scrubs the modified file, and repairs it from the replica host.
     flip(second);
@@ -103,7 +103,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
 
     // The primary still has the correct data.
     held.cli(["vm", "resume", WORK]);
-    eventually(LONG, "a point after the damaged ones that is whole", || {
+    eventually(LONG, "an intact point after the damaged ones", || {
         newest(held, WORK)?;
         held.try_cli(["point", "verify", WORK, "--wait"]).map_err(|failure| failure.to_string())
     });
@@ -165,7 +165,7 @@ fn corrupt_image_file_is_rebuilt_from_the_other_copy_and_replication_continues()
         corrupt_newest_file(node, wait_for_points_on_both_copies(held));
         held.cli(["vm", "resume", WORK]);
         goes_on(held, WORK);
-        eventually(LONG, &format!("{} to tell what it did", node.name()), || {
+        eventually(LONG, &format!("{} to report what it did", node.name()), || {
             let events = events(node);
             if events.matches(told).count() > before { Ok(()) } else { Err(events) }
         });
@@ -203,13 +203,13 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     held_by(to, to.name());
     assert!(states(to).iter().all(|state| state == "damaged"), "{:?}", states(to));
     // The move ends with its commit, and the event follows the old holder's answer.
-    eventually(LONG, "the damage to be told", || events(to).contains("point_damaged"));
+    eventually(LONG, "the damage to be reported", || events(to).contains("point_damaged"));
     let failure = to.try_cli(["failover", "test", WORK]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "damaged"), "{failure}");
 
     // The primary supplies the correct data for new points, but the retained point stays damaged.
     to.cli(["vm", "resume", WORK]);
-    eventually(LONG, "a point that is whole", || match newest(to, WORK) {
+    eventually(LONG, "an intact point", || match newest(to, WORK) {
         Ok(point) if point > head => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -217,7 +217,7 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     to.cli(["settings", "set", "copies=2"]);
     in_sync(to, 2);
     goes_on(to, WORK);
-    let points = held.wait_for(LONG, "both copies to say what they have", ["point", "list", WORK], |points| {
+    let points = held.wait_for(LONG, "both copies to report their points", ["point", "list", WORK], |points| {
         points[0]["damaged_at"] == json!(["r1", "r2"]) && points[0]["state"] == "damaged"
     });
     assert_eq!(states(to)[0], "damaged", "{points}");

@@ -12,7 +12,7 @@ pub fn replicated(r: &Cluster, copies: usize) -> Cluster {
     p
 }
 
-/// The same from primaries that are there already.
+/// As [`replicated`], with an existing primary site.
 pub fn replicate(p: &Cluster, r: &Cluster, copies: usize) {
     pair(p, r);
     r.first().cli(["settings", "set", "replication_enabled=true", "node_down_after=2s"]);
@@ -29,7 +29,7 @@ pub fn members(node: &Node) -> Result<Vec<String>, String> {
     Ok(members.map(str::to_owned).collect())
 }
 
-/// Waits until so many nodes have every acknowledged byte, and returns their names.
+/// Waits until `copies` nodes have every acknowledged byte, and returns their names.
 pub fn in_sync(node: &Node, copies: usize) -> Vec<String> {
     eventually(LONG, &format!("{copies} hosts in sync"), || match members(node) {
         Ok(members) if members.len() == copies => Ok(members),
@@ -45,7 +45,7 @@ pub fn in_sync_at(node: &Node, wanted: &[&str]) {
     });
 }
 
-/// Waits until the replica is received at `name`.
+/// Waits until `name` is the replica host.
 #[track_caller]
 pub fn held_by(node: &Node, name: &str) -> Value {
     node.wait_for(LONG, &format!("{name} to hold the replica"), ["vm", "locate", WORK], |at| at["node"] == name)
@@ -62,7 +62,7 @@ pub fn reasons(node: &Node) -> Vec<String> {
     shown["health_details"].as_array().into_iter().flatten().map(|detail| text(&detail["code"])).collect()
 }
 
-/// The field of the last event of a kind that `node` has noted, as a number.
+/// The field of the last event of a kind that `node` has recorded, as a number.
 pub fn noted(node: &Node, kind: &str, field: &str) -> Option<u64> {
     let last = node.events().into_iter().rev().find(|event| event["kind"] == kind)?;
     last["fields"][field].as_str()?.parse().ok()

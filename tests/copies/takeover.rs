@@ -16,7 +16,11 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
     left.wait_for(LONG, "every point to be on both", ["point", "list", WORK], |points| {
         points.as_array().unwrap().iter().all(|point| point["copies"] == json!(["r1", "r2"]))
     });
-    assert_eq!(p.first().cli(["vm", "show", WORK])["in_sync"], json!(["r1", "r2"]), "the primary is told who has it");
+    assert_eq!(
+        p.first().cli(["vm", "show", WORK])["in_sync"],
+        json!(["r1", "r2"]),
+        "the primary site knows which hosts are in sync"
+    );
     assert_eq!(reasons(left), Vec::<String>::new());
     let before = p.first().cli(["vm", "show", WORK]);
     let listed = left.cli(["point", "list", WORK]);

@@ -8,7 +8,7 @@ mod web;
 use std::process::Command;
 use std::time::Instant;
 
-/// How many steps the story has; the first is number 0.
+/// How many steps the demo has; the first is number 0.
 const STEPS: usize = 21;
 
 /// Processes that were started out of `folder`, by their command lines.

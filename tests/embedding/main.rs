@@ -1,7 +1,8 @@
 //! Programs that were written against a release compile and run as they are.
 //!
 //! `released` has each version of the examples once, unchanged but for a line that allows old names. Those of the first release
-//! are examples of this package too, so that cargo builds them with the tests; here those run that need nobody else.
+//! are examples of this package too, so that cargo builds them with the tests. Only those that need no other
+//! process run here.
 //! The script `api` compares the rest of the public API.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 

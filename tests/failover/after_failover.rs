@@ -35,7 +35,7 @@ fn reversed_replica_gets_a_second_copy_that_can_be_failed_over() {
     goes_on(other);
     assert_eq!(other.cli(["vm", "locate", WORK])["node"], other.name());
     let since = p1.cli(["vm", "show", WORK])["wire_bytes"].as_u64().unwrap() - wire;
-    assert!(since < DISKS_BYTES / 2, "{since} bytes crossed the line for a holder that was lost");
+    assert!(since < DISKS_BYTES / 2, "{since} bytes crossed the link for a lost replica host");
     p1.lose();
     let begun = failover(other, &["unplanned", WORK, "--yes", "--timeout", "55s"]).unwrap();
     assert_eq!(node_of(&r, &begun).name(), other.name());

@@ -116,7 +116,7 @@ fn site_that_lost_its_record_of_a_planned_failover_in_quorum_recovery_waits_for_
     left.start_and_wait();
     recover(left, holder);
     at_step(left, "unknown");
-    let open = eventually(LONG, "P to be told that R does not know", || {
+    let open = eventually(LONG, "P to learn that R does not know", || {
         let status = status(p1);
         if status["fault"]["code"] == "right_unknown" { Ok(status) } else { Err(status.to_string()) }
     });
@@ -164,7 +164,7 @@ fn replica_site_recovered_from_quorum_loss_keeps_running_its_failed_over_vm() {
     p1.freeze();
     recover(r1, r.node("rw"));
     assert_eq!(at_step(r1, "unknown")["right_to_run"], false);
-    assert_eq!(guests(r1), 1, "what runs goes on");
+    assert_eq!(guests(r1), 1, "the running VM keeps running");
     p1.thaw();
     let known = at_step(r1, "running");
     assert_eq!((known["right_to_run"].as_bool(), guests(r1), guests(p1)), (Some(true), 1, 0));

@@ -50,7 +50,7 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
     r1.cli(["vm", "resume", WORK]);
     goes_on(r1);
     // Until its sender tries again, it is critical because of the pause.
-    eventually(LONG, "the first one to be told", || {
+    eventually(LONG, "the first site to be notified", || {
         let shown = p1.cli(["vm", "show", WORK]);
         let is_told = shown["health"] == "critical" && shown["health_reasons"].to_string().contains(Q_CAP);
         if is_told { Ok(()) } else { Err(shown.to_string()) }

@@ -36,6 +36,6 @@ fn failed_over_vm_is_not_started_elsewhere_while_its_host_is_unreachable() {
     holder.thaw();
     runs(other);
     at_step(other, "running");
-    assert_eq!(holder.family().with_argument("write"), guest, "the same process goes on");
+    assert_eq!(holder.family().with_argument("write"), guest, "the same process keeps running");
     assert_eq!(r.nodes().iter().map(guests).sum::<usize>(), 1);
 }

@@ -20,7 +20,7 @@ fn forced_failover_cancel_works_without_the_lost_host_which_cleans_up_when_it_re
     refused(p1, &["cancel", WORK, "--force"], "not_here");
 
     gone.lose();
-    let told = left.wait_for(LONG, "the host to be missed", ["failover", "status", WORK], |status| {
+    let told = left.wait_for(LONG, "the loss of the host to be detected", ["failover", "status", WORK], |status| {
         status["fault"]["code"] == "node_silent"
     });
     assert!(told["fault"]["remedy"].as_str().unwrap().contains("--lost-host"), "{told}");
@@ -81,7 +81,7 @@ fn reverse_replication_goes_to_another_host_once_the_lost_primary_host_is_remove
     at_step(r1, "completed");
     // Follow each printed remedy until the VM has a replica again.
     let blocked = |code: &str, remedy: &str| {
-        eventually(LONG, &format!("{code} to be in the way"), || match failover(r1, &["reverse", WORK]) {
+        eventually(LONG, &format!("{code} to be a blocker"), || match failover(r1, &["reverse", WORK]) {
             Err(failure) if failure.code == code => Ok(failure.remedy.unwrap()),
             other => Err(format!("{other:?}")),
         })

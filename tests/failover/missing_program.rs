@@ -28,7 +28,7 @@ fn moves_once_its_program_is_there(from: &Node, there: &Node, to: &str) {
     assert_eq!(guests(from), 1, "it was not stopped");
 
     install(&there.vm_path().join(workload_by("").uuid().to_string()));
-    eventually(LONG, "nothing to be in the way", || {
+    eventually(LONG, "all blockers to clear", || {
         let plan = failover(from, &["planned", WORK, "--dry-run"]).map_err(|failure| failure.to_string())?;
         if plan["blockers"].as_array().is_some_and(Vec::is_empty) { Ok(()) } else { Err(plan.to_string()) }
     });
@@ -38,7 +38,7 @@ fn moves_once_its_program_is_there(from: &Node, there: &Node, to: &str) {
 
 /// Waits until `vm show` and `doctor` at a node call the VM Critical for this reason.
 fn critical(node: &Node, code: &str, about: &str) {
-    eventually(LONG, &format!("{} to be told", node.name()), || {
+    eventually(LONG, &format!("{} to be notified", node.name()), || {
         let shown = node.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         let reasons = shown["health_details"].as_array().cloned().unwrap_or_default();
         let told = reasons.iter().any(|reason| {

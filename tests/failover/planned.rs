@@ -106,7 +106,7 @@ fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).spec(spec).create();
     relay.lead_to(r.first());
     r.start_and_form();
-    // A call back through the connection of r1 would go round the relay.
+    // A call back through the connection of r1 would bypass the relay.
     let p1 = NodeSpec::new("p1").with_testing("interval_ms = 300\nnever_call_back = true");
     let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(p1).start();
     pair_and_enable(&p, &r);
@@ -148,7 +148,7 @@ fn cancel_racing_a_planned_failover_with_lost_messages_leaves_the_vm_at_one_site
     at_step(p1, "released");
     failover(p1, &["cancel", WORK]).unwrap();
     at_step(p1, "recalling");
-    assert_eq!((guests(p1), guests(r1)), (0, 0), "whoever does not know does not run it");
+    assert_eq!((guests(p1), guests(r1)), (0, 0), "a site that is unsure does not run the VM");
     // Otherwise the release that is still on its way may arrive after all, as above.
     p1.restart_agent();
     relay.heal();

@@ -55,7 +55,7 @@ fn reverse_replication_and_failback_after_a_planned_failover_send_only_differenc
     assert!(wire < DISKS_BYTES / 5, "{wire}");
     assert!(folder.join("vda.raw").exists() && !folder.join("vm.toml").exists(), "set aside, and nothing removed");
     assert_eq!(status(r1)["right_to_run"], true);
-    assert!(!r1.log().contains("request_refused"), "the notice that the old disks are taken in is welcome");
+    assert!(!r1.log().contains("request_refused"), "the notice that the old disks are being imported is allowed");
 
     // Fail back, and restore the original direction.
     failover(r1, &["planned", WORK, "--yes", "--timeout", "55s"]).unwrap();

@@ -19,7 +19,7 @@ pub fn spec(node: &str, testing: &str) -> NodeSpec {
     spec
 }
 
-/// Both sites, each with a way to the other; `testing` shortens their times.
+/// Starts both sites and pairs them both ways. `testing` shortens their timers.
 pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
     let r = Cluster::of(LANDFALL, "Away", R_CAP).specs(r_nodes.iter().map(|node| spec(node, testing))).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", testing)).start();

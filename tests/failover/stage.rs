@@ -18,8 +18,8 @@ pub const R_CAP: &str = "r-broker-cap.contoso.test";
 pub const P_CAP: &str = "p-broker-cap.contoso.test";
 /// Where the guest writes on each disk.
 pub const GUEST_OFFSET: &str = "1048576";
-/// How much it writes there, over and over. Little, because each change set carries all of it: a bound on the bytes that
-/// are sent would be one on time.
+/// How much it writes there, over and over. It is small because each change set carries all of it, so a limit
+/// on the bytes sent would otherwise depend on timing.
 pub const GUEST_LENGTH: &str = "16384";
 /// The bytes of all disks.
 pub const DISKS_BYTES: u64 = (20 << 20) + 3 * 512;
@@ -93,7 +93,7 @@ pub fn replicated(r_nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
     replicated_vm(r_nodes, &workload(""))
 }
 
-/// The same with a VM of one's own.
+/// As [`replicated`], with the given VM.
 pub fn replicated_vm(r_nodes: &[&str], vm: &VmFolder) -> (Cluster, Cluster, PathBuf) {
     let (r, p, folder) = paired(r_nodes, vm);
     enable(&p, &["--timeout", "55s"]);

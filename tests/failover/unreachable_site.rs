@@ -23,7 +23,7 @@ fn hub_and_branch() -> (Cluster, Cluster) {
 }
 
 fn has_only_the_warning(node: &Node) {
-    eventually(LONG, &format!("{} to find the line one-way", node.name()), || {
+    eventually(LONG, &format!("{} to detect the one-way link", node.name()), || {
         let report: Value = serde_json::from_str(&node.call(["doctor", "-o", "json"]).stdout).unwrap();
         let is_one_way = report["findings"].as_array().unwrap().iter().any(|finding| finding["code"] == "one_way");
         if is_one_way && report["level"] == "warning" { Ok(()) } else { Err(report.to_string()) }

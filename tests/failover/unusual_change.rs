@@ -41,7 +41,7 @@ fn recovery_point_before_a_mass_overwrite_survives_pruning_alert_dismissal_and_d
     assert!(p1.try_cli(["vm", "acknowledge", WORK]).is_err(), "the primary site can silence nothing");
     let warning = |node| get(node, "/v1/site/vms").unwrap()[0]["unusual_change"].clone();
     let figures = warning(r1);
-    assert!(warning(p1).is_null(), "the primary site is not told");
+    assert!(warning(p1).is_null(), "the primary site is not notified");
     let held = r1.cli(["vm", "acknowledge", WORK])["held_points"][0].as_u64().unwrap();
     assert_eq!(figures["point"], held, "{figures}");
     assert!(figures["bytes"].as_u64() > figures["previous_maximum_bytes"].as_u64(), "{figures}");

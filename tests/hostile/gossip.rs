@@ -53,7 +53,7 @@ fn forged_gossip_changes_no_leader_or_replica_host_marks_no_host_down_and_uses_b
         std::thread::sleep(Duration::from_secs(8));
         done.store(true, Ordering::Relaxed);
         let looks: Vec<usize> = watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect();
-        assert!(looks.iter().all(|looks| *looks > 5), "somebody looked meanwhile: {looks:?}");
+        assert!(looks.iter().all(|looks| *looks > 5), "the state was polled meanwhile: {looks:?}");
     });
     for (node, before) in good.iter().zip(memory) {
         let after = resource_usage::memory(node);
@@ -72,13 +72,13 @@ fn forged_gossip_changes_no_leader_or_replica_host_marks_no_host_down_and_uses_b
     // Genuine gossip still arrives, and the host is seen as up once its real agent runs.
     drop(liar);
     let revision = &good[0].cli(["settings", "set", "--wait", "scrub_rate=32"])["revision"];
-    eventually(SOON, "the revision to be told", || {
+    eventually(SOON, "the revision to be reported", || {
         let nodes = good[1].cli(["node", "list"]);
         let told = |name: &str| entry(&nodes, name)["settings_revision"] == *revision;
         if good.iter().all(|node| told(node.name())) { Ok(()) } else { Err(nodes.to_string()) }
     });
     bad.start();
-    eventually(LONG, "the host to be heard again", || {
+    eventually(LONG, "the host to be reachable again", || {
         let states: Vec<_> = good.iter().map(|node| states(node, bad.name())).collect();
         if states.iter().all(|state| state.0 == "up") { Ok(()) } else { Err(format!("{states:?}")) }
     });
@@ -97,7 +97,7 @@ pub fn standing(at: &Node) -> [serde_json::Value; 4] {
     [broker["owner"].clone(), broker["term"].clone(), located["node"].clone(), located["epoch"].clone()]
 }
 
-/// Looks until it is `done`: every good node is up and its VM service runs.
+/// Polls until `done`, and checks that every good node is up and its VM service runs.
 fn watch(at: &Node, good: &[&Node], done: &AtomicBool) -> usize {
     let mut looks = 0;
     while !done.load(Ordering::Relaxed) {
@@ -143,7 +143,7 @@ impl Liar {
             }
         });
         let members: Vec<MemberId> = good.iter().map(|node| double.member(node.name())).collect();
-        let lives = eventually(LONG, "the others to tell of themselves", || {
+        let lives = eventually(LONG, "the other hosts to gossip their state", || {
             let heard = heard.lock().unwrap().clone();
             if members.iter().all(|member| heard.contains_key(member)) { Ok(heard) } else { Err(format!("{heard:?}")) }
         });
@@ -211,7 +211,7 @@ impl Liar {
             // Forged state of other hosts and of the receiver, including the highest possible version.
             5 => message(Vec::new(), lives.map(|id| about(id, 0, 1_000_000 + n)).collect()),
             6 => message(Vec::new(), lives.map(|id| about(id, 0, u64::MAX)).collect()),
-            // A state that is to be thrown away.
+            // A state that must be discarded.
             7 => message(Vec::new(), lives.map(|id| about(id, 1 << 40, (1 << 41) + n)).collect()),
             // Unbounded state of its own: generations, values and value sizes.
             8 => message(

@@ -29,7 +29,7 @@ const LONG: Duration = Duration::from_secs(120);
 /// The program under test.
 const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 
-/// A cluster called `name` whose change sets are due at once.
+/// A cluster called `name` whose nodes replicate at short intervals.
 fn cluster(name: &str, nodes: &[&str]) -> ClusterBuilder {
     Cluster::named(LANDFALL, name).quick_nodes(nodes)
 }

@@ -132,10 +132,7 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
         let welcome = open_data_session(double, r.node(&holder), hello);
         assert!(matches!(&welcome, Ok(Welcome::Refused(refusal)) if refusal.code == "not_allowed"), "{welcome:?}");
     }
-    assert!(
-        open_data_session(&bad, r.node(&holder), &copy).is_err(),
-        "a copy for a host that was not told to have one"
-    );
+    assert!(open_data_session(&bad, r.node(&holder), &copy).is_err(), "a copy for a host that was not assigned one");
 
     for double_name in [member.name(), "rw"] {
         assert!(count_events(owner, "request_refused", double_name) > 0, "{double_name}: {:?}", owner.events());
@@ -155,7 +152,7 @@ fn check_refusals_are_rate_limited(peer: &Double, node: &Node) {
     }
     let after = count_events(node, "request_refused", &name);
     assert!(before >= 3 && after <= before + 3, "{before} events before, {after} after {FLOOD} refusals");
-    assert!(others() >= kept, "what else happened is still told");
+    assert!(others() >= kept, "other events are still reported");
 }
 
 /// Asserts that a removed host and a host without a certificate are refused, and that the first is logged.
@@ -168,7 +165,7 @@ fn strangers(r: &landfall_kit::process::Cluster, node: &Node, removed: &Node, do
             Ok(answer) => Err(format!("{answer:?}")),
         });
     assert!(error.contains("removed") || error.contains("refuse"), "{error}");
-    eventually(SOON, "the removed host to be told of", || {
+    eventually(SOON, "the removed host to be reported", || {
         let name = format!("{}.contoso.test", removed.name());
         if count_events(node, "connection_refused", &name) > 0 { Ok(()) } else { Err(format!("{:?}", node.events())) }
     });
@@ -200,7 +197,7 @@ fn member_cannot_send_raft_messages_as_another_member() {
     says(heartbeat(third)).unwrap_err();
     says(RaftFrame { rpc: Rpc::Vote, payload: vec![1, 2, 3] }).unwrap_err();
     assert!(count_events(r1, "request_refused", "r2") > 0, "{:?}", r1.events());
-    assert_eq!(r1.cli(["broker", "status"])["term"], term, "the owner goes on");
+    assert_eq!(r1.cli(["broker", "status"])["term"], term, "the leader keeps its term");
 }
 
 /// The UID of Debian's `nobody`.

@@ -69,14 +69,14 @@ fn unauthenticated_tcp_streams_are_limited_and_closed_while_a_known_host_connect
 
     let mut noise = Vec::new();
     framing::put(&[0xc3; 1200], &mut noise).unwrap();
-    eventually(SOON, "the streams of strangers to be closed, although they send", || {
+    eventually(SOON, "the streams of unknown clients to be closed, although they send", || {
         noisy.retain_mut(|stream| stream.write_all(&noise).and_then(|()| stream.flush()).is_ok());
         noisy.is_empty() && silent.iter().chain([&too_long.sock]).all(is_closed)
     });
     // Its stream is about as old as theirs: two more acknowledged keep-alives show that it outlives them.
     let acknowledged = || link.connection().stats().frame_rx.acks;
     let wanted = acknowledged() + 2;
-    eventually(SOON, "the known host's connection to go on", || acknowledged() >= wanted);
+    eventually(SOON, "the known host's connection to make progress", || acknowledged() >= wanted);
     let after = resource_usage::costs(r1);
     assert!(after.files <= before.files + 4 && after.memory < before.memory + (32 << 20), "{before:?}, {after:?}");
 }

@@ -91,7 +91,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     r1.cli(["failover", "planned", MAIL, "--yes", "--timeout", "3m"]);
     eventually(LONG, "the guest to answer at home", || system.ping(home, HOME));
     // At the home site, the console is the original file again.
-    eventually(LONG, "the guest to go on from the other site's records", || {
+    eventually(LONG, "the guest to continue from the other site's records", || {
         let told = String::from_utf8_lossy(&fs::read(machine.console()).unwrap()).into_owned();
         let last = told.split_inclusive('\n').rfind(|line| line.contains("RECORDS begun") && line.ends_with('\n'));
         if last.is_some_and(|line| number_after(line, "begun at") > known) { Ok(()) } else { Err(told) }
@@ -174,7 +174,7 @@ fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
     eventually(LONG, "the reversal", || r.first().try_cli(["failover", "reverse", MAIL]));
     let returning = returning.wait_until_hit();
     let listed = p.first().call_within(Duration::from_secs(15), ["vm", "list"]).stdout;
-    assert!(listed.contains("replica"), "it answers while the old disks are taken in: {listed}");
+    assert!(listed.contains("replica"), "it answers while the old disks are imported: {listed}");
     drop(returning);
     as_soon_as(LONG, "the old disks to be a point", || p.first().log().contains("failover_returned"));
     assert_eq!(p.first().cli(["vm", "show", MAIL])["stale_disks"][0], path(&machine.folder.join("vda.qcow2")));

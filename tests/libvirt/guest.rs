@@ -118,7 +118,7 @@ impl Machine<'_> {
         eventually(BOOT_MAX, &format!("the guest {} to write past record {number}", self.name), || {
             let told = fs::read(self.console()).map_err(|fault| fault.to_string())?;
             let told = String::from_utf8_lossy(&told);
-            assert!(!told.contains("RECORDS ended"), "the guest has given up: {told}");
+            assert!(!told.contains("RECORDS ended"), "the guest has stopped writing: {told}");
             let now = told.rsplit_once(", now ").and_then(|(_, rest)| rest.split(',').next()?.parse::<u64>().ok());
             now.filter(|now| *now > number).ok_or_else(|| told.lines().next_back().unwrap_or_default().to_owned())
         })

@@ -100,7 +100,7 @@ fn guest_agent_started_during_a_backup_job_is_reported_unreachable_until_libvirt
     let trap = trap.wait_until_hit();
     host.virsh(&["qemu-monitor-command", "web", "--hmp", "device_add virtio-net-pci,romfile="]);
     let log = host.folder().join("libvirtd.log");
-    eventually(LONG, "libvirt to give up", || fs::read_to_string(&log).unwrap().contains("Cannot start job"));
+    eventually(LONG, "libvirt to time out", || fs::read_to_string(&log).unwrap().contains("Cannot start job"));
     drop(trap);
     doctor_says(p.first(), "libvirt has not noticed it");
 

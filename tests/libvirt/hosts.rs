@@ -67,7 +67,7 @@ fn test_host_teardown_does_not_kill_processes_that_reuse_its_namespace_id() {
     let strangers: Vec<_> = (0..32).map(stranger).collect();
     drop(site);
     for mut stranger in strangers {
-        assert!(stranger.wait().expect("a child of this test").success(), "it has not lived to the end of its input");
+        assert!(stranger.wait().expect("a child of this test").success(), "it exited before the end of its input");
     }
 }
 
@@ -96,7 +96,7 @@ fn backup_job_survives_a_libvirtd_crash() {
     machine.begin(&Job::of(&["vda"]));
     let mut reader = Reader::of(&machine, "vda");
     host.kill_daemon();
-    assert!(reader.reads("0"), "QEMU goes on without libvirtd");
+    assert!(reader.reads("0"), "QEMU keeps running without libvirtd");
     events.wait_ended();
     host.start_daemon();
     host.wait_ready();

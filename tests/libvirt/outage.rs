@@ -108,7 +108,7 @@ fn failed_over_vm_needs_no_full_disk_read_and_keeps_autostart_after_a_restore() 
 
     run_cli(r.first(), "site failover Cluster-P --yes");
     let shown = wait_for_vm_show(r.first(), "its first cycle", |shown| reading(shown, "vda").is_some());
-    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
+    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read in full: {shown}");
 
     let point = r.first().cli(["point", "create", MAIL])["point"].to_string();
     run_cli(r.first(), &format!("vm restore {MAIL} --point {point} --yes"));

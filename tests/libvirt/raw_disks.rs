@@ -151,7 +151,9 @@ impl<'a> History<'a> {
             Step::LoseLine => {
                 self.r.first().kill_agent();
                 self.write();
-                wait_for_vm_show(self.p.first(), "the line to be missed", |shown| shown["activity"] == "retrying");
+                wait_for_vm_show(self.p.first(), "the loss of the link to be detected", |shown| {
+                    shown["activity"] == "retrying"
+                });
                 self.write();
                 self.r.first().start_and_wait();
             }
@@ -342,9 +344,9 @@ fn planned_failover_waits_for_a_guest_shutdown_that_spans_several_replication_cy
     let p1 = p.first();
     run_cli(p1, "site failover Home --yes --no-wait");
     let logged = || p1.log().matches("waits for its shutdown").count();
-    eventually(LONG, "a try to find the VM held", || logged() > 0);
+    eventually(LONG, "an attempt to find the VM held", || logged() > 0);
     let first = Instant::now();
-    eventually(LONG, "the time of another try", || {
+    eventually(LONG, "the time of the next attempt", || {
         assert_eq!((&p1.cli(["vm", "show", MAIL])["fault"], logged()), (&Value::Null, 1));
         first.elapsed() > Duration::from_secs(20)
     });

@@ -22,7 +22,7 @@ fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
     let mut last = exported_record(&r, "first");
     wait_for_new_points(r.first());
     let now = exported_record(&r, "second");
-    assert!(now > last, "the guest stood still at record {last}");
+    assert!(now > last, "the guest stalled at record {last}");
     last = now;
 
     // After a migration within the site, replication continues incrementally from the new host.
@@ -31,12 +31,12 @@ fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
     wait_until_sent_by(p.first(), "p2");
     wait_for_new_points(r.first());
     let now = exported_record(&r, "migrated");
-    assert!(now > last, "the guest stood still at record {last}");
+    assert!(now > last, "the guest stalled at record {last}");
     last = now;
     let moved = sent_bytes(p.first()) - before;
     assert!(moved < CHANGES_MAX, "{moved} bytes were sent after a migration");
     let shown = p.first().cli(["vm", "show", MAIL]);
-    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
+    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read in full: {shown}");
 
     // The bitmap is lost with QEMU, so the disks are resynced, but not sent again in full.
     let before = sent_bytes(p.first());
@@ -57,5 +57,5 @@ fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
     wait_for_new_points(r.first());
     assert!(exported_record(&r, "back") > last);
     let shown = p.first().cli(["vm", "show", MAIL]);
-    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read whole: {shown}");
+    assert!(shown["compared"].is_null() && shown["reading"]["read_whole"].is_null(), "read in full: {shown}");
 }

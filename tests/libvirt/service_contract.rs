@@ -128,7 +128,7 @@ fn libvirt_backend_passes_the_shared_hypervisor_interface_tests() {
     let unknown: VmId = uuid("unknown").parse().unwrap();
     for service in [FIRST, SECOND].map(|host| hosts.service(host)) {
         eventually(LONG, "the service to list its VMs", || runtime.block_on(service.list()));
-        eventually(LONG, "libvirt to heed the hook", || runtime.block_on(service.lock(unknown, true)));
+        eventually(LONG, "libvirt to obey the hook", || runtime.block_on(service.lock(unknown, true)));
         runtime.block_on(service.lock(unknown, false)).unwrap();
     }
     runtime.block_on(Box::pin(contract::check(&hosts)));

@@ -223,7 +223,7 @@ fn guest_without_cloud_init_gets_http_check_in_dr_drill_and_dns_update_in_a_new_
     ]);
     let socket = landfall_vm::attach::service_socket(&site.vm_service_path(home));
     let route = format!("http://localhost/v1/vms/{}/network", uuid("web"));
-    eventually(LONG, "the agent to be given up", || {
+    eventually(LONG, "the wait for the guest agent to time out", || {
         home.run("curl", &["-sS", "-m", "100", "--unix-socket", path(&socket), &route]).contains("NoAgent")
     });
 }

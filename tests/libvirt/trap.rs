@@ -122,7 +122,7 @@ impl Victim {
         if self == Self::Agent {
             node.start_and_wait();
         } else if self == Self::Libvirtd {
-            eventually(LONG, "the service to miss libvirtd", || {
+            eventually(LONG, "the service to detect the loss of libvirtd", || {
                 node.cli(["node", "list"])[0]["vm_service"] == "degraded"
             });
             host.start_daemon();

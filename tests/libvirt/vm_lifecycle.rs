@@ -60,11 +60,11 @@ fn added_grown_and_removed_disks_are_replicated_and_a_skipped_disk_is_reported()
     machine.start();
     oracle.write(&machine, "vda");
     oracle.wait_for_matching_point(&r, "a disk less");
-    wait_for_vm_show(p.first(), "tracking to go on", |shown| reading(shown, "vda") == Some((true, 0)));
+    wait_for_vm_show(p.first(), "tracking to continue", |shown| reading(shown, "vda") == Some((true, 0)));
 
     let shared = machine.file("shared.raw", &"\0".repeat(MIB));
     host.virsh(&["attach-disk", MAIL, path(&shared), "vdc", "--mode", "shareable"]);
-    wait_for_vm_show(p.first(), "the disk to be missed", |shown| {
+    wait_for_vm_show(p.first(), "the disk to be reported as missing", |shown| {
         shown["health_details"].to_string().contains("disk_left_out")
     });
     oracle.write(&machine, "vda");

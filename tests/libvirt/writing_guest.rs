@@ -47,7 +47,7 @@ fn changes_since_a_checkpoint_bring_a_copy_of_a_writing_guest_up_to_date() {
         DISKS.iter().zip(&copies).for_each(|(disk, copy)| apply_changes(&machine, disk, copy));
         machine.end();
         let now = instant_of(&copies);
-        assert!(now > last, "the guest stood still at record {last}");
+        assert!(now > last, "the guest stalled at record {last}");
         last = now;
     }
 }

@@ -28,12 +28,12 @@ pub struct Audited {
 /// What was seen.
 #[derive(Default)]
 struct Seen {
-    /// Who had the address, from when on: an entry at each change.
+    /// The holders of the address, with a timestamped entry for each change.
     holders: Vec<(Instant, Vec<String>)>,
     /// Samples in which two had one of the addresses.
     twice: Vec<(IpAddr, Vec<String>)>,
     samples: u64,
-    /// Who said that it acts, under which term: when it was asked, and when the answer came.
+    /// Each report of acting as leader: the node, its term, and the times of the request and the response.
     acting: Vec<(String, u64, Instant, Instant)>,
     answers: u64,
 }
@@ -46,7 +46,7 @@ pub struct Auditor {
 }
 
 impl Auditor {
-    /// Begins to look for `addresses`; who has the first is what the rest is told by.
+    /// Starts polling for `addresses`. The other methods report the holder of the first one.
     pub fn start(nodes: &[Audited], addresses: [IpAddr; 2]) -> Self {
         let (seen, stop) = (Arc::<Mutex<Seen>>::default(), Arc::<AtomicBool>::default());
         let kernels: Vec<(String, String)> =
@@ -108,8 +108,8 @@ impl Drop for Auditor {
     }
 }
 
-/// Of each two agents the answers that cannot both be right: one that came while the other acted, since it said so under
-/// one term before and after.
+/// Finds conflicting answers: one agent claimed to be leader between two claims that another agent made in the same
+/// term.
 fn overlaps(acting: &[(String, u64, Instant, Instant)]) -> Vec<String> {
     let mut terms: Vec<(&str, u64, Instant, Instant)> = Vec::new();
     for (who, term, asked, answered) in acting {

@@ -42,7 +42,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 struct Results {
     /// When a new connection to the address was made, and which node was there.
     knocks: Vec<(Instant, String)>,
-    /// How often one to the IPv6 address was.
+    /// The number of connections to the IPv6 address.
     knocks_six: usize,
     /// When a question was asked, and how long its answer took.
     located: Vec<(Instant, Duration)>,
@@ -66,7 +66,8 @@ pub struct Count {
 }
 
 impl Client {
-    /// Pairs with the cluster that made `code`, from `namespace`, and knocks at `at`. [`Client::send_encoded`] begins the rest.
+    /// Pairs with the cluster that made `code`, from `namespace`, and keeps connecting to `at`.
+    /// [`Client::ask`] starts the requests.
     pub fn start(namespace: String, code: String, at: SocketAddr, agents: Vec<SocketAddr>) -> Self {
         let (told, asks, stop) =
             (Arc::<Mutex<Results>>::default(), Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
@@ -97,7 +98,7 @@ impl Client {
         self.asks.store(true, Ordering::Relaxed);
     }
 
-    /// When somebody else than `node` answered a knock after `since`.
+    /// When a host other than `node` accepted a connection after `since`.
     pub fn answered_by_another(&self, node: &str, since: Instant) -> Option<(String, Instant)> {
         let told = self.told.lock().unwrap();
         let other = |(at, who): &&(Instant, String)| *at >= since && who != node;
@@ -114,7 +115,7 @@ impl Client {
         first(&self.told.lock().unwrap().placed_by_agents, since)
     }
 
-    /// Fails where a question was never answered; how many were.
+    /// Fails if a request was never answered. Returns how many were answered.
     #[track_caller]
     pub fn check(&self) -> (Count, Count) {
         let told = self.told.lock().unwrap();
@@ -203,7 +204,7 @@ async fn place(
         let id = wish.vm.id;
         let answer = broker.place(wish, DEADLINE).await;
         let took = asked.elapsed();
-        // What was placed goes again, so that the cluster stays small.
+        // The placed replica is removed again, so that the cluster stays small.
         let removed = broker.remove(id, DEADLINE).await;
         let mut told = told.lock().unwrap();
         match answer.map(drop).and(removed.map(drop)) {

@@ -19,9 +19,11 @@ pub fn check_detection(stage: &Stage) {
         let since = Instant::now();
         [OWN, CLIENTS].iter().for_each(|wire| stage.net.unplug(dead.name(), wire));
         dead.kill_agent();
-        eventually(LONG, "both others to miss it", || [owner, other].iter().all(|asked| state(asked, dead) != "up"));
+        eventually(LONG, "both other hosts to detect its loss", || {
+            [owner, other].iter().all(|asked| state(asked, dead) != "up")
+        });
         suspected.push(since.elapsed());
-        eventually(LONG, "the owner to hold it for dead", || state(owner, dead) == "down");
+        eventually(LONG, "the leader to mark it as down", || state(owner, dead) == "down");
         down.push(since.elapsed());
         [OWN, CLIENTS].iter().for_each(|wire| stage.net.plug(dead.name(), wire));
     }

@@ -14,7 +14,7 @@ const GONE_WITHIN: Duration = Duration::from_millis(1000 + 1000 + 500 + 100);
 /// A fault on the leader, and its repair.
 struct Fault {
     name: &'static str,
-    /// Whether the address goes because the kernel ends it: nobody is there to take it away.
+    /// Whether the address expires in the kernel, because no agent can remove it.
     ends_by_itself: bool,
     hurt: fn(&Stage, &Node),
     heal: fn(&Stage, &Node),
@@ -128,8 +128,8 @@ fn fail(stage: &Stage, fault: &Fault) -> Moved {
     moved
 }
 
-/// How long a client may take to learn where the address is: far less than until its own table of neighbours looks again,
-/// which is 5 to 40 s.
+/// How long a client may take to learn where the address is: far less than the 5 to 40 s after which its
+/// neighbour cache entry is refreshed.
 const LEARNED_WITHIN: Duration = Duration::from_secs(3);
 
 /// CAP_NET_ADMIN is enough to tell clients of both families where the address is.
@@ -144,14 +144,14 @@ fn check_leader_without_packet_sockets(stage: &Stage) {
         }
     };
     stage.net.greet(OUTSIDE, ADDRESS_V6);
-    eventually(LONG, "the client to find the address of IPv6", || learned(owner.name()));
+    eventually(LONG, "the client to find the IPv6 address", || learned(owner.name()));
     let since = Instant::now();
     give(owner, PLAIN);
     let moved = stage.elsewhere(owner.name(), since);
     assert_eq!(moved.holder, PLAIN);
     let took = moved.answered.saturating_sub(moved.held);
     assert!(took < LEARNED_WITHIN, "the address answered {took:?} after {PLAIN} had it");
-    // By itself it would take five seconds to doubt what it knows, and three more to look anew.
+    // Without an announcement, it would take five seconds to distrust its cache entry, and three more to resolve it again.
     eventually(LEARNED_WITHIN, "the client to have heard that it moved", || learned(PLAIN));
     let report = stage.whole().call(["doctor", "-o", "json"]);
     assert!(!report.stdout.contains("cap_address"), "{report}");
@@ -181,7 +181,7 @@ fn check_address_conflict(stage: &Stage, owner: &Node, address: &str) {
     let term = owner.cli(["broker", "status"])["term"].clone();
     stage.net.claim(INTRUDER, "add", address);
     for node in NODES {
-        eventually(LONG, &format!("{node} to tell of the other holder"), || {
+        eventually(LONG, &format!("{node} to report the other holder"), || {
             let status = stage.r.node(node).try_cli(["broker", "status"]).map_err(|failure| failure.to_string())?;
             let same = status["term"] == term && status["owner"] == owner.name();
             assert!(same, "the owner stays: {status}");

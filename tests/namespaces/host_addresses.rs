@@ -51,8 +51,8 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
     let s = s.init(["--cap-address", &both, "--cap-interface", CLIENTS]).start();
     let (cap, cap_v6) = ("10.78.0.50", ADDRESS_V6);
     eventually(LONG, "the CAP's address", || holds(&net, &format!("{cap}/32")));
-    eventually(LONG, "the CAP's address of IPv6", || holds(&net, &format!("{cap_v6}/64")));
-    // Alone there, the one of IPv4 is what clients are called from. For IPv6 another interface's address is better.
+    eventually(LONG, "the CAP's IPv6 address", || holds(&net, &format!("{cap_v6}/64")));
+    // As the interface's only IPv4 address, it is the source address. For IPv6, another interface's address is preferred.
     assert_eq!(source(&net, &client), cap);
     assert_ne!(source(&net, &client_v6), cap_v6);
 

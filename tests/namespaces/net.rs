@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub const OWN: &str = "eth0";
 /// The interface of the clients' network, which has the CAP's address.
 pub const CLIENTS: &str = "cap0";
-/// A link-layer address that nobody has.
+/// An unused link-layer address.
 const NOBODY: &str = "02:00:00:00:00:99";
 
 /// The namespaces of a test; removed when it is dropped.
@@ -96,13 +96,13 @@ impl Net {
         ip(&["-n", &self.of(node), "link", "del", interface]);
     }
 
-    /// Puts the plug in.
+    /// Connects the interface to its bridge.
     pub fn plug(&self, node: &str, interface: &str) {
         let bridge = WIRES.iter().find(|(_, other)| *other == interface).expect("an interface").0;
         ip(&["-n", &self.bridges(), "link", "set", &port(node, interface), "master", bridge]);
     }
 
-    /// Pulls the plug at the far end: nothing passes, and the node's own carrier stays.
+    /// Disconnects the far end: no traffic passes, and the node's own carrier stays.
     pub fn unplug(&self, node: &str, interface: &str) {
         ip(&["-n", &self.bridges(), "link", "set", &port(node, interface), "nomaster"]);
     }
@@ -138,12 +138,12 @@ impl Net {
         format!("10.78.0.{}", self.number(node))
     }
 
-    /// Its address of IPv6 there.
+    /// Its IPv6 address in the clients' network.
     pub fn client_address_v6(&self, node: &str) -> String {
         format!("fd78::{}", self.number(node))
     }
 
-    /// What `ip` says in the namespace of `node`.
+    /// The output of `ip` in the namespace of `node`.
     pub fn ip(&self, node: &str, arguments: &[&str]) -> String {
         ip(&[&["-n", &self.of(node)][..], arguments].concat())
     }
@@ -168,7 +168,7 @@ impl Net {
         after("lladdr", &ip(&["-n", &self.of(node), "neigh", "show", neighbour, "dev", CLIENTS]))
     }
 
-    /// Has `node` learn where `neighbour` is, by a datagram that nobody reads.
+    /// Fills the neighbour cache of `node` for `neighbour` by sending a datagram that is never read.
     pub fn greet(&self, node: &str, neighbour: &str) {
         let greet = || {
             enter(&self.of(node));

@@ -20,7 +20,7 @@ pub const OUTSIDE: &str = "c1";
 pub const INTRUDER: &str = "x1";
 /// The address, as it is given.
 pub const ADDRESS: &str = "10.78.0.50/24";
-/// The one of IPv6.
+/// The CAP's IPv6 address.
 pub const ADDRESS_V6: &str = "fd78::50";
 const PORT: u16 = 7443;
 const CAP: &str = "r-broker-cap.contoso.test";
@@ -45,7 +45,7 @@ impl Stage {
             NODES.map(|name| Audited { name: name.to_owned(), namespace: net.of(name), socket: r.node(name).socket() });
         let at: SocketAddr = format!("10.78.0.50:{PORT}").parse().expect("an address");
         let auditor = Auditor::start(&audited, [at.ip(), ADDRESS_V6.parse().expect("an address")]);
-        eventually(LONG, "somebody to have the address", || auditor.holders().first().cloned());
+        eventually(LONG, "a host to hold the address", || auditor.holders().first().cloned());
         let code = r.first().invite();
         let agents = NODES.map(|name| format!("{}:{PORT}", net.address(name)).parse().expect("an address")).to_vec();
         let client = Client::start(net.of(OUTSIDE), code, at, agents);
@@ -76,17 +76,17 @@ impl Stage {
         eventually(LONG, "a Place through the address", || self.client.placed(now));
         match self.auditor.holders() == [holder.as_str()] {
             true => self.r.node(&holder),
-            // A busy machine has just had another elected.
+            // On a busy machine, another leader may just have been elected.
             false => self.whole(),
         }
     }
 
-    /// Waits until all is whole, and gives the CAP to another node where `name` owns it; the holder.
+    /// Waits until the site is healthy, and moves the CAP away from `name` if needed. Returns the holder.
     pub fn whole_without(&self, name: &str) -> &Node {
         self.whole_where(|holder| holder != name)
     }
 
-    /// Waits until all is whole, and gives the CAP to `name` where another owns it; that node.
+    /// Waits until the site is healthy, and moves the CAP to `name` if needed. Returns that node.
     pub fn whole_with(&self, name: &str) -> &Node {
         self.whole_where(|holder| holder == name)
     }
@@ -136,7 +136,7 @@ pub struct Moved {
     pub answered: Duration,
     /// Until a Place that was sent after the fault was answered through it.
     pub placed: Duration,
-    /// Until one was that was sent to the agents' own addresses.
+    /// Until a Place that was sent to the agents' own addresses was answered.
     pub placed_by_agents: Duration,
 }
 

@@ -20,7 +20,7 @@ use stage::LANDFALL;
 /// What `./test --all` has fetched.
 const FETCHED: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// The path of a program; none, said loudly, if it is missing.
+/// The path of a program. Reports the test as skipped if it is missing.
 fn program(test: &str, name: &str) -> Option<PathBuf> {
     let found =
         std::env::split_paths(&std::env::var_os("PATH")?).map(|folder| folder.join(name)).find(|path| path.exists());

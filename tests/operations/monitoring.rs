@@ -46,7 +46,7 @@ fn promtool_accepts_the_metrics_alert_rules_and_dashboard_queries() {
     {
         assert!(
             !series.starts_with("landfall_") || metrics.contains(&format!("\n{series}")),
-            "nobody reports {series}"
+            "no host reports {series}"
         );
     }
     let dashboard: Value = dashboard.parse().unwrap();

@@ -39,7 +39,9 @@ fn unreachable_site_triggers_one_alert_mail_with_a_fix_and_another_mail_on_recov
 
     p.first().lose();
     for node in r.nodes() {
-        eventually(LONG, "each host to miss the site", || node.cli(["peer", "list"])[0]["silent_since"].is_string());
+        eventually(LONG, "each host to detect the loss of the site", || {
+            node.cli(["peer", "list"])[0]["silent_since"].is_string()
+        });
     }
     r.nodes().iter().for_each(|node| drop(notify(node, "/none").spawn().unwrap()));
     let command = format!("`landfall failover unplanned {WORK} --wait`");
@@ -50,7 +52,7 @@ fn unreachable_site_triggers_one_alert_mail_with_a_fix_and_another_mail_on_recov
     eventually(LONG, "the record", || r.node(&owner).events().iter().any(|event| event["kind"] == "notified"));
     r1.cli(["broker", "move", if owner == "r1" { "r2" } else { "r1" }]);
     p.first().start();
-    eventually(LONG, "word that it is over", || mails("the alert primary_silent is resolved") > 0);
+    eventually(LONG, "the notice that it has ended", || mails("the alert primary_silent is resolved") > 0);
     assert_eq!(mails(&command), 1);
 
     ["r2", "r3"].iter().for_each(|node| r.node(node).lose());

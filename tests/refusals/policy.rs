@@ -64,7 +64,7 @@ fn removed(r: &landfall_kit::process::Cluster) {
     assert_eq!(owner.cli(["node", "list"]).as_array().unwrap().len(), 2);
 
     owner.cli(["node", "remove", gone.name()]);
-    owner.wait_for(LONG, "the one that is left to be alone and to decide", ["cluster", "status"], |status| {
+    owner.wait_for(LONG, "the surviving host to be the only member and to commit", ["cluster", "status"], |status| {
         status["members"].as_array().map(Vec::len) == Some(1) && status["quorate"] == true
     });
     owner.cli(["settings", "set", "apply_vm_limit=3"]);

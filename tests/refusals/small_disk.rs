@@ -58,7 +58,7 @@ fn change(disk: &Path, seed: u8) {
 }
 
 fn wait_for_disk_full(node: &Node) {
-    let shown = node.wait_for(LONG, "the lack of room to be told", ["vm", "show", "work"], |shown| {
+    let shown = node.wait_for(LONG, "the lack of space to be reported", ["vm", "show", "work"], |shown| {
         shown["fault"]["code"] == "disk_full"
     });
     assert_eq!(shown["health"], "critical");
@@ -158,7 +158,7 @@ fn on_low_replica_storage_the_site_using_most_space_waits_while_a_smaller_site_r
     let before = newest(r.first());
     eventually(LONG, "points of the smaller one", || newest(r.first()) > before + 1);
     small.enlarge();
-    eventually(LONG, "the larger one to go on", || fault().is_null());
+    eventually(LONG, "the larger VM to continue", || fault().is_null());
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn recovery_points_leave_space_reserved_for_failover_free_and_can_be_removed_to_
     eventually(LONG, "the points to be dated and removed", || {
         remove(r1, &["--older-than", "0s", "--yes"]).is_ok() && free() > 30 << 20
     });
-    eventually(LONG, "replication to go on", || fault().is_null() && has_arrived());
+    eventually(LONG, "replication to continue", || fault().is_null() && has_arrived());
 
     // Something else takes the reserve.
     p1.cli(["vm", "pause", "work"]);

@@ -165,7 +165,7 @@ fn shrunk(r: &Cluster, node: &Node) {
     let listed = |node: &Node| node.cli(["point", "list", "good"]).as_array().unwrap().last().unwrap()["point"].clone();
     let image = node.vm_path().join("good/vda.raw");
     OpenOptions::new().write(true).open(&image).unwrap().set_len(1 << 20).unwrap();
-    let shown = node.wait_for(LONG, "the shrunk image to be told", ["vm", "show", "good"], |shown| {
+    let shown = node.wait_for(LONG, "the shrunk image to be reported", ["vm", "show", "good"], |shown| {
         shown["fault"]["code"] == "disk_resized"
     });
     assert_eq!((&shown["health"], &shown["fault"]["field"]), (&"critical".into(), &"disk".into()));
@@ -275,7 +275,7 @@ fn full_replica_storage_keeps_recovery_points_restorable_and_replication_resumes
     let ballast = outside.path().join("ballast");
     let mut file = fs::File::create(&ballast).unwrap();
     while std::io::Write::write_all(&mut file, &[7; 1 << 14]).is_ok() {}
-    let shown = node.wait_for(LONG, "the full disk to be told", ["vm", "show", "work"], |shown| {
+    let shown = node.wait_for(LONG, "the full disk to be reported", ["vm", "show", "work"], |shown| {
         let told = shown["fault"]["message"].as_str().unwrap_or_default().to_lowercase();
         told.contains("no space") || told.contains("full")
     });
@@ -293,7 +293,7 @@ fn full_replica_storage_keeps_recovery_points_restorable_and_replication_resumes
     let last = points.last().unwrap()["point"].as_u64().unwrap();
     drop(file);
     fs::remove_file(&ballast).unwrap();
-    eventually(LONG, "replication to go on", || {
+    eventually(LONG, "replication to continue", || {
         let points = r.first().try_cli(["point", "list", "work"]).map_err(|failure| failure.to_string())?;
         let newest = points.as_array().and_then(|points| points.last()?["point"].as_u64());
         if newest > Some(last + 1) { Ok(()) } else { Err(points.to_string()) }

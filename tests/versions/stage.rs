@@ -70,7 +70,7 @@ pub fn before_level_4(test: &str) -> Option<PathBuf> {
     found
 }
 
-/// A node whose change sets are due at once, and whose points stay a second apart.
+/// A node that sends a change set every 500 ms, and keeps points a second apart.
 pub fn quick(node: &str) -> NodeSpec {
     NodeSpec::new(node).with_testing("interval_ms = 500\npoint_interval_ms = 1000")
 }

@@ -66,7 +66,7 @@ fn upgraded(old: &Path, order: &[&str]) {
     change(r.node(last), NEW);
     at_level(back, LEVEL);
     r.wait_formed();
-    eventually(LONG, "every member to say its level", || {
+    eventually(LONG, "every member to report its level", || {
         let status = back.cli(["cluster", "status"]);
         let all = status["members"].as_array().unwrap().iter().all(|member| member["level"] == LEVEL);
         if all { Ok(()) } else { Err(status.to_string()) }

@@ -119,7 +119,7 @@ impl Tracked {
         self.guest().write(at, byte);
     }
 
-    /// The guest writes 4 KiB of `byte`, and no bitmap tells of it.
+    /// The guest writes 4 KiB of `byte`, and no bitmap records it.
     pub fn write_unseen(&self, at: usize, byte: u8) {
         let mut guest = self.guest();
         guest.write(at, byte);

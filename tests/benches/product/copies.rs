@@ -37,7 +37,7 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
     vec![Row::figure(name, Unit::Micros, two.p50()).over(one.p50()).aim(Aim::TimesFloor(TIMES))]
 }
 
-/// Acknowledgements with so many copies.
+/// Acknowledgements with the given number of copies.
 fn with(stage: &Stage, vm: &Placed, copies: usize) -> Sample {
     let (node, asked) = (stage.p.node("p2"), stage.r.first());
     asked.cli(["settings", "set", &format!("copies={copies}")]);

@@ -80,7 +80,7 @@ pub fn rows() -> Vec<Row> {
     ]
 }
 
-/// How many VMs have a point that is at most so many seconds old.
+/// How many VMs have a point that is at most the given number of seconds old.
 fn with_points_younger_than(node: &Node, seconds: u64) -> usize {
     let Value::Array(vms) = node.cli(["vm", "list"]) else { panic!("a list") };
     vms.iter().filter(|vm| vm["lag_seconds"].as_u64().is_some_and(|lag| lag <= seconds)).count()

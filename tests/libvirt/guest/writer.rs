@@ -46,7 +46,7 @@ fn main() -> Result<(), String> {
             println!("RECORDS begun at {begun}, now {number}, longest {} ms", longest.as_millis());
             (told, longest) = (Instant::now(), Duration::ZERO);
         }
-        // A guest without disks for records is to be idle, so that twenty of them fit on two cores.
+        // A guest without disks for records must be idle, so that twenty of them fit on two cores.
         std::thread::sleep(if disks.is_empty() { Duration::from_secs(1) } else { pause });
     }
     Ok(())

@@ -16,7 +16,7 @@ pub struct Guest<'a> {
 }
 
 impl<'a> Guest<'a> {
-    /// Starts `machine` with so many `mibs` of data: on `volume`, or else in an image.
+    /// Starts `machine` with `mibs` MiB of data: on `volume`, or else in an image.
     pub fn start(machine: Machine<'a>, mibs: u64, volume: Option<&Volume>) -> Self {
         let mut guest = Self { machine, disks: BTreeMap::new(), writes: 0 };
         let file = guest.full_image("vda", mibs);

@@ -182,7 +182,7 @@ impl History<'_> {
         self.stopped(vm, self.world.side_of(copy.host), Stopper::Other);
     }
 
-    /// From now on nobody may write an image of the user's.
+    /// From now on, an image of the user's must not be written.
     fn seal(&mut self, host: usize, file: &Path) {
         if let Some(own) = self.own.get_mut(&self.world.place(host, file)) {
             own.hash = Some(self.world.hash(host, file));
@@ -225,7 +225,7 @@ impl History<'_> {
         self.record(&format!("{} is deleted", self.vms[vm].name));
     }
 
-    /// Somebody undefines an old copy that is off. Its images stay, and from then on belong to no VM.
+    /// An operator undefines an old copy that is off. Its images stay, and from then on belong to no VM.
     fn forget_old_copy(&mut self, side: usize) -> bool {
         let is_it = |vm: &&Vm| {
             let is_plain = vm.is_forked && vm.keeper != side && !vm.second.is_excluded() && !vm.is_template;

@@ -113,7 +113,7 @@ impl History<'_> {
         true
     }
 
-    /// A site gives up the home of the VMs that it has taken over, whether that home is lost or not.
+    /// A site abandons the home of the VMs that it has taken over, whether that home is lost or not.
     pub(super) fn adopt(&mut self) {
         let abroad = self.vms.iter().filter(|vm| !vm.is_deleted && vm.keeper != vm.home);
         if let Some(side) = self.random.one_of(abroad.map(|vm| vm.keeper).filter(|side| self.up()[*side])) {

@@ -21,7 +21,7 @@ pub type File = (usize, PathBuf);
 #[derive(Default)]
 pub struct Own {
     pub content: Content,
-    /// Its hash, once nobody may write it.
+    /// Its hash, once it must no longer be written.
     pub hash: Option<blake3::Hash>,
 }
 

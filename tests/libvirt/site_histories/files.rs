@@ -51,7 +51,11 @@ pub fn decode(raw: &Path) -> Result<Content, String> {
     let written = disk.chunks(BLOCK).enumerate().skip(1).filter(|(_, block)| **block != [0; BLOCK]);
     let write = |(at, block): (usize, &[u8])| {
         let number = at % (STRIPE / BLOCK);
-        if block == [pattern(number); BLOCK] { Ok(number) } else { Err(format!("nobody wrote what block {at} has")) }
+        if block == [pattern(number); BLOCK] {
+            Ok(number)
+        } else {
+            Err(format!("block {at} has content that was never written"))
+        }
     };
     written.map(write).collect()
 }

@@ -33,7 +33,7 @@ use storage::Storage;
 use vm::Vm;
 use world::{Phases, World};
 
-/// The steps of a history. It goes on for up to twice as many until a VM has changed its site.
+/// The steps of a history. It continues for up to twice as many until a VM has changed its site.
 const STEPS: usize = 20;
 /// The number of steps in the short form.
 const FEW_STEPS: usize = 6;

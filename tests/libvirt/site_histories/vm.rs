@@ -43,11 +43,11 @@ pub struct Vm {
     pub is_forked: bool,
     /// Whether each site has had the time to learn that the other one's version counts.
     pub could_know: [bool; 2],
-    /// Whether somebody has chosen the other site's version, by `cancel` or `resolve`.
+    /// Whether an operator has chosen the other site's version, by `cancel` or `resolve`.
     pub may_return: bool,
-    /// Whether somebody has ended its replication, which frees an old copy.
+    /// Whether an operator has ended its replication, which frees an old copy.
     pub is_disabled: bool,
-    /// The site at which somebody has typed `vm stop`.
+    /// The site at which an operator has run `vm stop`.
     pub stopping_at: Option<usize>,
     pub is_template: bool,
     /// The site at which it has no domain any more.

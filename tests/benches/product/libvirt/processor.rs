@@ -22,7 +22,7 @@ const QUIET_WITHIN: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
     pub time: Duration,
-    /// Until the hosts were quiet again, so with the work that goes on in the background.
+    /// Until the hosts were quiet again, so with the work that continues in the background.
     pub processor: Duration,
     /// The part of it that the first host has spent, with the commands of this program.
     pub at_home: Duration,

@@ -9,7 +9,7 @@
 //! - A restore gives each disk only its own past, by a time only what the VM held then, and drops no disk unannounced.
 //! - A VM runs twice only after an unplanned failover, or on a host that could not know better.
 //! - Each write stays in a disk, a point or a branch, until that very branch is discarded.
-//! - A VM that Landfall has stopped is owed a start.
+//! - Landfall must restart each VM that it has stopped.
 //!
 //! Times count from the beginning of the history.
 
@@ -231,7 +231,7 @@ impl Ledger {
         writes.iter().for_each(|number| self.writes[number - 1].may_be_gone = true);
     }
 
-    /// A person has given up these `disks`, such as those of a branch. What a version of the VM has must still be found.
+    /// A person has discarded these `disks`, such as those of a branch. What a version of the VM has must still be found.
     pub fn discard(&mut self, vm: usize, disks: &Disks) {
         let vm = &self.vms[vm];
         let counting = vm.versions.last().map(|version| &vm.moments[version.head].disks);

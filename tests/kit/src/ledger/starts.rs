@@ -46,7 +46,7 @@ pub struct Start {
 /// How a VM has come to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// It goes on at its site.
+    /// It continues at its site.
     Resumed,
     /// It has come from another site with all that it wrote.
     Moved,
@@ -59,7 +59,7 @@ pub enum Arrival {
         /// What it had before, if that has ended with this start.
         replaced: Option<Disks>,
     },
-    /// It goes on from an old copy that a person has chosen.
+    /// It continues from an old copy that a person has chosen.
     Returned,
     /// It runs from an old copy, on a host that could not know better.
     Uninformed,
@@ -244,7 +244,7 @@ impl Ledger {
         Ok(Some(Arrival::SetBack { by, lost_since, replaced }))
     }
 
-    /// Landfall has said that a VM starts from its state at `instant`, and the VM lacks a write of `lost_since`.
+    /// Landfall has announced that a VM starts from its state at `instant`, and the VM lacks a write of `lost_since`.
     pub fn check_loss(&self, vm: usize, lost_since: Duration, instant: Duration) -> Result<(), String> {
         if lost_since + self.tolerance >= instant {
             return Ok(());

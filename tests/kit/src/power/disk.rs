@@ -42,11 +42,11 @@ pub struct Toll {
     pub pages_dropped: u64,
     /// Pages of which some sectors were written.
     pub pages_torn: u64,
-    /// Pages that were kept though nobody had synced them.
+    /// Pages that were kept although they were never synced.
     pub pages_kept: u64,
     /// Names whose change was dropped.
     pub names_dropped: u64,
-    /// Names whose change was kept though nobody had synced it.
+    /// Names whose change was kept although it was never synced.
     pub names_kept: u64,
 }
 
@@ -229,7 +229,8 @@ impl State {
         self.nodes.get_mut(&number).ok_or(Errno::ENOENT)
     }
 
-    /// What the kernel is told of a file. It counts names itself from then on, and links nothing to a file that has none.
+    /// The attributes of a file for the kernel, which counts its links from then on, and never links a file that has
+    /// none.
     pub fn attributes(&mut self, number: u64) -> Result<FileAttr, Errno> {
         let names = self.names.count_of(number);
         Ok(self.node(number)?.attributes(number, names))
@@ -342,7 +343,7 @@ impl State {
         (self.dark, self.cut_at, self.fail_sync_at) = (true, None, None);
     }
 
-    /// Forgets what no name, and nobody who has it open, leads to.
+    /// Drops the files that have no name and are not open.
     fn sweep(&mut self) {
         let mut kept: BTreeSet<u64> = self.names.referenced();
         kept.insert(ROOT);

@@ -13,7 +13,7 @@ use fuser::{
 use super::disk::{Disk, Node, State};
 use super::pages::PAGE;
 
-/// How long the kernel may remember names and attributes: nobody but it changes them.
+/// How long the kernel may remember names and attributes: only the kernel changes them.
 const REMEMBER: Duration = Duration::from_secs(60);
 // The modes of fallocate(2) that are understood.
 const KEEP_SIZE: i32 = 1;

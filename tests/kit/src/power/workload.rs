@@ -57,7 +57,7 @@ impl PowerCuts {
         Self { on: Medium::Files, seed, cuts, operations: 1..=400, fresh_every: 10, unsynced: Unsynced::Nothing }
     }
 
-    /// Runs `workload` under the cuts. `Ok(None)` means that this machine has no FUSE (`test` was said to be skipped);
+    /// Runs `workload` under the cuts. `Ok(None)` means that this machine has no FUSE (`test` was reported as skipped);
     /// an error names the cut, so that `PowerCuts` with the same seed finds it again.
     ///
     /// A test asserts on [`Survived`] too: cuts that lost nothing prove nothing.

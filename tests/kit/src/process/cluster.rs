@@ -11,12 +11,12 @@ use super::guardian::Guardian;
 use super::node::Node;
 use super::spec::{NodeSpec, quick};
 
-/// How many members vote at least, where there are as many.
+/// The minimum number of voters in a cluster that has enough members.
 const VOTERS: usize = 3;
 /// How long a cluster may take until every member sees every other.
 const FORM_MAX: Duration = Duration::from_secs(60);
 
-/// What a cluster is to be.
+/// The description from which a cluster is created.
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
     binary: std::path::PathBuf,
@@ -98,7 +98,7 @@ impl ClusterBuilder {
     }
 }
 
-/// A cluster of a running test. Dropping it kills everything it started and removes its files; where the test has
+/// A cluster of a running test. Dropping it kills everything it started and removes its files; if the test has
 /// failed, it first shows the end of every log.
 #[derive(Debug)]
 pub struct Cluster {
@@ -219,7 +219,7 @@ impl Cluster {
         }
     }
 
-    /// The owner that a node's `broker status` names; `None` where there is none, or nobody answers there.
+    /// The owner that a node's `broker status` names; `None` if there is none, or the node does not answer.
     pub fn owner_seen_by(&self, node: &str) -> Option<String> {
         let status = self.node(node).try_cli(["broker", "status"]).ok()?;
         status["owner"].as_str().map(str::to_owned)

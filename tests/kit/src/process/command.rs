@@ -21,11 +21,11 @@ pub(super) const CALL_MAX: Duration = Duration::from_secs(180);
 pub struct Answer {
     /// The arguments.
     pub call: String,
-    /// The exit code; `None` where a signal ended it, or the harness because it hung.
+    /// The exit code; `None` if a signal ended it, or the harness killed it after a timeout.
     pub code: Option<i32>,
-    /// What it printed as data.
+    /// Its standard output.
     pub stdout: String,
-    /// What it printed for people.
+    /// Its standard error.
     pub stderr: String,
     /// How long it took.
     pub took: Duration,
@@ -72,7 +72,7 @@ impl Answer {
     ///
     /// # Panics
     ///
-    /// Where it broke the contract: data that is no JSON, or a failure without `{"error": {...}}`.
+    /// If it broke the contract: output that is not JSON, or a failure without `{"error": {...}}`.
     pub fn json(&self) -> Result<Value, Failure> {
         if self.code == Some(0) {
             let text = self.stdout.trim();

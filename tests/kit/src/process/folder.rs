@@ -64,7 +64,7 @@ impl VmFolder {
     ///
     /// # Panics
     ///
-    /// Where no adapter was given before.
+    /// If no adapter was added before.
     #[must_use]
     pub fn adapter_list(mut self, key: &str, values: &[&str]) -> Self {
         let values: Vec<toml::Value> = values.iter().map(|value| (*value).into()).collect();
@@ -84,7 +84,7 @@ impl VmFolder {
     ///
     /// # Panics
     ///
-    /// Where no disk was given before.
+    /// If no disk was added before.
     #[must_use]
     pub fn writing(mut self, millis: u64) -> Self {
         let image = format!("{}.raw", self.disks.first().expect("a disk to write").target);

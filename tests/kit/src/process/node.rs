@@ -92,7 +92,7 @@ impl Node {
             storage.insert("path".into(), text(self.storage_path()).into());
             config.insert("storage".into(), vec![toml::Value::from(storage)].into());
         }
-        // Each change set is a point, unless the test says otherwise: stories are shorter than an hour.
+        // Each change set is a point, unless the test says otherwise: tests are shorter than an hour.
         let mut testing = Table::new();
         testing.insert("point_interval_ms".into(), 0.into());
         let further = self.spec.config.clone();
@@ -169,12 +169,12 @@ impl Node {
         self.binary.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the program, as an upgrade does. What runs goes on with the old one until it is started again.
+    /// Replaces the program, as an upgrade does. Running processes keep the old one until they restart.
     pub fn install(&self, program: &Path) {
         *self.binary.lock().unwrap_or_else(PoisonError::into_inner) = program.to_owned();
     }
 
-    /// Starts the agent; does nothing where it runs. Returns before it answers: see [`Node::wait_ready`].
+    /// Starts the agent unless it is running. Returns before it answers: see [`Node::wait_ready`].
     pub fn start(&self) {
         let mut running = self.lock();
         if running.agent.as_mut().is_some_and(|agent| matches!(agent.try_wait(), Ok(None))) {
@@ -203,7 +203,7 @@ impl Node {
     ///
     /// # Panics
     ///
-    /// Where the agent ends first, or time runs out.
+    /// If the agent exits first, or the deadline passes.
     pub fn wait_ready(&self) {
         eventually(START_MAX, &format!("{} to answer at its socket", self.name()), || {
             if let Some(status) = self.exit_status() {
@@ -225,7 +225,7 @@ impl Node {
         matches!(agent.try_wait(), Ok(None)).then(|| agent.id())
     }
 
-    /// Kills the agent alone (SIGKILL); its VM service and guests go on.
+    /// Kills the agent alone (SIGKILL); its VM service and guests keep running.
     pub fn kill_agent(&self) {
         if let Some(mut agent) = self.lock().agent.take() {
             agent.kill().ok();
@@ -245,12 +245,12 @@ impl Node {
         self.start_and_wait();
     }
 
-    /// Stops the agent's process (SIGSTOP), as a hung machine's would be; VM service and guests go on.
+    /// Stops the agent's process (SIGSTOP) to simulate a hang; VM service and guests keep running.
     pub fn stop_agent(&self) {
         self.signal_agent(Signal::STOP);
     }
 
-    /// Lets a stopped agent go on (SIGCONT).
+    /// Resumes a stopped agent (SIGCONT).
     pub fn continue_agent(&self) {
         self.signal_agent(Signal::CONT);
     }
@@ -261,12 +261,12 @@ impl Node {
         self.family.kill();
     }
 
-    /// The whole node stands still: agent, VM service and guests.
+    /// Suspends the whole node: agent, VM service and guests.
     pub fn freeze(&self) {
         self.family.signal(Signal::STOP);
     }
 
-    /// A frozen node goes on.
+    /// Resumes a frozen node.
     pub fn thaw(&self) {
         self.family.signal(Signal::CONT);
     }
@@ -277,12 +277,12 @@ impl Node {
         id.first().copied()
     }
 
-    /// Stops the VM service's process (SIGSTOP), as a hung one's would be; agent and guests go on.
+    /// Stops the VM service's process (SIGSTOP) to simulate a hang; agent and guests keep running.
     pub fn stop_vm_service(&self) {
         self.signal_vm_service(Signal::STOP);
     }
 
-    /// Lets a stopped VM service go on (SIGCONT).
+    /// Resumes a stopped VM service (SIGCONT).
     pub fn continue_vm_service(&self) {
         self.signal_vm_service(Signal::CONT);
     }
@@ -298,7 +298,7 @@ impl Node {
         found.into_iter().filter(|&id| self.family.signal_one(id, Signal::KILL)).count()
     }
 
-    /// What the agent has told lately, the oldest first: the last thousand events. Nothing where it does not answer.
+    /// The agent's last thousand events, oldest first. Empty if the agent does not answer.
     pub fn events(&self) -> Vec<Value> {
         let answer = self.call(["event", "tail", "--recent", "1000", "--no-follow", "-o", "json"]);
         answer.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
@@ -308,7 +308,7 @@ impl Node {
     ///
     /// # Panics
     ///
-    /// Where it fails.
+    /// If the command fails.
     #[track_caller]
     pub fn cli<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Value {
         let answer = self.call(with_json(arguments));
@@ -317,11 +317,11 @@ impl Node {
         printed
     }
 
-    /// Pauses `vm` at its replica's site, and waits for its sender: a change set that had arrived whole still lands.
+    /// Pauses `vm` at its replica's site, and waits for its sender: a fully received change set is still applied.
     pub fn pause_replica(&self, vm: &str, primary: &Self) {
         self.cli(["vm", "pause", vm]);
         let is_paused = || primary.cli(["vm", "show", vm])["state"] == "suspended";
-        eventually(Duration::from_secs(120), "the sender to meet the pause", is_paused);
+        eventually(Duration::from_secs(120), "the sender to see the pause", is_paused);
     }
 
     /// Calls the command line at this node's socket, for JSON or the documented failure.

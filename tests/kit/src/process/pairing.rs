@@ -8,7 +8,7 @@ use super::node::Node;
 ///
 /// # Panics
 ///
-/// Where one of the calls fails.
+/// If one of the calls fails.
 #[track_caller]
 pub fn pair(p: &Cluster, r: &Cluster) {
     let code = r.first().invite();

@@ -13,13 +13,13 @@ use super::eventually::eventually;
 const FIRST: u16 = 20_000;
 const LAST: u16 = 32_000;
 
-/// Until a process that is being started has closed what it is not to have: milliseconds, on a busy machine more.
+/// How long a process that is being spawned may keep inherited sockets open: milliseconds, or more on a busy machine.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
 
 /// Two neighbouring ports on 127.0.0.1, for control and data.
 ///
 /// A lock file in the machine's temporary folder keeps other test processes away for as long as this lives, through every
-/// restart of the agent; the sockets are held until [`PortPair::release`], so that nobody else is in the way either.
+/// restart of the agent; the sockets are held until [`PortPair::release`], so that no other program takes them either.
 #[derive(Debug)]
 pub struct PortPair {
     first: u16,
@@ -68,7 +68,7 @@ impl PortPair {
         (Ipv4Addr::LOCALHOST, self.first + 1).into()
     }
 
-    /// Lets go of the sockets, so that an agent can bind them. The pair stays this process's own.
+    /// Closes the sockets, so that an agent can bind them. The pair stays this process's own.
     ///
     /// What another thread starts at this moment has copies of them until its program runs, so that closing them here may
     /// not be enough.

@@ -34,8 +34,8 @@ pub enum Port {
 /// Relays one port of one node; the other nodes connect to the relay. Agents send from the port on which they listen,
 /// so the relay can identify each sender, but it cannot decrypt the traffic.
 ///
-/// To cut the way from one node to another, cut it at both: [`Relay::lose_from`] where the other is, for what is said on
-/// connections that came from the one, and [`Relay::lose_to`] where the one is, for what it answers on those of the other.
+/// To drop all traffic from node A to node B, use both relays: [`Relay::lose_from`] at B's relay for the connections
+/// that A opened, and [`Relay::lose_to`] at A's relay for A's replies on the connections that B opened.
 #[derive(Clone, Debug)]
 pub struct Relay {
     port: Port,
@@ -48,17 +48,17 @@ pub struct Relay {
 struct Inner {
     /// Where the node listens.
     node: Option<SocketAddr>,
-    /// For each who dials, the socket that speaks for it.
+    /// The upstream socket of each client.
     behind: BTreeMap<SocketAddr, Arc<UdpSocket>>,
     lost_from: BTreeSet<SocketAddr>,
     lost_to: BTreeSet<SocketAddr>,
     unanswered: BTreeSet<SocketAddr>,
-    /// To how many more bytes of answers someone has a right.
+    /// How many more bytes of replies each client may receive.
     left: BTreeMap<SocketAddr, usize>,
 }
 
 impl Inner {
-    /// Whether so long an answer to `to` is lost.
+    /// Whether a reply of this length to `to` is dropped.
     fn loses(&mut self, to: SocketAddr, length: usize) -> bool {
         let spent = self.left.get_mut(&to).is_some_and(|left| {
             *left = left.saturating_sub(length);
@@ -81,7 +81,7 @@ impl Relay {
         Self { port, line: None, front: Arc::new(front), inner: Arc::default() }
     }
 
-    /// The way goes over `line`. To be called before [`Relay::lead_to`].
+    /// Routes the traffic over `line`. To be called before [`Relay::lead_to`].
     #[must_use]
     pub fn over(self, line: Line) -> Self {
         Self { line: Some(line), ..self }
@@ -90,14 +90,14 @@ impl Relay {
     /// Leads to `node` from now on, until the last clone is dropped. To be called before its agent starts.
     pub fn lead_to(&self, node: &Node) {
         self.lock().node = Some(self.address(node));
-        self.front.set_read_timeout(Some(LOOK)).expect("a socket can be told to wait less");
+        self.front.set_read_timeout(Some(LOOK)).expect("a socket accepts a read timeout");
         self.carry(Arc::clone(&self.front), |way, from, datagram| {
             // As the network does it: what cannot be delivered is lost.
             drop(way.behind(from).map(|behind| behind.map(|behind| behind.send(datagram))));
         });
     }
 
-    /// Has `deliver` what arrives at `socket`, and from where, in threads that end with the last clone.
+    /// Calls `deliver` with each datagram at `socket` and its source, in threads that end with the last clone.
     fn carry(&self, socket: Arc<UdpSocket>, deliver: impl Fn(&Self, SocketAddr, &[u8]) + Send + 'static) {
         let (port, line, front, inner) = (self.port, self.line, Arc::clone(&self.front), Arc::downgrade(&self.inner));
         let alive = Weak::clone(&inner);
@@ -161,7 +161,7 @@ impl Relay {
         (inner.lost_from, inner.lost_to, inner.unanswered, inner.left) = Default::default();
     }
 
-    /// The socket that speaks for whoever dials from `from`; none where what it says is lost.
+    /// The upstream socket of the client at `from`; `None` if its traffic is dropped.
     fn behind(&self, from: SocketAddr) -> io::Result<Option<Arc<UdpSocket>>> {
         let mut inner = self.lock();
         if inner.lost_from.contains(&from) {

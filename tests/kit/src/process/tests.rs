@@ -65,7 +65,7 @@ impl Binary {
     }
 }
 
-/// Not a test: what the stand-in's agent does, which a shell cannot. It listens until it is told to end.
+/// Not a test: what the stand-in's agent does, which a shell cannot. It listens until it is terminated.
 #[test]
 fn agent_stand_in() {
     let Some(socket) = role() else { return };
@@ -125,9 +125,9 @@ fn test_agent_can_be_stopped_killed_and_restarted_on_the_same_ports_while_vm_ser
     assert_eq!(service.len(), 1, "one VM service beside the agent");
     node.stop_agent();
     let state = || fs::read_to_string(format!("/proc/{agent}/stat")).unwrap().split(' ').nth(2).unwrap().to_owned();
-    eventually(SOON, "the agent to stand still", || state() == "T");
+    eventually(SOON, "the agent to be suspended", || state() == "T");
     node.continue_agent();
-    eventually(SOON, "the agent to go on", || state() != "T");
+    eventually(SOON, "the agent to resume", || state() != "T");
     node.kill_agent();
     assert!(lives(service[0]) && !lives(agent));
     node.restart_agent();

@@ -5,7 +5,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{DiskSpec, Frequency, VmSpec};
 use uuid::Uuid;
 
-/// A place for the replica of a VM that nobody has asked for before: one disk of a MiB.
+/// A placement request for a new VM with one disk of 1 MiB.
 pub fn fresh_wish() -> ReplicaRequest {
     let id = VmId(Uuid::new_v4());
     let name = format!("asked-{id}").parse().expect("a name");

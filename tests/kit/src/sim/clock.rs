@@ -36,7 +36,7 @@ impl SimClock {
         Self { start: Instant::now(), rate_ppm: ppm, wall_offset_ms, stood_still_ms }
     }
 
-    /// Moves both clocks on by `time`, in which nothing has run: as a process that was stopped finds them when it goes on.
+    /// Advances both clocks by `time` without running anything, as a suspended process sees them when it resumes.
     pub fn stand_still(&self, time: Duration) {
         self.stood_still_ms.fetch_add(time.as_millis() as u64, Ordering::Relaxed);
     }

@@ -21,7 +21,7 @@ use super::trace::{Datagram, Fate, Trace};
 
 /// The largest UDP payload carried: an Ethernet frame's 1,500 bytes less the IPv4 and UDP headers.
 const PAYLOAD_MAX: usize = 1472;
-/// Where ports that nobody asked for begin, as on a real machine.
+/// The first ephemeral port, as on a real machine.
 const FIRST_FREE_PORT: u16 = 49_152;
 
 /// How a link between two nodes treats datagrams. Probabilities are between 0 and 1.
@@ -178,7 +178,7 @@ impl SimNet {
         self.lock().cuts.clear();
     }
 
-    /// Gives a floating address (a CAP's) to `node`, or to nobody. Datagrams to it reach that node's sockets.
+    /// Gives a floating address (a CAP's) to `node`, or to no node. Datagrams to it reach that node's sockets.
     pub fn float(&self, address: IpAddr, node: Option<IpAddr>) {
         let mut wire = self.lock();
         match node {

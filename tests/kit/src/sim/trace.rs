@@ -21,7 +21,7 @@ pub enum Fate {
     Lost,
     /// The way was cut.
     Cut,
-    /// Nobody listens there.
+    /// No socket listens there.
     Nobody,
     /// It was larger than the network carries.
     TooLarge,

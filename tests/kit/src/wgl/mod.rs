@@ -5,7 +5,7 @@
 //! linearizability", 2017). Its cost grows with the calls that overlap, so check one key at a time with at
 //! most about eight clients, and write unique values.
 //!
-//! A call whose answer nobody saw ([`Entry::answer`] is `None`) may have taken effect at any time after it began, or
+//! A call without an observed answer ([`Entry::answer`] is `None`) may have taken effect at any time after it began, or
 //! never: unknown is not failed. Each such call that changes the state can double the work, so a test keeps those of a
 //! key under about ten.
 

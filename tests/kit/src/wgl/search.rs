@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// After how many configurations a search gives up, saying so: about a gigabyte of memory.
+/// The number of configurations after which a search is aborted: about a gigabyte of memory.
 const CONFIGURATIONS_MAX: usize = 5_000_000;
 
 /// What the object under test is meant to do.
@@ -26,7 +26,7 @@ pub struct Entry<C, A> {
     pub call: C,
     /// When it began.
     pub began: u64,
-    /// The answer and when it came; `None` where nobody saw one.
+    /// The answer and when it came; `None` if none was observed.
     pub answer: Option<(A, u64)>,
 }
 
@@ -40,7 +40,7 @@ pub enum Verdict {
         /// The length of the longest explanation found.
         explained: usize,
     },
-    /// The search was given up.
+    /// The search was aborted.
     Undecided,
 }
 
