@@ -118,6 +118,8 @@ pub const HASH_LOGS: Level = Level(8);
 pub const SECOND_VERSIONS: Level = Level(9);
 /// When a restore gives a disk a new image, every host points its definition of the VM to that image.
 pub const REPLACED_IMAGES: Level = Level(9);
+/// A replica host writes initial replication data straight into the base images, and only its hashes into the log.
+pub const DIRECT_WRITES: Level = Level(9);
 /// A replica site records that a VM's primary site has gone back in time.
 pub const BEHIND_REPORTS: Level = Level(9);
 /// An exclusion is bound to the disk's image instead of its name.

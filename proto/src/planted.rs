@@ -239,6 +239,8 @@ bugs! {
     PartListed,
     /// A batch is written into the base image of the last complete point.
     PartOverwritesPoint,
+    /// Initial data is written straight into a base image without a record of where.
+    TailsNotRecorded,
     /// Writes during a batched transfer are not sent.
     RoundForgetsWrites,
     /// The missing images of a failed-over VM are recreated from its starting point.

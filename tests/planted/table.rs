@@ -166,6 +166,7 @@ fn of_whole_sites() -> Vec<Found> {
         by_history("2..3", LossNotAnnounced, "R15", "but was announced as of"),
         seeded("3..4", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("3..4", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
+        line(TailsNotRecorded, "R4", Replica, "folder::receiving::direct_tests::data_of_an_abandoned_batch_does_not_reach_the_first_recovery_point", "point 1"),
         seeded("3..4", line(RoundForgetsWrites, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("1", line(LostImagesMadeAnew, "R15", Simulation, "sites::stories::moves_and_lost_hosts::failed_over_vm_with_lost_images_restarts_from_the_newest_recovery_point", "lost")),
         seeded("1", line(LostRunForgotten, "R18", Simulation, "sites::stories::moves_and_lost_hosts::lost_host_returning_after_failover_is_made_permanent_does_not_keep_its_stale_vm", "the lost host still has the VM")),

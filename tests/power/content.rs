@@ -52,6 +52,17 @@ pub fn change_set(
     base: Option<Tip>,
     sequence: u64,
 ) -> Result<(ChangeSet, Vec<Extent>), Refusal> {
+    change_set_of(scratch, store, base, sequence, &at_point)
+}
+
+/// Like [`change_set`], for disks whose content at each sequence number is given by `at_point`.
+pub fn change_set_of(
+    scratch: &Path,
+    store: &mut ReplicaStore,
+    base: Option<Tip>,
+    sequence: u64,
+    at_point: &dyn Fn(u64) -> Vec<Vec<u8>>,
+) -> Result<(ChangeSet, Vec<Extent>), Refusal> {
     let mut extents = Vec::new();
     for (at, data) in at_point(sequence).into_iter().enumerate() {
         // A folder of its own, so that no index of an earlier change set is found.

@@ -13,6 +13,7 @@ mod copying;
 mod full_disk;
 mod growth;
 mod importing;
+mod initial;
 mod matrix;
 mod own_disks;
 mod relocating;

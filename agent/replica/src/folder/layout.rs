@@ -16,6 +16,8 @@ pub const FILES_MAX: usize = 24_576;
 pub const MANIFEST: &str = "manifest";
 /// The file that describes the parts (batches) applied on top of the newest point.
 pub(super) const PARTS: &str = "parts";
+/// The file that records where a change set of an initial replication writes straight into the base images.
+pub(super) const TAILS: &str = "tails";
 /// The lock file held by the process that has the replica open.
 pub const LOCK: &str = "lock";
 /// The log of a change set that is being staged or is fully staged.

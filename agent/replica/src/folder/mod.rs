@@ -14,6 +14,7 @@
 //!   vda.index                       the block hashes of the newest content
 //!   vda.filling.qcow2               the image during initial replication, before there is a point
 //!   parts                           the parts (batches of a large transfer) applied on top of the newest point
+//!   tails                           where a change set of an initial replication writes straight into the bases
 //!   proofs                          verification results and file stamps
 //!   sweep                           the progress of the background scrub
 //!   run-<id>/                       the writable images of a failed-over VM (`run`); `test-<id>/` for a test

@@ -12,6 +12,7 @@ use super::branches::{Branches, branch, run};
 use super::core::Core;
 use super::damage::Verifier;
 use super::identity::FolderIdentity;
+use super::intake::direct::DirectWrites;
 use super::intake::{Intake, Staging};
 use super::layout::{APPLYING, MANIFEST};
 use super::manifest;
@@ -68,6 +69,7 @@ impl ReplicaStore {
         reconcile_journal(&self.core)?;
         Staging::resume_commit(&layout, &self.core.manifest)?;
         self.intake.recover_rewrite(&self.core)?;
+        self.intake.direct = DirectWrites::load(&self.core)?;
         self.core.load_parts();
         // Check for external changes before applying anything on top of the files.
         if let Err(refusal) = self.accept_interrupted_work().and_then(|()| self.detect_external_changes()) {
@@ -88,9 +90,8 @@ impl ReplicaStore {
         {
             self.intake.fault = Some(refusal);
         }
-        match Staging::recover(&layout, &self.core.manifest) {
-            Ok(staging) => self.intake.staging = staging,
-            Err(refusal) => self.intake.fault = self.intake.fault.take().or(Some(refusal)),
+        if let Err(refusal) = self.intake.recover_staging(&self.core) {
+            self.intake.fault.get_or_insert(refusal);
         }
         if self.intake.fault.is_none()
             && let Err(refusal) = self

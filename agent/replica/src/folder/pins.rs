@@ -245,6 +245,11 @@ impl Shared {
         self.policy.level() >= feature::PARTS
     }
 
+    /// Returns true if every possible reader knows that a base can be ahead of its index.
+    pub(super) fn supports_direct_writes(&self) -> bool {
+        self.policy.level() >= feature::DIRECT_WRITES
+    }
+
     /// Returns true if every possible reader supports hash logs.
     pub(super) fn supports_hash_logs(&self) -> bool {
         self.policy.level() >= feature::HASH_LOGS

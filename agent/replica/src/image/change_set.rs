@@ -10,6 +10,7 @@
 //! crash or power failure is therefore detected, and all records before it remain usable. All functions perform
 //! blocking I/O.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
@@ -21,7 +22,9 @@ use landfall_proto::planted::{self, Bug};
 
 use super::durable::{self, WriteBack, fault};
 use super::extent::Order;
+use super::source::Readable;
 use crate::pack::Carried;
+pub(super) use reader::Record;
 use reader::inspect_up_to;
 pub use reader::{ChangeSetReader, inspect};
 use space_reservation::SpaceGuard;
@@ -47,6 +50,11 @@ const KIND_ZERO: u8 = 2;
 const KIND_TRAILER: u8 = 3;
 /// Record kind for data that is compressed for transfer. Occurs only in spools.
 const KIND_COMPRESSED: u8 = 4;
+/// Record kind without a payload, for data that was written straight into its disk's image. Occurs only in redo logs.
+const KIND_IN_IMAGE: u8 = 5;
+
+/// The images that have the data of a log's records without a payload, by the disk's index.
+pub(crate) type Images = BTreeMap<u16, Box<dyn Readable>>;
 
 /// The number and total length of a change set's extents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,8 +115,11 @@ impl RecordHeader {
         let u64_at = |at: usize| bytes[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
         let payload = bytes[4..8].try_into().map_or(0, u32::from_le_bytes);
         let kind = bytes[0];
-        let is_valid =
-            matches!(kind, KIND_DATA | KIND_ZERO | KIND_TRAILER | KIND_COMPRESSED) && payload as usize <= EXTENT_MAX;
+        let is_valid = match kind {
+            KIND_DATA | KIND_ZERO | KIND_TRAILER | KIND_COMPRESSED => payload as usize <= EXTENT_MAX,
+            KIND_IN_IMAGE => payload == 0 && u64_at(16) <= EXTENT_MAX as u64,
+            _ => false,
+        };
         is_valid.then(|| Self {
             kind,
             disk: u16::from_le_bytes([bytes[2], bytes[3]]),
@@ -234,16 +245,17 @@ impl ChangeSetWriter {
     /// Reopens `path` for appending. Keeps at most the first `keep` intact extents, truncates the rest and syncs the
     /// file.
     pub fn resume(path: &Path, keep: u64) -> Result<(Self, Inspection), Refusal> {
-        Self::resume_with_heartbeat(path, keep, &|| ())
+        Self::resume_with_heartbeat(path, keep, &Images::new(), &|| ())
     }
 
-    /// Like `resume`, but calls `heartbeat` for each extent read.
+    /// Like `resume`, but also verifies the data in `images`, and calls `heartbeat` for each extent read.
     pub(crate) fn resume_with_heartbeat(
         path: &Path,
         keep: u64,
+        images: &Images,
         heartbeat: &dyn Fn(),
     ) -> Result<(Self, Inspection), Refusal> {
-        let inspection = inspect_up_to(path, keep, heartbeat)?;
+        let inspection = inspect_up_to(path, keep, images, heartbeat)?;
         let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
         if !inspection.complete {
             file.set_len(inspection.end).map_err(|error| fault("cut", path, &error))?;
@@ -265,6 +277,15 @@ impl ChangeSetWriter {
         self.append_record(
             &RecordHeader::for_extent(extent),
             if let Content::Data(data, _) = &extent.content { data } else { &[] },
+        )
+    }
+
+    /// Appends only the position and hash of a data extent that the caller has written into its disk's image. The
+    /// caller must sync that image before sealing.
+    pub(crate) fn append_in_image(&mut self, extent: &Extent) -> Result<(), Refusal> {
+        self.append_record(
+            &RecordHeader { kind: KIND_IN_IMAGE, payload_len: 0, ..RecordHeader::for_extent(extent) },
+            &[],
         )
     }
 

@@ -14,7 +14,7 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::planted::{self, Bug};
 
-use super::change_set::{ChangeSetReader, Counts};
+use super::change_set::{ChangeSetReader, Counts, Images, Record};
 use super::durable::{fault, folder_of};
 use super::extent;
 use super::index::{BUFFER_BYTES, UNKNOWN};
@@ -118,14 +118,20 @@ pub struct Digest {
 
 impl Digest {
     /// Computes the digest of the file `log`, which `reader` has open. `sizes` holds the size of each disk.
-    pub fn compute(
+    pub fn compute(log: &Path, reader: ChangeSetReader, sizes: &[u64], heartbeat: &dyn Fn()) -> Result<Self, Refusal> {
+        Self::compute_with(log, reader, &Images::new(), sizes, heartbeat)
+    }
+
+    /// Like [`Digest::compute`], but reads the data that the log lacks from `images`.
+    pub(crate) fn compute_with(
         log: &Path,
         mut reader: ChangeSetReader,
+        images: &Images,
         sizes: &[u64],
         heartbeat: &dyn Fn(),
     ) -> Result<Self, Refusal> {
         let mut writer = DigestWriter::create(log)?;
-        while let Some(extent) = reader.next_extent()? {
+        while let Some(extent) = reader.next_extent_with(images)? {
             extent::check_place(&extent, sizes)?;
             writer.push(&extent, &ExtentDigest::compute(&extent))?;
             heartbeat();
@@ -143,8 +149,8 @@ impl Digest {
         })
     }
 
-    /// Calls `visit` for every extent of `disk` in the sealed `log`, in order. Fails if an extent's checksum has
-    /// changed.
+    /// Calls `visit` for every extent of `disk` in the sealed `log`, in order, except those that are already in
+    /// the disk's image. Fails if an extent's checksum has changed.
     pub fn for_each_extent(
         &self,
         log: &Path,
@@ -152,12 +158,14 @@ impl Digest {
         mut visit: impl FnMut(&Extent) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
         let mut reader = ChangeSetReader::open_sealed(log)?.unhashed();
-        for (number, change) in self.changes(disk).enumerate() {
-            let (change, extent) =
-                (change?, if number == 0 { reader.first_of(disk as u16)? } else { reader.next_extent()? });
-            match extent.filter(|extent| checksum(extent) == change.checksum) {
-                Some(extent) => visit(&extent).map(|()| reader.reuse(extent))?,
-                None => return Err(reader.damaged_error()),
+        for change in self.changes(disk) {
+            let expected = change?.checksum;
+            match reader.next_record_of(disk as u16)? {
+                Some(Record::InImage) => {}
+                Some(Record::Extent(extent)) if checksum(&extent) == expected => {
+                    visit(&extent).map(|()| reader.reuse(extent))?;
+                }
+                _ => return Err(reader.damaged_error()),
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use landfall_proto::Refusal;
 
 use super::entry::IndexForm;
-use super::index::{HASH_BYTES, HashIndex, TABLE_OFFSET};
+use super::index::{HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN};
 use super::source::Readable;
 use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES};
 use super::zeroes;
@@ -124,6 +124,30 @@ pub(super) const fn table_bytes(disk_bytes: u64) -> u64 {
 /// Returns the size of a block index for a disk of `disk_bytes` whose non-empty regions total `data_bytes`.
 pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
     TABLE_OFFSET + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
+}
+
+/// Returns an offset from which a replica host's `index` records only zeroes. Reads the hashes of two regions at most.
+pub(crate) fn data_end(index: &HashIndex) -> Result<u64, Refusal> {
+    let data_end_in = |region: u64| {
+        let first = region * REGION_BLOCKS;
+        let last = index.read_stored(first, REGION_BLOCKS)?.iter().rposition(|hash| *hash != UNKNOWN);
+        Ok::<_, Refusal>(last.map(|last| index.disk_bytes().min((first + last as u64 + 1) * BLOCK_BYTES)))
+    };
+    // The blocks after the last full region are not covered by the search below.
+    let regions = count(index.disk_bytes());
+    if let Some(end) = data_end_in(regions)? {
+        return Ok(end);
+    }
+    let (mut low, mut zero_from) = (0, regions);
+    while low < zero_from {
+        let middle = low.midpoint(zero_from);
+        match index.has_only_zeroes(middle * REGION_BLOCKS..regions * REGION_BLOCKS)? {
+            true => zero_from = middle,
+            false => low = middle + 1,
+        }
+    }
+    let end = zero_from.checked_sub(1).map_or(Ok(None), data_end_in)?;
+    Ok(end.unwrap_or(zero_from * REGION_BYTES))
 }
 
 /// Returns the total size of the regions of `content` that are not entirely holes. Performs blocking I/O to find them.

@@ -31,6 +31,15 @@ pub struct Base {
 impl Base {
     /// Opens the base image of a disk of size `bytes`. Fails if a cluster table is missing.
     pub fn open(path: &Path, bytes: u64) -> Result<Self, Refusal> {
+        Self::open_with(path, bytes, true)
+    }
+
+    /// Like [`Base::open`], but needs no permission to write.
+    pub(in crate::folder) fn open_read_only(path: &Path, bytes: u64) -> Result<Self, Refusal> {
+        Self::open_with(path, bytes, false)
+    }
+
+    fn open_with(path: &Path, bytes: u64, write: bool) -> Result<Self, Refusal> {
         let layer = qcow2::inspect(path)?;
         if layer.backing.is_some() || layer.bytes != image_bytes(bytes) {
             return Err(damaged_error(path, &format!("is not a base image for a disk of {bytes} bytes")));
@@ -39,7 +48,7 @@ impl Base {
         if !tables.has_all_tables() {
             return Err(damaged_error(path, "is missing a qcow2 cluster table"));
         }
-        let file = File::options().read(true).write(true).open(path).map_err(|error| fault("open", path, &error))?;
+        let file = File::options().read(true).write(write).open(path).map_err(|error| fault("open", path, &error))?;
         Ok(Self { file, path: path.to_owned(), bytes, tables, write_back: WriteBack::default() })
     }
 

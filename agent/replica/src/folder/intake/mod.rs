@@ -1,5 +1,6 @@
 //! The state of the data that a replica is receiving: the session, the change set in flight, and the indexes.
 
+pub(super) mod direct;
 mod index_realignment;
 mod renamed_disks;
 
@@ -17,11 +18,12 @@ use super::core::Core;
 use super::layout::{APPLYING, Layout, REWRITING, STAGED};
 use super::manifest::{DiskEntry, Manifest, PointEntry};
 use crate::codes;
-use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
+use crate::image::change_set::{ChangeSetReader, ChangeSetWriter, Inspection};
 use crate::image::digest::{Digest, DigestWriter};
 use crate::image::durable;
 use crate::image::extent::Order;
 use crate::image::index::HashIndex;
+use direct::{DirectWrites, images_of};
 
 /// What a store is receiving. Methods perform blocking I/O.
 #[derive(Debug, Default)]
@@ -37,6 +39,7 @@ pub(super) struct Intake {
     pub(super) digest: Option<Digest>,
     /// Whether an in-place rewrite has started, so the listed point's bases may be partly overwritten.
     pub(super) rewriting: bool,
+    pub(super) direct: DirectWrites,
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
     /// Maps the current name of each renamed disk to its name at the newest point.
     pub(super) renamed_disks: BTreeMap<DiskTarget, DiskTarget>,
@@ -91,28 +94,6 @@ impl Staging {
         let is_listed = tip.is_some() && tip == manifest.newest().map(PointEntry::tip);
         if is_listed { durable::rename(&path, &layout.path(APPLYING)) } else { Ok(()) }
     }
-
-    /// Recovers the change set that an earlier process left staged. Removes an unreadable or outdated log.
-    pub(super) fn recover(layout: &Layout, manifest: &Manifest) -> Result<Option<Self>, Refusal> {
-        let path = layout.path(STAGED);
-        if !path.exists() {
-            return Ok(None);
-        }
-        let newest = manifest.newest().map_or(0, |point| point.sequence);
-        let Some(set) = logged_set(&path).filter(|set| set.tip.point_number() > newest) else {
-            durable::remove(&path)?;
-            return Ok(None);
-        };
-        let (writer, inspection) = ChangeSetWriter::resume_with_heartbeat(&path, u64::MAX, &|| layout.pulse.beat())?;
-        Ok(Some(Self {
-            set,
-            writer,
-            digest: None,
-            order: inspection.order,
-            is_complete: inspection.complete,
-            padding: 0,
-        }))
-    }
 }
 
 /// Returns the change set in the header of the log at `path`, or `None` if the log is missing or unreadable.
@@ -121,6 +102,37 @@ fn logged_set(path: &Path) -> Option<ChangeSet> {
 }
 
 impl Intake {
+    /// Recovers the change set that an earlier process left staged. Drops an unreadable or outdated one.
+    pub(super) fn recover_staging(&mut self, core: &Core) -> Result<(), Refusal> {
+        self.staging = None;
+        let path = core.layout().path(STAGED);
+        let newest = core.manifest.newest().map_or(0, |point| point.sequence);
+        match logged_set(&path).filter(|set| set.tip.point_number() > newest) {
+            Some(set) => self.resume_staging(core, set, u64::MAX),
+            None if path.exists() => self.drop_staged(core),
+            None => self.direct.undo(core.layout()),
+        }
+    }
+
+    /// Reopens the log of `set`, and keeps at most its first `keep` intact extents.
+    pub(super) fn resume_staging(&mut self, core: &Core, set: ChangeSet, keep: u64) -> Result<(), Refusal> {
+        let (layout, images) = (core.layout(), images_of(core, &set));
+        let (writer, Inspection { order, complete: is_complete, .. }) =
+            ChangeSetWriter::resume_with_heartbeat(&layout.path(STAGED), keep, &images, &|| layout.pulse.beat())?;
+        if !is_complete {
+            self.direct.undo_after(layout, &order)?;
+        }
+        self.staging = Some(Staging { set, writer, digest: None, order, is_complete, padding: 0 });
+        Ok(())
+    }
+
+    /// Drops the staged change set, if any, and undoes its direct writes.
+    pub(super) fn drop_staged(&mut self, core: &Core) -> Result<(), Refusal> {
+        (self.staging, self.digest) = (None, None);
+        durable::remove(&core.layout().path(STAGED))?;
+        self.direct.undo(core.layout())
+    }
+
     /// Returns the newest content of a disk, or `None` if the replica does not know the disk.
     pub(super) fn newest_content(&self, core: &Core, target: &DiskTarget) -> Option<DiskContent> {
         let listed = self.top_disk(core, target);
@@ -170,6 +182,7 @@ impl Intake {
         let targets: Vec<DiskTarget> = set.disks.iter().map(|(disk, _)| disk.target.clone()).collect();
         // The disks' indexes may be partly updated while still carrying the old root.
         targets.iter().try_for_each(|target| self.invalidate_index(core, target))?;
+        self.direct.end(core.layout())?;
         durable::remove(&core.layout().path(APPLYING))?;
         self.applying = None;
         self.filling.clear();

@@ -18,7 +18,7 @@ use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
 use crate::folder::intake::{DiskContent, Filling};
-use crate::folder::layout::{Layout, Pulse, hash_log_name};
+use crate::folder::layout::{Layout, Pulse, filling_name, hash_log_name};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back;
 use crate::folder::store::{Epochs, ReplicaStore};
@@ -143,16 +143,17 @@ impl ReplicaStore {
             let _open_guard = self.core.shared.lock_for_open();
             PointDisk::open(&layout, &entry.file, entry.bytes)?
         };
-        let root =
-            if self.last_part().is_none() || self.intake.top_disk(&self.core, &entry.target).as_ref() == Some(entry) {
-                let root = build_index(&layout, &entry.target, &content)?;
-                self.intake.trusted_indexes.insert(entry.target.clone());
-                root
-            } else {
-                // The index describes the parts (batches) on top of this point, so leave it alone.
-                let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
-                Root(root_hash.unwrap_or_default())
-            };
+        let root = if self.last_part().is_none()
+            || self.intake.top_disk(&self.core, &entry.target).as_ref() == Some(entry)
+        {
+            let root = build_index(&layout, &entry.target, &self.intake.direct.without_tail(&entry.file, &content))?;
+            self.intake.trusted_indexes.insert(entry.target.clone());
+            root
+        } else {
+            // The index describes the parts (batches) on top of this point, so leave it alone.
+            let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
+            Root(root_hash.unwrap_or_default())
+        };
         if root != entry.root {
             self.drop_damaged_parts()?;
             if !self.core.manifest.doubted && !self.core.manifest.points.is_empty() {
@@ -188,7 +189,11 @@ impl ReplicaStore {
                 false => chain::create_base(&path, disk.bytes)?,
             }
             let base = Base::open(&path, disk.bytes)?;
-            build_index(self.layout(), &disk.target, &base)?;
+            build_index(
+                self.layout(),
+                &disk.target,
+                &self.intake.direct.without_tail(&filling_name(&disk.target), &base),
+            )?;
             let index = HashIndex::open_writable(&index_path)?
                 .ok_or_else(|| fault("read", &index_path, &io::Error::other("the hash index is damaged")))?;
             self.intake.trusted_indexes.insert(disk.target.clone());

@@ -121,6 +121,7 @@ impl ReplicaStore {
             self.journal.record_rewind_point(&self.core, &set, predecessor, digest.data_bytes);
         }
         self.core.remove_finished_parts()?;
+        self.intake.direct.end(self.core.layout())?;
         // No sync: if a power failure brings the log back, it is recognized as applied.
         durable::remove(&self.layout().path(APPLYING))?;
         self.intake.applying = None;

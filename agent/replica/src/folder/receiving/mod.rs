@@ -17,6 +17,8 @@ mod parts_tests;
 #[cfg(test)]
 mod agreed_tests;
 #[cfg(test)]
+mod direct_tests;
+#[cfg(test)]
 mod fill_tests;
 #[cfg(test)]
 mod hash_log_tests;

@@ -34,12 +34,16 @@ impl Holder for Asked<'_> {
 }
 
 /// A sender that trusts nothing: it aligns its indexes before each change set.
-struct Sender {
+pub(super) struct Sender {
     indexes: IndexFolder,
     known: Vec<(DiskSpec, Root)>,
 }
 
 impl Sender {
+    pub(super) fn new(folder: &std::path::Path, form: IndexForm) -> Self {
+        Self { indexes: IndexFolder::open(&folder.join("sender")).unwrap().with_form(form), known: Vec::new() }
+    }
+
     fn aligned(&self, store: &mut ReplicaStore, spec: &DiskSpec) -> Root {
         let known = self.known.iter().find(|(known, _)| known == spec).map(|(_, root)| *root);
         let mut root = known.unwrap_or_else(|| self.indexes.keep_zeroes(&spec.target, spec.bytes).unwrap());
@@ -57,7 +61,12 @@ impl Sender {
     }
 
     /// Returns the next batch if `room` limits its size, and otherwise the next point.
-    fn next(&mut self, primary: &mut Primary, store: &mut ReplicaStore, room: Option<u64>) -> (ChangeSet, Vec<Extent>) {
+    pub(super) fn next(
+        &mut self,
+        primary: &mut Primary,
+        store: &mut ReplicaStore,
+        room: Option<u64>,
+    ) -> (ChangeSet, Vec<Extent>) {
         if store.state().staged_whole {
             store.commit().unwrap();
         }
@@ -119,10 +128,7 @@ fn history(seed: u64, sizes: &[usize], steps: u32) {
     let (folder, mut primary, mut store) = setup(sizes, seed % 2);
     store.set_recovery_points((seed % 3) as u8).unwrap();
     let form = if seed % 5 == 4 { IndexForm::Blocks } else { IndexForm::Leaves };
-    let mut sender = Sender {
-        indexes: IndexFolder::open(&folder.path().join("sender")).unwrap().with_form(form),
-        known: Vec::new(),
-    };
+    let mut sender = Sender::new(folder.path(), form);
     for step in 0..=steps {
         let drawn = if step == steps { 6 } else { random.random_range(0..20) };
         println!("seed {seed}, step {step}: {drawn}");

@@ -106,6 +106,10 @@ impl ReplicaStore {
                 .unwrap_or_else(|| manifest::bad(&applying, "was not applied and is blocking new changes")));
         }
         self.core.ensure_not_frozen()?;
+        if self.intake.staging.is_none() {
+            // A disk error may have interrupted this when the change set was dropped.
+            self.intake.direct.undo(self.core.layout())?;
+        }
         if self.core.manifest.points.len() >= POINTS_MAX {
             return Err(Refusal::new(
                 Class::Failed,

@@ -1,8 +1,9 @@
 //! Stages a change set: appends its extents to the redo log, verifies the resulting root hash and syncs the log.
 //!
-//! Staging never modifies a listed point. A change set is *fully staged* ("whole") once its base plus its extents have
-//! been shown to give the expected root, and the log and folder are synced. The caller then chooses
-//! [`ReplicaStore::commit`] or [`ReplicaStore::drop_staged`].
+//! Staging never modifies a listed point. Before the first point, most data bypasses the log (`intake::direct`). A
+//! change set is *fully staged* ("whole") once its base plus its extents have been shown to give the expected root, and
+//! its data, the log and the folder are synced. The caller then chooses [`ReplicaStore::commit`] or
+//! [`ReplicaStore::drop_staged`].
 
 use std::path::Path;
 
@@ -15,13 +16,14 @@ use landfall_proto::{Code, Refusal};
 use super::parts::follows_part;
 use crate::codes;
 use crate::folder::chains::chain;
+use crate::folder::intake::direct::{Tail, images_of};
 use crate::folder::intake::{DiskContent, Staging};
-use crate::folder::layout::{STAGED, point_name};
+use crate::folder::layout::{STAGED, filling_name, point_name};
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
 use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::extent::{self, Order};
-use crate::image::{durable, tree};
+use crate::image::{durable, regions, tree};
 
 /// The remedy for a disk that has shrunk, which is rejected because the shrinking may have been a mistake.
 pub const SHRUNK_REMEDY: &str = "restore the disk's old size. To keep the new size, run `landfall vm disable`, move the replica's directory \
@@ -73,7 +75,6 @@ impl ReplicaStore {
         }
         self.drop_unusable_parts(&[])?;
         self.validate_set(set)?;
-        let path = self.layout().path(STAGED);
         match self.intake.staging.take() {
             Some(staging) if is_same_set(&staging.set, set) && staging.is_complete => {
                 self.intake.staging = Some(staging);
@@ -98,16 +99,7 @@ impl ReplicaStore {
                 let mut writer = staging.writer;
                 writer.flush()?;
                 drop(writer);
-                let (writer, inspection) =
-                    ChangeSetWriter::resume_with_heartbeat(&path, set.resume_at, &|| self.layout().pulse.beat())?;
-                self.intake.staging = Some(Staging {
-                    set: set.clone(),
-                    writer,
-                    digest: None,
-                    order: inspection.order,
-                    is_complete: false,
-                    padding: 0,
-                });
+                self.intake.resume_staging(&self.core, set.clone(), set.resume_at)?;
                 return Ok(Begun::Staging(set.resume_at));
             }
             _ => {}
@@ -116,16 +108,49 @@ impl ReplicaStore {
             let message = format!("the interrupted transfer cannot be resumed at extent {}", set.resume_at);
             return Err(refused_error(Code::BadResume.word(), message, "send the change set again from extent 0"));
         }
+        self.begin_anew(set).map(|()| Begun::Staging(0))
+    }
+
+    /// Starts staging `set` from its first extent, in place of any partly staged change set.
+    fn begin_anew(&mut self, set: &ChangeSet) -> Result<(), Refusal> {
+        self.drop_staged()?;
         // An abandoned change set may have had this sequence number, and its files would be taken as complete.
         let files = set.disks.iter().map(|(disk, _)| point_name(&disk.target, set.tip.sequence));
         for file in files.filter(|file| !self.verifier.overwritten.contains(file)) {
             durable::remove(&self.layout().path(&file))?;
         }
+        let tails = self.find_tails(set)?;
+        self.intake.direct.begin(self.core.layout(), tails)?;
+        let path = self.layout().path(STAGED);
         let writer = ChangeSetWriter::create(&path, Some(set))?;
         let digest = Some(DigestWriter::create(&path)?);
         self.intake.staging =
             Some(Staging { set: set.clone(), writer, digest, order: Order::default(), is_complete: false, padding: 0 });
-        Ok(Begun::Staging(0))
+        Ok(())
+    }
+
+    /// Returns the ranges in which the data of `set` may go straight into the base images.
+    fn find_tails(&mut self, set: &ChangeSet) -> Result<Vec<Tail>, Refusal> {
+        let mut tails = Vec::new();
+        if !self.core.manifest.points.is_empty() || !self.core.shared.supports_direct_writes() {
+            return Ok(tails);
+        }
+        for (disk, (spec, _)) in (0..).zip(&set.disks) {
+            let file = match self.intake.newest_content(&self.core, &spec.target) {
+                Some(DiskContent::Filling(_)) => filling_name(&spec.target),
+                Some(DiskContent::Point(entry))
+                    if entry.bytes == spec.bytes
+                        && !self.is_renamed(&spec.target)
+                        && self.is_base_of_parts(&entry)? =>
+                {
+                    entry.file
+                }
+                _ => continue,
+            };
+            let start = regions::data_end(&self.content_index(&spec.target)?)?;
+            tails.extend((start < spec.bytes).then_some(Tail { disk, file, start, disk_bytes: spec.bytes }));
+        }
+        Ok(tails)
     }
 
     /// Fails if the header of `set` shows that it cannot be applied to this replica. Registers any new disks.
@@ -236,7 +261,7 @@ impl ReplicaStore {
         self.intake.staging.as_ref().map_or(0, |staging| staging.padding)
     }
 
-    /// Appends the next extent to the log. It is durable only once [`ReplicaStore::finish`] has returned.
+    /// Stores the next extent. It is durable only once [`ReplicaStore::finish`] has returned.
     pub fn append(&mut self, epochs: &Epochs, extent: &Extent) -> Result<(), Refusal> {
         self.check_session(epochs)?;
         self.core.ensure_not_frozen()?;
@@ -252,15 +277,16 @@ impl ReplicaStore {
         extent::verify_hash(extent, Some(&change.hashes))?;
         staging.order.check(extent)?;
         staging.padding += padding;
-        let appended = staging.writer.append(extent);
-        let appended =
-            appended.and_then(|()| staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, &change)));
-        if appended.is_err() {
-            // The log may end in a partial record. Recover the complete records, or keep nothing.
-            self.intake.staging = None;
-            self.intake.staging = Staging::recover(self.layout(), &self.core.manifest).ok().flatten();
-        }
-        appended
+        // The log may end in a partial record. Recover the complete records, or keep nothing.
+        self.store_extent(extent, &change).inspect_err(|_| drop(self.intake.recover_staging(&self.core)))
+    }
+
+    fn store_extent(&mut self, extent: &Extent, change: &ExtentDigest) -> Result<(), Refusal> {
+        // A sealed log rejects the extent, which must not reach the base either.
+        let is_in_image = !self.staging_mut()?.is_complete && self.intake.direct.write(self.core.layout(), extent)?;
+        let staging = self.staging_mut()?;
+        if is_in_image { staging.writer.append_in_image(extent) } else { staging.writer.append(extent) }?;
+        staging.digest.iter_mut().try_for_each(|digest| digest.push(extent, change))
     }
 
     /// Completes staging: verifies that base and extents give the expected root hash, and syncs the log.
@@ -289,8 +315,9 @@ impl ReplicaStore {
             self.verify_disk(&set, disk, &digest)?;
             self.sync_filling(&set.disks[disk].0)?;
         }
+        let synced = self.intake.direct.sync(self.core.layout());
         let staging = self.staging_mut()?;
-        if let Err(refusal) = staging.writer.seal(None) {
+        if let Err(refusal) = synced.and_then(|()| staging.writer.seal(None)) {
             // After a failed sync, the file's content is unknown: a retry would report success for lost pages.
             self.drop_staged()?;
             return Err(refusal);
@@ -308,7 +335,7 @@ impl ReplicaStore {
         open: fn(&Path) -> Result<ChangeSetReader, Refusal>,
     ) -> Result<Digest, Refusal> {
         let (path, sizes) = (self.layout().path(log), Vec::from_iter(set.disks.iter().map(|(disk, _)| disk.bytes)));
-        Digest::compute(&path, open(&path)?, &sizes, &|| self.layout().pulse.beat())
+        Digest::compute(&path, open(&path)?, &images_of(&self.core, set), &sizes, &|| self.layout().pulse.beat())
     }
 
     /// Syncs a disk's initial replication image. Discards the image and the change set if the sync fails.
@@ -359,7 +386,6 @@ impl ReplicaStore {
 
     /// Drops the staged change set, if any.
     pub fn drop_staged(&mut self) -> Result<(), Refusal> {
-        (self.intake.staging, self.intake.digest) = (None, None);
-        durable::remove(&self.layout().path(STAGED))
+        self.intake.drop_staged(&self.core)
     }
 }

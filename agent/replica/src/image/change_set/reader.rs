@@ -11,12 +11,19 @@ use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 
 use super::{
-    BUFFER_BYTES, Counts, HEADER_BYTES, Inspection, KIND_COMPRESSED, KIND_TRAILER, KIND_ZERO, RECORD_HEADER_BYTES,
-    RecordHeader, decode_header,
+    BUFFER_BYTES, Counts, HEADER_BYTES, Images, Inspection, KIND_COMPRESSED, KIND_IN_IMAGE, KIND_TRAILER, KIND_ZERO,
+    RECORD_HEADER_BYTES, RecordHeader, decode_header,
 };
 use crate::codes;
 use crate::image::durable::{self, fault};
 use crate::image::extent::{Order, matches_hash};
+
+/// An entry of a redo log.
+pub(in crate::image) enum Record {
+    Extent(Extent),
+    /// An extent whose data is already in its disk's image.
+    InImage,
+}
 
 /// Reads a change set file.
 pub struct ChangeSetReader {
@@ -102,27 +109,42 @@ impl ChangeSetReader {
     /// Skips the extents of earlier disks and returns the next extent, if any. If `disk` has no extents, the result may
     /// belong to a later disk.
     pub fn first_of(&mut self, disk: u16) -> Result<Option<Extent>, Refusal> {
+        self.next_header_from(disk)?.map_or(Ok(None), |head| self.read_extent(&head, &Images::new()))
+    }
+
+    /// Like [`Self::first_of`], but also accepts an extent whose data is not in the log.
+    pub(in crate::image) fn next_record_of(&mut self, disk: u16) -> Result<Option<Record>, Refusal> {
+        match self.next_header_from(disk)? {
+            Some(head) if head.kind == KIND_IN_IMAGE => self.skip_payload(&head).map(|()| Some(Record::InImage)),
+            Some(head) => Ok(self.read_extent(&head, &Images::new())?.map(Record::Extent)),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the header of the next extent of `disk` or a later disk.
+    fn next_header_from(&mut self, disk: u16) -> Result<Option<RecordHeader>, Refusal> {
         loop {
-            let Some(head) = self.read_header()?.filter(|head| head.kind != KIND_TRAILER) else { return Ok(None) };
-            if head.disk >= disk {
-                return self.read_extent(&head);
+            match self.read_header()?.filter(|head| head.kind != KIND_TRAILER) {
+                Some(head) if head.disk < disk => self.skip_payload(&head)?,
+                head => return Ok(head),
             }
-            self.skip_payload(&head)?;
         }
     }
 
     /// Returns the next extent, verified against its hash, or `None` after the last intact extent.
     pub fn next_extent(&mut self) -> Result<Option<Extent>, Refusal> {
-        match self.read_header()? {
-            Some(head) if head.kind != KIND_TRAILER => self.read_extent(&head),
-            _ => Ok(None),
-        }
+        self.next_extent_with(&Images::new())
+    }
+
+    /// Like [`Self::next_extent`], but reads the data that the log lacks from `images`.
+    pub(in crate::image) fn next_extent_with(&mut self, images: &Images) -> Result<Option<Extent>, Refusal> {
+        self.next_header_from(0)?.map_or(Ok(None), |head| self.read_extent(&head, images))
     }
 
     /// Returns the next extent as stored, without decompressing or verifying it.
     pub fn next_carried(&mut self) -> Result<Option<Carried>, Refusal> {
-        let Some(head) = self.read_header()?.filter(|head| head.kind != KIND_TRAILER) else { return Ok(None) };
-        Ok(self.read_payload(&head)?.inspect(|_| self.next_number += 1))
+        let Some(head) = self.next_header_from(0)? else { return Ok(None) };
+        Ok(self.read_payload(&head, &Images::new())?.inspect(|_| self.next_number += 1))
     }
 
     /// Recycles the buffer of `extent` for the next read.
@@ -157,12 +179,19 @@ impl ChangeSetReader {
         self.file.seek_relative(i64::from(head.payload_len)).map_err(|error| fault("read", &self.path, &error))
     }
 
-    fn read_payload(&mut self, head: &RecordHeader) -> Result<Option<Carried>, Refusal> {
+    fn read_payload(&mut self, head: &RecordHeader, images: &Images) -> Result<Option<Carried>, Refusal> {
         let RecordHeader { disk, offset, length, hash, .. } = *head;
         if head.kind == KIND_ZERO {
             return Ok(Some(Carried::Plain(Extent { disk, offset, content: Content::Zero(length) })));
         }
         let mut data = std::mem::take(&mut self.buffer);
+        if head.kind == KIND_IN_IMAGE {
+            let image = images.get(&disk).filter(|image| offset.saturating_add(length) <= image.bytes());
+            let Some(image) = image else { return self.handle_bad_record() };
+            data.resize(length as usize, 0);
+            image.read_at(offset, &mut data)?;
+            return Ok(Some(Carried::Plain(Extent { disk, offset, content: Content::Data(data, hash) })));
+        }
         data.resize(head.payload_len as usize, 0);
         match self.file.read_exact(&mut data) {
             Ok(()) => {}
@@ -175,8 +204,8 @@ impl ChangeSetReader {
         }))
     }
 
-    fn read_extent(&mut self, head: &RecordHeader) -> Result<Option<Extent>, Refusal> {
-        let extent = match self.read_payload(head)? {
+    fn read_extent(&mut self, head: &RecordHeader, images: &Images) -> Result<Option<Extent>, Refusal> {
+        let extent = match self.read_payload(head, images)? {
             Some(Carried::Plain(extent)) => Some(extent),
             Some(Carried::Packed(packed)) => Unpacker::default().unpack(&packed).ok(),
             None => None,
@@ -191,10 +220,15 @@ impl ChangeSetReader {
 
 /// Reads a whole change set file and reports how much of it is intact. Performs blocking I/O.
 pub fn inspect(path: &Path) -> Result<Inspection, Refusal> {
-    inspect_up_to(path, u64::MAX, &|| ())
+    inspect_up_to(path, u64::MAX, &Images::new(), &|| ())
 }
 
-pub(super) fn inspect_up_to(path: &Path, max_extents: u64, heartbeat: &dyn Fn()) -> Result<Inspection, Refusal> {
+pub(super) fn inspect_up_to(
+    path: &Path,
+    max_extents: u64,
+    images: &Images,
+    heartbeat: &dyn Fn(),
+) -> Result<Inspection, Refusal> {
     let mut reader = ChangeSetReader::open(path)?;
     let mut inspection = Inspection {
         change_set: reader.change_set.clone(),
@@ -209,7 +243,7 @@ pub(super) fn inspect_up_to(path: &Path, max_extents: u64, heartbeat: &dyn Fn())
             inspection.complete = head.offset == inspection.counts.extents && head.length == inspection.counts.bytes;
             return Ok(inspection);
         }
-        if inspection.counts.extents == max_extents || reader.read_extent(&head)?.is_none() {
+        if inspection.counts.extents == max_extents || reader.read_extent(&head, images)?.is_none() {
             return Ok(inspection);
         }
         heartbeat();
