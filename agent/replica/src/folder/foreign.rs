@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use landfall_proto::id::{Epoch, UnixMillis};
 use landfall_proto::model::PromotionId;
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 
 use super::branches::own_disks::read_own_disks;
 use super::branches::run::{IMAGES_FOLDER, STARTED_FILE, list_files, list_runs, read_base_point, run_name};
@@ -93,12 +93,8 @@ pub fn check_foreign_folder(folder: &Path) -> Result<(), Refusal> {
     list_contained(&root, 0, &mut files)?;
     if root.join(LOCK).exists() {
         let remedy = "stop the agent that uses this storage, and repeat the command";
-        FolderLock::acquire(&Layout::new(&root)).map_err(|why| {
-            match why.code == landfall_proto::Code::ReplicaInUse.word() {
-                true => why.remedy(remedy),
-                false => why,
-            }
-        })?;
+        let explain = |why: Refusal| if why.code == Code::ReplicaInUse.word() { why.remedy(remedy) } else { why };
+        FolderLock::acquire(&Layout::new(&root)).map_err(explain)?;
     }
     if let Some(name) = read_marked(&root)?.into_iter().find(|name| !is_plain(name)) {
         return Err(escape_error(folder, &format!("marks {} as written by a VM", quoted(&name))));

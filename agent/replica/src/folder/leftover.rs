@@ -45,11 +45,15 @@ pub fn set_aside(folder: &Path, vm: VmId, expected: &Manifest) -> Result<Option<
     if manifest_of(folder, vm).as_ref() != Some(expected) {
         return Ok(None);
     }
+    rename_for_removal(folder, vm).map(Some)
+}
+
+/// Durably gives a `folder` of `vm` its hidden name for deletion, and returns the new path.
+pub(super) fn rename_for_removal(folder: &Path, vm: VmId) -> Result<PathBuf, Refusal> {
     let aside = hidden_sibling(folder, vm, REMOVED);
     remove(&aside)?;
     durable::rename(folder, &aside)?;
-    durable::sync_folder(durable::folder_of(folder))?;
-    Ok(Some(aside))
+    durable::sync_folder(durable::folder_of(folder)).map(|()| aside)
 }
 
 /// Deletes a folder and returns the bytes freed. Tolerates a missing folder and concurrent deletion.

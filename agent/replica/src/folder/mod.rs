@@ -41,7 +41,7 @@
 //! | `foreign` | checks and claims a folder for `storage import` |
 //! | `copying` | copies the folder to another host or storage location |
 //! | `opening` | opens a store, and recovers from a crash |
-//! | `failovers` | begins and closes runs, forks, and records a VM's own images |
+//! | `failovers` | begins runs, forks, prunes, and records a VM's own images |
 //! | `rewind` | lists replayed rewind points |
 //! | `verifying` | acts on the results of verification, and repairs |
 //! | `reclaim` | removes and merges points on request |
@@ -54,7 +54,7 @@
 //! | module | component | state or purpose |
 //! |---|---|---|
 //! | `merging` | `MergeQueue` | the merges and folds in progress |
-//! | `branches` | `Branches` | runs and branches, and the pins on their points |
+//! | `branches` | `Branches` | runs and branches, how they end, and the pins on their points |
 //! | `intake` | `Intake` | the session, the change set in flight, and the indexes |
 //! | `damage` | `Verifier` | verification results, file stamps and the scrub |
 //! | `trail` | `Journal` | the rewind journal |
@@ -112,7 +112,7 @@ pub(crate) mod test_primary;
 
 pub(crate) use branches::removal;
 pub use branches::run::{NetworkPlaces, RunFolder};
-pub use branches::{branch, run};
+pub use branches::{branch, closing, run};
 pub(crate) use chains::fold_counter;
 pub use chains::{base, chain};
 pub use copying::alike::Similar;
@@ -122,8 +122,8 @@ pub(crate) use copying::relocation;
 pub use copying::{alike, copy, import};
 pub use damage::{overwritten, proofs, sweep};
 pub use failovers::old_copy::Upload;
+pub use failovers::old_images;
 pub use failovers::prune::{OwnPoints, Surplus};
-pub use failovers::{closing, old_images};
 pub use manifest::{DiskEntry, Manifest, PointEntry};
 pub use merging::scheduler::Merges;
 pub use reading::export::{ExportReport, PinnedPoint};

@@ -31,14 +31,11 @@ impl FolderLock {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self(file)),
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                let quoted_path = quoted(&layout.folder().to_string_lossy());
-                Err(Refusal::new(
-                    Class::Failed,
-                    Code::ReplicaInUse.word(),
-                    format!("the replica in {quoted_path} is locked by another process"),
-                )
-                .field("path")
-                .remedy("stop the other agent on this host"))
+                let folder = quoted(&layout.folder().to_string_lossy());
+                let message = format!("the replica in {folder} is locked by another process");
+                Err(Refusal::new(Class::Failed, Code::ReplicaInUse.word(), message)
+                    .field("path")
+                    .remedy("stop the other agent on this host"))
             }
             Err(error) => Err(fault("lock", &path, &error.into())),
         }
@@ -336,13 +333,9 @@ impl Drop for Pin {
     fn drop(&mut self) {
         let mut state = self.shared.lock_state();
         for sequence in &self.sequences {
-            if let Some(count) = state.pins.get_mut(sequence) {
-                *count -= 1;
-                if *count == 0 {
-                    state.pins.remove(sequence);
-                }
-            }
+            state.pins.entry(*sequence).and_modify(|count| *count -= 1);
         }
+        state.pins.retain(|_, count| *count > 0);
         state.copies -= u32::from(self.is_copy);
         if self.freeze == Some(state.thaws) {
             state.freezes = state.freezes.saturating_sub(1);
@@ -376,12 +369,9 @@ pub(super) struct ReplayGuard(Arc<Shared>);
 impl ReplayGuard {
     pub(super) fn new(shared: &Arc<Shared>) -> Result<Self, Refusal> {
         if std::mem::replace(&mut shared.lock_state().is_replaying, true) {
-            return Err(Refusal::new(
-                Class::Refused,
-                codes::POINT_IN_USE,
-                "another rewind point of the replica is being prepared",
-            )
-            .remedy("wait a moment, then run the command again"));
+            let message = "another rewind point of the replica is being prepared";
+            return Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, message)
+                .remedy("wait a moment, then run the command again"));
         }
         Ok(Self(Arc::clone(shared)))
     }

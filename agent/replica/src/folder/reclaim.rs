@@ -9,13 +9,11 @@ use landfall_proto::model::PointName;
 use landfall_proto::{Class, Refusal};
 
 use super::chains::chain::chain;
-use super::chains::fold::Budget;
 use super::chains::fold_counter::FoldCounter;
-use super::chains::job::{Job, Outcome};
+use super::core::Core;
 use super::layout::Layout;
 use super::leftover::manifest_of;
 use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
-use super::merging::planner::{FoldPurpose, survey_chains};
 use super::merging::scheduler::Merges;
 use super::store::ReplicaStore;
 use super::trail::Trail;
@@ -52,11 +50,8 @@ impl ReplicaStore {
     /// Sets how many older points are kept in addition to the newest, and unlists any excess.
     pub fn set_recovery_points(&mut self, count: u8) -> Result<(), Refusal> {
         if count > RECOVERY_POINTS_MAX {
-            return Err(Refusal::invalid(
-                "recovery_points",
-                &count.to_string(),
-                "specify 0 to 24 older recovery points",
-            ));
+            let remedy = "specify 0 to 24 older recovery points";
+            return Err(Refusal::invalid("recovery_points", &count.to_string(), remedy));
         }
         if self.core.manifest.recovery_points != count {
             let before = std::mem::replace(&mut self.core.manifest.recovery_points, count);
@@ -71,43 +66,18 @@ impl ReplicaStore {
 
     /// Removes `points` at an operator's request, ignoring unlisted ones. Removes nothing if any of them is needed.
     pub fn remove_points(&mut self, points: &[PointName]) -> Result<(), Refusal> {
-        let refuse = |message: String, remedy: &str| {
-            Err(Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy))
-        };
         let is_named = |point: &PointEntry| points.contains(&PointName { sequence: point.sequence, root: point.root });
-        let newest = self.core.manifest.newest().map(|point| point.sequence);
-        for number in self.core.manifest.points.iter().filter(|point| is_named(point)).map(|point| point.sequence) {
-            if Some(number) == newest {
-                return refuse(
-                    format!("point {number} is the newest recovery point and cannot be removed"),
-                    "remove older recovery points instead",
-                );
-            }
-            if self.core.shared.is_in_use(number) {
-                let remedy = "stop the test, failover, export or copy that is using this recovery point, or remove other \
-                     points";
-                return refuse(format!("recovery point {number} is in use"), remedy);
-            }
-            if self.core.shared.is_branch_base(number) {
-                let remedy = "run `landfall failover status VM` to find the branch and discard the branch first, or \
-                     remove other points";
-                return refuse(
-                    format!("a branch (a saved version of the VM's disks) is based on point {number}"),
-                    remedy,
-                );
-            }
-        }
+        let named = self.core.manifest.points.iter().filter(|point| is_named(point));
+        named.map(|point| point.sequence).try_for_each(|number| ensure_removable(&self.core, number))?;
         if self.intake.applying.is_some() {
             let remedy = "run the command again; if the storage is full, remove another VM's recovery points first";
-            return refuse(
-                "recovery points cannot be removed while replicated changes are being applied".to_owned(),
-                remedy,
-            );
+            let message = "recovery points cannot be removed while replicated changes are being applied";
+            return Err(removal_error(message.to_owned(), remedy));
         }
         self.verifier.ensure_not_overwritten()?;
         self.detect_external_changes()?;
         let named = self.core.manifest.points.iter().filter(|point| is_named(point));
-        self.merge_queue.removed_files.extend(named.flat_map(|point| &point.disks).map(|disk| disk.file.clone()));
+        self.merge_queue.fold_regardless_of_cost(named);
         self.core.change_points(|points| points.retain(|point| !is_named(point)))?;
         self.apply_retention()
     }
@@ -132,14 +102,10 @@ impl ReplicaStore {
             return Ok(());
         }
         self.detect_external_changes()?;
-        self.merge_queue.jobs.retain(Job::is_merge);
+        self.merge_queue.drop_folds();
         let mut bytes_left = FAILOVER_FOLD_BYTES_MAX;
-        while let Some(mut job) =
-            self.merge_queue.next_fold(&self.core, &survey_chains(&self.core, FoldPurpose::Room)?, bytes_left)?
-        {
-            let Outcome::Complete(file) = job.advance(&mut Budget(u64::MAX))? else { break };
-            self.verifier.replace_layer(&self.core, &job.layers[0], &file)?;
-            bytes_left = bytes_left.saturating_sub(job.bytes);
+        while let Some(bytes) = self.merge_queue.fold_for_room(&self.core, &mut self.verifier, bytes_left)? {
+            bytes_left = bytes_left.saturating_sub(bytes);
             self.remove_unused_files()?;
             self.verifier.record_stamps(&self.core)?;
         }
@@ -147,13 +113,30 @@ impl ReplicaStore {
     }
 }
 
+fn removal_error(message: String, remedy: &str) -> Refusal {
+    Refusal::new(Class::Refused, codes::POINT_NEEDED, message).field("point").remedy(remedy)
+}
+
+fn ensure_removable(core: &Core, number: u64) -> Result<(), Refusal> {
+    if core.manifest.newest().is_some_and(|newest| newest.sequence == number) {
+        let message = format!("point {number} is the newest recovery point and cannot be removed");
+        return Err(removal_error(message, "remove older recovery points instead"));
+    }
+    if core.shared.is_in_use(number) {
+        let remedy =
+            "stop the test, failover, export or copy that is using this recovery point, or remove other points";
+        return Err(removal_error(format!("recovery point {number} is in use"), remedy));
+    }
+    if core.shared.is_branch_base(number) {
+        let message = format!("a branch (a saved version of the VM's disks) is based on point {number}");
+        let remedy = "run `landfall failover status VM` to find the branch and discard the branch first, or \
+             remove other points";
+        return Err(removal_error(message, remedy));
+    }
+    Ok(())
+}
+
 /// Counts the folds of a newly opened `store` in its host's `counter`. Performs blocking I/O.
 pub fn count_folds(store: &mut ReplicaStore, counter: FoldCounter) {
-    let queue = &mut store.merge_queue;
-    if counter.is_busy() {
-        // Opening the store has started folds regardless of the host's load. They restart later.
-        queue.jobs.retain(Job::is_merge);
-    }
-    queue.jobs.iter_mut().for_each(|job| job.count_in(&counter));
-    queue.host_folds = counter;
+    store.merge_queue.count_in(counter);
 }

@@ -13,6 +13,7 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Hold, HoldReason};
 
 use super::chains::chain;
+use super::core::Core;
 use super::layout::{
     LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name,
     rebuilt_leaves_name, spare_leaves_name,
@@ -41,43 +42,10 @@ impl ReplicaStore {
         if self.core.shared.has_trail() {
             reconcile_journal(&self.core)?;
         }
-        let before = self.core.manifest.points.clone();
-        self.unlist_transient_points();
-        if self.core.manifest.points != before {
-            self.core.save_manifest().inspect_err(|_| self.core.manifest.points = before)?;
-        }
-        let keep_count = usize::from(self.core.manifest.recovery_points).min(self.retention_limit()) + 1;
-        while let Some(at) = self.next_expired_point(keep_count).or_else(|| self.next_cancelled_point()) {
-            self.core.change_points(|points| drop(points.remove(at)))?;
-        }
+        unlist_expired_points(&mut self.core)?;
         self.merge_queue.run_small_jobs(&self.core, &mut self.verifier, &self.branches)?;
         self.remove_unused_files()?;
         self.verifier.record_stamps(&self.core)
-    }
-
-    /// Returns how many older points retention may keep. Held points reduce this number, to bound the chain depth.
-    fn retention_limit(&self) -> usize {
-        let retained = self
-            .main_chain_points()
-            .map(|(_, point)| point.sequence)
-            .filter(|point| self.core.shared.is_retained(*point));
-        let (failover_points, others): (Vec<u64>, Vec<u64>) =
-            retained.partition(|point| self.core.shared.is_held_for(*point, HoldReason::is_apart));
-        usize::from(RECOVERY_POINTS_MAX)
-            .min(OLDER_POINTS_MAX.saturating_sub(failover_points.len()))
-            .saturating_sub(others.len())
-    }
-
-    /// Returns the index of the oldest point of a cancelled failover, if there are too many points to add new ones.
-    fn next_cancelled_point(&self) -> Option<usize> {
-        let is_only_cancelled = |point: &PointEntry| {
-            let reasons: Vec<HoldReason> =
-                self.core.shared.holds(point.sequence).iter().map(|hold| hold.reason).collect();
-            reasons.contains(&HoldReason::Cancelled) && reasons.iter().all(|reason| reason.is_apart())
-        };
-        let (_, older) =
-            self.core.manifest.points.split_last().filter(|(_, older)| older.len() > EARLY_PRUNE_THRESHOLD)?;
-        older.iter().position(is_only_cancelled)
     }
 
     /// Returns the reasons why `point` remains listed.
@@ -91,41 +59,8 @@ impl ReplicaStore {
         holds
     }
 
-    /// Returns the listed points and their indexes, except those built from rewind points, which displace no others.
-    fn main_chain_points(&self) -> impl Iterator<Item = (usize, &PointEntry)> {
-        let side_points: Vec<u64> = replayed_points(&self.core).collect();
-        self.core.manifest.points.iter().enumerate().filter(move |(_, point)| !side_points.contains(&point.sequence))
-    }
-
-    /// Returns the index of the oldest unpinned point outside the newest `keep_count`. Held points are not counted.
-    ///
-    /// A long-running copy can pin so many points that newer points must expire early.
-    fn next_expired_point(&self, keep_count: usize) -> Option<usize> {
-        let counted: Vec<_> =
-            self.main_chain_points().filter(|(_, point)| !self.core.shared.is_retained(point.sequence)).collect();
-        let keep_count =
-            if self.main_chain_points().count() > OLDER_POINTS_MAX + 2 { keep_count.min(2) } else { keep_count };
-        let expired = &counted[..counted.len().saturating_sub(keep_count)];
-        expired.iter().find(|(_, point)| !self.core.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
-    }
-
-    /// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
-    /// next listed point. The caller must save the manifest.
     pub(super) fn unlist_transient_points(&mut self) {
-        let mut points = std::mem::take(&mut self.core.manifest.points);
-        let newest = points.last().map(|point| point.sequence);
-        let mut unlisted_bytes = 0;
-        points.retain_mut(|point| {
-            let stays_listed =
-                point.stays || Some(point.sequence) == newest || self.core.shared.is_pinned(point.sequence);
-            if stays_listed {
-                point.bytes += std::mem::take(&mut unlisted_bytes);
-            } else {
-                unlisted_bytes += point.bytes;
-            }
-            stays_listed
-        });
-        self.core.manifest.points = points;
+        unlist_transient_points(&mut self.core);
     }
 
     /// Removes the store's unreferenced files, such as those of unlisted points and dropped change sets.
@@ -162,14 +97,82 @@ impl ReplicaStore {
             needed_files.contains(name) || (name.contains(REPLAY_INFIX) && self.core.shared.is_replaying())
         };
         for name in list_folder(layout)?.iter().filter(|name| is_ours(name) && !is_needed(name)) {
-            match parse_leaves_name(name)
-                .map(|disk| spare_leaves_name(&disk))
-                .filter(|spare| needed_files.contains(spare))
-            {
+            let spare = parse_leaves_name(name).map(|disk| spare_leaves_name(&disk));
+            match spare.filter(|spare| needed_files.contains(spare)) {
                 Some(spare) => durable::rename(&layout.path(name), &layout.path(&spare))?,
                 None => durable::remove(&layout.path(name))?,
             }
         }
         Ok(())
     }
+}
+
+fn unlist_expired_points(core: &mut Core) -> Result<(), Refusal> {
+    let before = core.manifest.points.clone();
+    unlist_transient_points(core);
+    if core.manifest.points != before {
+        core.save_manifest().inspect_err(|_| core.manifest.points = before)?;
+    }
+    let keep_count = usize::from(core.manifest.recovery_points).min(retention_limit(core)) + 1;
+    while let Some(at) = next_expired_point(core, keep_count).or_else(|| next_cancelled_point(core)) {
+        core.change_points(|points| drop(points.remove(at)))?;
+    }
+    Ok(())
+}
+
+/// Returns how many older points retention may keep. Held points reduce this number, to bound the chain depth.
+fn retention_limit(core: &Core) -> usize {
+    let retained =
+        main_chain_points(core).map(|(_, point)| point.sequence).filter(|point| core.shared.is_retained(*point));
+    let (failover_points, others): (Vec<u64>, Vec<u64>) =
+        retained.partition(|point| core.shared.is_held_for(*point, HoldReason::is_apart));
+    usize::from(RECOVERY_POINTS_MAX)
+        .min(OLDER_POINTS_MAX.saturating_sub(failover_points.len()))
+        .saturating_sub(others.len())
+}
+
+/// Returns the index of the oldest point of a cancelled failover, if there are too many points to add new ones.
+fn next_cancelled_point(core: &Core) -> Option<usize> {
+    let is_only_cancelled = |point: &PointEntry| {
+        let reasons: Vec<HoldReason> = core.shared.holds(point.sequence).iter().map(|hold| hold.reason).collect();
+        reasons.contains(&HoldReason::Cancelled) && reasons.iter().all(|reason| reason.is_apart())
+    };
+    let (_, older) = core.manifest.points.split_last().filter(|(_, older)| older.len() > EARLY_PRUNE_THRESHOLD)?;
+    older.iter().position(is_only_cancelled)
+}
+
+/// Returns the listed points and their indexes, except those built from rewind points, which displace no others.
+fn main_chain_points(core: &Core) -> impl Iterator<Item = (usize, &PointEntry)> {
+    let side_points: Vec<u64> = replayed_points(core).collect();
+    core.manifest.points.iter().enumerate().filter(move |(_, point)| !side_points.contains(&point.sequence))
+}
+
+/// Returns the index of the oldest unpinned point outside the newest `keep_count`. Held points are not counted.
+///
+/// A long-running copy can pin so many points that newer points must expire early.
+fn next_expired_point(core: &Core, keep_count: usize) -> Option<usize> {
+    let counted: Vec<_> =
+        main_chain_points(core).filter(|(_, point)| !core.shared.is_retained(point.sequence)).collect();
+    let keep_count =
+        if main_chain_points(core).count() > OLDER_POINTS_MAX + 2 { keep_count.min(2) } else { keep_count };
+    let expired = &counted[..counted.len().saturating_sub(keep_count)];
+    expired.iter().find(|(_, point)| !core.shared.is_pinned(point.sequence)).map(|(at, _)| *at)
+}
+
+/// Unlists the points without `stays` that are neither the newest nor pinned, and adds their byte counts to the
+/// next listed point. The caller must save the manifest.
+fn unlist_transient_points(core: &mut Core) {
+    let mut points = std::mem::take(&mut core.manifest.points);
+    let newest = points.last().map(|point| point.sequence);
+    let mut unlisted_bytes = 0;
+    points.retain_mut(|point| {
+        let stays_listed = point.stays || Some(point.sequence) == newest || core.shared.is_pinned(point.sequence);
+        if stays_listed {
+            point.bytes += std::mem::take(&mut unlisted_bytes);
+        } else {
+            unlisted_bytes += point.bytes;
+        }
+        stays_listed
+    });
+    core.manifest.points = points;
 }

@@ -5,9 +5,8 @@ use landfall_proto::message::data::Tip;
 use landfall_proto::{Class, Refusal};
 
 use super::manifest::{POINTS_MAX, PointEntry};
-use super::pins::ReplayGuard;
 use super::store::ReplicaStore;
-use super::trail::replay::{Replay, Replayed, replay_error, replayed_points};
+use super::trail::replay::{Replay, Replayed, replayed_points};
 use crate::codes;
 
 /// Maximum number of replayed points listed at a time, unless more are in use.
@@ -26,7 +25,8 @@ impl ReplicaStore {
 
     /// Returns the listed points that have no known damage.
     pub fn sound_points(&self) -> Vec<Tip> {
-        self.core.manifest.points.iter().filter(|point| !self.is_damaged(point)).map(PointEntry::tip).collect()
+        let is_sound = |point: &&PointEntry| !self.verifier.is_damaged(&self.core, point);
+        self.core.manifest.points.iter().filter(is_sound).map(PointEntry::tip).collect()
     }
 
     /// Prepares to replay the rewind point `sequence`, or returns `None` if it is already listed. Only one replay can
@@ -36,24 +36,7 @@ impl ReplicaStore {
             return Ok(None);
         }
         self.free_replay_slot()?;
-        let (intact, newest) = (self.sound_points(), self.core.manifest.newest().map_or(0, |point| point.sequence));
-        let legs = self.trail().legs.into_iter().rev();
-        let found =
-            legs.filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence)).find_map(|leg| {
-                Some((leg.ticks_with_starts(&intact).find(|(tick, _)| tick.tip.sequence == sequence)?, leg))
-            });
-        let ((tick, start), leg) = found.ok_or_else(|| {
-            Refusal::not_found("point", &sequence.to_string())
-                .remedy("run `landfall point list VM` to see the available recovery points")
-        })?;
-        let start = start
-            .ok_or_else(|| replay_error(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
-        Ok(Some(Replay {
-            leg,
-            tick,
-            start: self.pin(Some(start.sequence))?,
-            _replaying: ReplayGuard::new(&self.core.shared)?,
-        }))
+        Replay::prepare(&self.core, &self.sound_points(), sequence, |start| self.pin(Some(start))).map(Some)
     }
 
     fn free_replay_slot(&mut self) -> Result<(), Refusal> {
@@ -66,28 +49,17 @@ impl ReplicaStore {
         }
         // Leave a slot for the next change set's point.
         if self.core.manifest.points.len() + 2 >= POINTS_MAX {
-            return Err(Refusal::new(
-                Class::Failed,
-                codes::TOO_MANY_POINTS,
-                "too many recovery points are in use to prepare a rewind point",
-            )
-            .remedy("stop the exports, copies and test failovers that are using old recovery points"));
+            let message = "too many recovery points are in use to prepare a rewind point";
+            return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, message)
+                .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
         Ok(())
     }
 
     /// Lists a replayed point. The next change set unlists it unless it is pinned or held.
-    pub fn list_replayed(&mut self, Replayed { replay, disks }: Replayed) -> Result<(), Refusal> {
+    pub fn list_replayed(&mut self, replayed: Replayed) -> Result<(), Refusal> {
         self.detect_external_changes()?;
-        let point = replay.tick.point();
-        let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
-        // The changed bytes are already counted in the next point.
-        let entry = PointEntry { sequence, root, taken_at, consistency, bytes: 0, stays: false, disks };
-        let at = self.core.manifest.points.partition_point(|point| point.sequence < sequence);
-        if self.core.manifest.points.get(at).is_none_or(|next| next.sequence == sequence) {
-            return Err(Refusal::not_found("point", &sequence.to_string()));
-        }
-        self.core.change_points(|points| points.insert(at, entry))?;
+        replayed.list(&mut self.core)?;
         self.verifier.record_stamps(&self.core)
     }
 }

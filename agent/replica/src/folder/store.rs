@@ -85,16 +85,14 @@ impl ReplicaStore {
     /// Returns the listed points and those known to be on unreachable nodes, oldest first.
     pub fn points(&self) -> Vec<Point> {
         let mut points = self.core.manifest.elsewhere.clone();
-        points.extend(self.core.manifest.points.iter().map(|point| self.describe_point(point)));
+        points.extend(self.core.manifest.points.iter().map(|point| {
+            let proof = self.verifier.proofs.of(point);
+            let state =
+                if self.verifier.is_damaged(&self.core, point) { PointState::Damaged } else { PointState::Listed };
+            Point { state, verified_at: proof.and_then(|proof| proof.verified_at), ..point.point() }
+        }));
         points.sort_by_key(|point| point.sequence);
         points
-    }
-
-    /// Converts a manifest entry to its protocol form, including its verification state.
-    fn describe_point(&self, point: &PointEntry) -> Point {
-        let proof = self.verifier.proofs.of(point);
-        let state = if self.is_damaged(point) { PointState::Damaged } else { PointState::Listed };
-        Point { state, verified_at: proof.and_then(|proof| proof.verified_at), ..point.point() }
     }
 
     /// Pins the point `sequence`, or the newest if `None`, so that it remains listed while it is read.
@@ -111,10 +109,6 @@ impl ReplicaStore {
     /// Returns the known damaged ranges of `point`.
     pub fn damage_of(&self, point: &PointEntry) -> Vec<Damage> {
         self.verifier.damage_of(&self.core, point)
-    }
-
-    pub(super) fn is_damaged(&self, point: &PointEntry) -> bool {
-        self.verifier.is_damaged(&self.core, point)
     }
 
     /// Loads the replica's rewind journal.

@@ -19,6 +19,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
 use super::Branches;
+use super::branch_disks::origin_file;
 use super::run::{
     check_for_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name,
 };
@@ -119,7 +120,7 @@ pub(in crate::folder) fn load_branches(
 }
 
 /// Keeps a branch's base point listed. Unlike a reader's pin, this does not block folds, as a branch may last months.
-pub(in crate::folder) fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
+fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
     Ok(read_base_point(&shared.layout.path(&folder_name(id)))?.map(|point| BranchPin::new(shared, point)))
 }
 
@@ -189,7 +190,7 @@ pub(in crate::folder) fn new_former_path(folder: &Path) -> PathBuf {
     durable::folder_of(folder).join(format!("{replica_name}{FORMER_FOLDER_SUFFIX}{number}"))
 }
 
-pub(in crate::folder) fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
     remove_run(&branch_folder(replica, id), id, evidence)?;
     durable::remove(&replica.join(folder_name(id)))?;
     durable::sync_folder(replica)
@@ -231,9 +232,46 @@ impl Branches {
             std::os::unix::fs::symlink(&run, &branch).map_err(|error| fault("create", &branch, &error))?;
         }
         durable::sync_folder(core.layout().folder())?;
-        self.saved.insert(id, retain_base(&core.shared, id)?);
+        self.replace_run(core, verifier, id, id)
+    }
+
+    /// Makes the folder of the failover `run` that of `branch`, which must not exist.
+    pub(in crate::folder) fn return_images(
+        &mut self,
+        core: &Core,
+        verifier: &mut Verifier,
+        run: PromotionId,
+        branch: PromotionId,
+    ) -> Result<(), Refusal> {
+        durable::rename(&core.layout().path(&run_name(run, false)), &branch_folder(core.folder(), branch))?;
+        self.replace_run(core, verifier, run, branch)?;
+        durable::remove(&origin_file(core.layout(), run))?;
+        durable::sync_folder(core.folder())
+    }
+
+    fn replace_run(
+        &mut self,
+        core: &Core,
+        verifier: &mut Verifier,
+        run: PromotionId,
+        branch: PromotionId,
+    ) -> Result<(), Refusal> {
+        self.saved.insert(branch, retain_base(&core.shared, branch)?);
         self.accept_relabeling(core, verifier);
-        self.runs.remove(&id);
+        self.runs.remove(&run);
+        Ok(())
+    }
+
+    pub(in crate::folder) fn delete_branch(
+        &mut self,
+        core: &Core,
+        verifier: &mut Verifier,
+        id: PromotionId,
+        evidence: &Evidence,
+    ) -> Result<(), Refusal> {
+        remove_branch(core.folder(), id, evidence)?;
+        self.accept_relabeling(core, verifier);
+        self.saved.remove(&id);
         Ok(())
     }
 

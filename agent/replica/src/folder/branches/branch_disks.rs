@@ -28,6 +28,14 @@ pub(in crate::folder) fn origin_file(layout: &Layout, id: PromotionId) -> PathBu
     layout.path(&format!("origin-{id}"))
 }
 
+fn image_name<'a>(folder: &Path, file: &'a Path) -> &'a str {
+    file.strip_prefix(folder.join(IMAGES_FOLDER)).ok().and_then(Path::to_str).unwrap_or_default()
+}
+
+pub(super) fn is_internal_disk(folder: &Path, file: &Path, own_disks: &[&str]) -> bool {
+    image_name(folder, file).split_once('.').is_some_and(|(disk, _)| own_disks.contains(&disk))
+}
+
 fn unusable_branch_error(branch: PromotionId, why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::BRANCH_UNUSABLE, format!("branch {branch} {why}"))
         .field("branch")
@@ -39,24 +47,15 @@ impl Branch {
     /// file, which could be a snapshot on top of an image.
     pub fn disks(&self, own_disks: &[&str]) -> Result<Vec<Image>, Refusal> {
         let mut disks = Vec::new();
-        for path in &self.files {
-            let name =
-                path.strip_prefix(self.folder.join(IMAGES_FOLDER)).ok().and_then(Path::to_str).unwrap_or_default();
-            if name.split_once('.').is_some_and(|(disk, _)| own_disks.contains(&disk)) {
-                continue;
-            }
-            let (target, format, bytes) = match name.rsplit_once('.') {
+        for path in self.files.iter().filter(|path| !is_internal_disk(&self.folder, path, own_disks)) {
+            let file_bytes =
+                || fs::metadata(path).map(|file| file.len()).map_err(|error| fault("inspect", path, &error));
+            let (target, format, bytes) = match image_name(&self.folder, path).rsplit_once('.') {
                 Some((target, "qcow2")) => (target, ImageFormat::Qcow2, qcow2::inspect(path)?.bytes),
-                Some((target, "raw")) => (
-                    target,
-                    ImageFormat::Raw,
-                    fs::metadata(path).map_err(|error| fault("inspect", path, &error))?.len(),
-                ),
+                Some((target, "raw")) => (target, ImageFormat::Raw, file_bytes()?),
                 _ => {
-                    return Err(unusable_branch_error(
-                        self.id,
-                        &format!("contains an unexpected file, {}", quoted(&path.to_string_lossy())),
-                    ));
+                    let why = format!("contains an unexpected file, {}", quoted(&path.to_string_lossy()));
+                    return Err(unusable_branch_error(self.id, &why));
                 }
             };
             disks.push(Image { target: target.parse()?, path: path.clone(), format, bytes });
@@ -157,11 +156,8 @@ impl Branches {
         if !self.saved.contains_key(&branch.id) {
             let remedy =
                 format!("run `landfall point export VM DIR --branch {}` to export the branch's disks", branch.id);
-            return Err(unusable_branch_error(
-                branch.id,
-                "belongs to an earlier copy of the replica, which has been replaced",
-            )
-            .remedy(remedy));
+            let why = "belongs to an earlier copy of the replica, which has been replaced";
+            return Err(unusable_branch_error(branch.id, why).remedy(remedy));
         }
         branch.disks(own_disks)?;
         durable::replace(&origin_file(core.layout(), id), branch.id.to_string().as_bytes())

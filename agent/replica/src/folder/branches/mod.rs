@@ -2,6 +2,7 @@
 
 pub mod branch;
 pub(super) mod branch_disks;
+pub mod closing;
 pub(super) mod own_disks;
 pub(crate) mod removal;
 pub mod run;

@@ -11,7 +11,7 @@ use landfall_proto::model::PromotionId;
 use super::branch::{FORMER_FOLDER_SUFFIX, branch_folder, ensure_listable, former_folders, list_branches};
 use super::run::{list_files, list_runs, run_name};
 use crate::evidence::{self, Data, Evidence, Uses};
-use crate::folder::leftover::{REMOVED, hidden_sibling, remove};
+use crate::folder::leftover::rename_for_removal;
 use crate::image::durable::{self, fault};
 
 /// A folder with files of one VM.
@@ -78,11 +78,7 @@ impl VmFolder {
     /// Renames a replaced folder of `vm` for deletion and returns the new path. No store has such a folder open, so it
     /// needs no lock.
     pub fn set_aside_replaced(&self, vm: VmId) -> Result<PathBuf, Refusal> {
-        let aside = hidden_sibling(&self.path, vm, REMOVED);
-        remove(&aside)?;
-        durable::rename(&self.path, &aside)?;
-        durable::sync_folder(durable::folder_of(&self.path))?;
-        Ok(aside)
+        rename_for_removal(&self.path, vm)
     }
 }
 
@@ -92,6 +88,7 @@ mod tests {
 
     use super::*;
     use crate::evidence::{FileUse, IN_USE, ONLY_COPY, User};
+    use crate::folder::leftover::remove;
 
     #[test]
     fn superseded_replica_folder_is_found_and_deleted_only_if_its_images_are_verified_unused() {

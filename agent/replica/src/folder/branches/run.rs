@@ -58,9 +58,9 @@ const PARTIAL_SUFFIX: &str = ".begun";
 /// The in-memory state of a run.
 #[derive(Debug)]
 pub(in crate::folder) struct RunState {
-    pub(in crate::folder) is_test: bool,
+    pub(super) is_test: bool,
     /// Pins the run's base point. `None` once the images no longer depend on it.
-    pub(in crate::folder) pin: Option<Pin>,
+    pin: Option<Pin>,
 }
 
 pub(in crate::folder) fn run_name(id: PromotionId, is_test: bool) -> String {
@@ -103,6 +103,25 @@ pub(super) fn check_for_failovers(folder: &Path) -> Result<bool, Refusal> {
 /// Returns the path of the images folder of failover `id` within the replica `folder`.
 pub fn images_of(folder: &Path, id: PromotionId) -> PathBuf {
     folder.join(run_name(id, false)).join(IMAGES_FOLDER)
+}
+
+pub(in crate::folder) fn link_into_run(
+    folder: &Path,
+    id: PromotionId,
+    target: &DiskTarget,
+    name: &str,
+) -> Result<(), Refusal> {
+    let (file, images) = (folder.join(name), images_of(folder, id));
+    // Backing file names are relative, so only a base image can replace the disk's image in another folder.
+    let link = if links::bases(&file)?.is_empty() { image_path(&images, target, false) } else { images.join(name) };
+    if !images.exists() || links::identity(&link) == links::identity(&file) {
+        return Ok(());
+    }
+    if link.exists() {
+        durable::rename(&link, &link.with_extension("committed"))?;
+    }
+    fs::hard_link(&file, &link).map_err(|error| fault("link", &link, &error))?;
+    durable::sync_folder(&images)
 }
 
 /// Returns true if a start of the VM is recorded for failover `id`. Does not need an open store.
@@ -175,13 +194,8 @@ pub(in crate::folder) fn load_runs(
             remove_folder(&layout.path(&name))?;
         }
         let Some((id, is_test)) = parse_run_name(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
-        runs.insert(
-            id,
-            RunState {
-                is_test,
-                pin: read_base_point(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false)),
-            },
-        );
+        let pin = read_base_point(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false));
+        runs.insert(id, RunState { is_test, pin });
     }
     Ok(runs)
 }
@@ -367,17 +381,16 @@ impl Branches {
             let remedy = choose_again_remedy(is_test);
             return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point").remedy(remedy));
         }
-        let (layout, shared) = (core.layout().clone(), std::sync::Arc::clone(&core.shared));
+        let layout = core.layout().clone();
         let folder = layout.path(&run_name(id, is_test));
-        let exists = self.runs.contains_key(&id);
-        if !exists {
+        if !self.runs.contains_key(&id) {
             let partial = layout.path(&partial_name(id, is_test));
             remove_folder(&partial)?;
             fs::create_dir(&partial).map_err(|error| fault("create", &partial, &error))?;
             durable::replace(&partial.join(BASE_POINT_FILE), sequence.to_string().as_bytes())?;
             durable::rename(&partial, &folder)?;
             durable::sync_folder(layout.folder())?;
-            let pin = Some(Pin::new(&shared, vec![sequence], false));
+            let pin = Some(Pin::new(&core.shared, vec![sequence], false));
             self.runs.insert(id, RunState { is_test, pin });
         }
         Ok(RunFolder { id, point: pinned, folder, layout })
@@ -396,7 +409,7 @@ impl Branches {
     }
 
     /// Deletes a run with all data written to it.
-    pub(in crate::folder) fn delete_run(
+    pub(super) fn delete_run(
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
@@ -410,9 +423,18 @@ impl Branches {
         Ok(())
     }
 
+    /// Returns the runs that are not tests.
+    pub(in crate::folder) fn failovers(&self) -> Vec<PromotionId> {
+        self.runs.iter().filter(|(_, run)| !run.is_test).map(|(id, _)| *id).collect()
+    }
+
+    pub(in crate::folder) fn is_tested(&self, point: u64) -> bool {
+        self.runs.values().any(|run| run.is_test && run.pin.as_ref().is_some_and(|pin| pin.contains(point)))
+    }
+
     /// Returns true if a run is based on a point and its VM has not opened the files yet.
     pub(in crate::folder) fn has_starting_run(&self, core: &Core) -> bool {
         let mut pinned_runs = self.runs.iter().filter(|(_, run)| run.pin.is_some());
-        pinned_runs.any(|(id, run)| !core.layout().path(&run_name(*id, run.is_test)).join("started").exists())
+        pinned_runs.any(|(id, run)| !core.layout().path(&run_name(*id, run.is_test)).join(STARTED_FILE).exists())
     }
 }

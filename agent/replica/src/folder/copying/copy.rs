@@ -12,7 +12,6 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::FileExt;
 
 use landfall_proto::message::data::{CopyListing, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, RUNS_MAX};
@@ -20,10 +19,12 @@ use landfall_proto::refusal::Class;
 use landfall_proto::{Code, Refusal};
 
 use crate::folder::chains::chain;
+use crate::folder::core::Core;
+use crate::folder::damage::Verifier;
 use crate::folder::layout::{MANIFEST, hash_log_name};
 use crate::folder::pins::Pin;
 use crate::folder::store::ReplicaStore;
-use crate::folder::trail::transfer;
+use crate::folder::trail::{Trail, transfer};
 use crate::image::durable::fault;
 use crate::image::holes;
 
@@ -47,12 +48,9 @@ impl ReplicaStore {
     pub fn copy_source(&mut self, freeze: bool) -> Result<CopySource, Refusal> {
         // A change set that is still being applied is followed by merges, which would change files during the copy.
         if self.intake.applying.is_some() || (freeze && self.state().staged_whole) {
-            return Err(Refusal::new(
-                Class::Failed,
-                Code::StagedPending.word(),
-                "the replica cannot be copied until the received changes are applied",
-            )
-            .remedy("try again once the replica host has applied or discarded the changes"));
+            let message = "the replica cannot be copied until the received changes are applied";
+            return Err(Refusal::new(Class::Failed, Code::StagedPending.word(), message)
+                .remedy("try again once the replica host has applied or discarded the changes"));
         }
         if self.manifest().points.is_empty() {
             return Err(
@@ -62,29 +60,34 @@ impl ReplicaStore {
         self.detect_external_changes()?;
         // Run small merges now. Large merges wait until the copy ends.
         self.apply_retention()?;
-        let sequences = self.manifest().points.iter().map(|point| point.sequence).collect();
-        let pin = Pin::for_copy(&self.core.shared, sequences, freeze);
-        let mut names = BTreeSet::new();
-        for disk in self.manifest().points.iter().flat_map(|point| &point.disks) {
-            names.extend(chain::chain(self.layout(), &disk.file)?);
-            names.insert(disk.leaves.clone());
-            names.extend(Some(hash_log_name(&disk.leaves)).filter(|log| self.layout().path(log).exists()));
-        }
-        let manifest = self.manifest().encode()?;
-        let mut files = vec![(MANIFEST.to_owned(), manifest.len() as u64)];
-        for name in names {
-            let path = self.layout().path(&name);
-            let meta = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?;
-            files.push((name, meta.len()));
-        }
-        files.extend(self.trail().metadata_files());
-        let damaged = self.manifest().points.iter().filter(|point| self.is_damaged(point)).map(|point| point.sequence);
-        let listing = CopyListing { files, damaged: damaged.collect() };
-        Ok(CopySource { pin, manifest, listing, replacements: self.core.shared.replacements(), open_file: None })
+        CopySource::new(&self.core, &self.verifier, freeze)
     }
 }
 
 impl CopySource {
+    fn new(core: &Core, verifier: &Verifier, freeze: bool) -> Result<Self, Refusal> {
+        let sequences = core.manifest.points.iter().map(|point| point.sequence).collect();
+        let pin = Pin::for_copy(&core.shared, sequences, freeze);
+        let mut names = BTreeSet::new();
+        for disk in core.manifest.points.iter().flat_map(|point| &point.disks) {
+            names.extend(chain::chain(core.layout(), &disk.file)?);
+            names.insert(disk.leaves.clone());
+            names.extend(Some(hash_log_name(&disk.leaves)).filter(|log| core.layout().path(log).exists()));
+        }
+        let manifest = core.manifest.encode()?;
+        let mut files = vec![(MANIFEST.to_owned(), manifest.len() as u64)];
+        for name in names {
+            let path = core.layout().path(&name);
+            let meta = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?;
+            files.push((name, meta.len()));
+        }
+        files.extend(Trail::of(core.folder()).metadata_files());
+        let damaged =
+            core.manifest.points.iter().filter(|point| verifier.is_damaged(core, point)).map(|point| point.sequence);
+        let listing = CopyListing { files, damaged: damaged.collect() };
+        Ok(Self { pin, manifest, listing, replacements: core.shared.replacements(), open_file: None })
+    }
+
     /// Returns true if the replica has been frozen ever since the listing was made.
     pub fn is_frozen(&self) -> bool {
         self.pin.is_freeze_active()
@@ -178,13 +181,11 @@ impl CopySource {
             transfer::read_best_effort(&path, offset, &mut piece);
             return Ok(trim_trailing_zeroes(piece));
         }
-        if self.open_file.as_ref().is_none_or(|(name, _)| name != file) {
-            let opened = File::open(&path).map_err(|error| fault("open", &path, &error))?;
-            self.open_file = Some((file.to_owned(), opened));
-        }
-        let Some((_, handle)) = &self.open_file else {
-            return Err(fault("open", &path, &io::Error::other("the file is not open")));
+        let open_file = match self.open_file.take().filter(|(name, _)| name == file) {
+            Some(open_file) => open_file,
+            None => (file.to_owned(), File::open(&path).map_err(|error| fault("open", &path, &error))?),
         };
+        let (_, handle) = self.open_file.insert(open_file);
         handle.read_exact_at(&mut piece, offset).map_err(|error| fault("read", &path, &error))?;
         Ok(trim_trailing_zeroes(piece))
     }

@@ -323,7 +323,7 @@ impl Import {
             durable::rename(to, &former_folder)?;
             durable::rename(from, to)?;
             durable::sync_folder(parent)?;
-            return old_images::remove_record(&former_folder);
+            return durable::remove(&former_folder.join(old_images::RECORD_FILE));
         }
         durable::step("exchange")
             .and_then(|()| renameat_with(CWD, from, CWD, to, RenameFlags::EXCHANGE).map_err(Into::into))

@@ -25,7 +25,7 @@ use crate::codes;
 use crate::folder::branches::branch::ensure_no_vm_images;
 use crate::folder::failovers::old_images::RECORD_FILE;
 use crate::folder::layout::MANIFEST;
-use crate::folder::leftover::{self, REMOVED, hidden_sibling, manifest_of};
+use crate::folder::leftover::{self, hidden_sibling, manifest_of};
 use crate::folder::record::{read_record, write_record};
 use crate::folder::store::ReplicaStore;
 use crate::image::Ranges;
@@ -225,11 +225,7 @@ pub fn clean_up(current: &Path, other: &Path, vm: VmId) -> Result<(), Refusal> {
     durable::sync_folder(current)?;
     if is_abandoned {
         // Rename first, so that a crash cannot leave a part of the copy without its marker.
-        let trash = hidden_sibling(other, vm, REMOVED);
-        leftover::remove(&trash)?;
-        durable::rename(other, &trash)?;
-        durable::sync_folder(durable::folder_of(other))?;
-        leftover::remove(&trash)?;
+        leftover::remove(&leftover::rename_for_removal(other, vm)?)?;
     }
     leftover::remove(&old).map(drop)
 }

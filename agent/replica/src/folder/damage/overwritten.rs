@@ -11,12 +11,13 @@ use landfall_proto::{Class, Refusal};
 use super::Verifier;
 use super::proofs::Damage;
 use crate::codes;
+use crate::evidence::{Uses, refuse_used};
 use crate::folder::chains::chain;
 use crate::folder::core::Core;
 use crate::folder::manifest::PointEntry;
-use crate::image::durable;
+use crate::image::durable::{self, fault};
 
-pub(in crate::folder) const MARKER_FILE: &str = "written-by-vm";
+const MARKER_FILE: &str = "written-by-vm";
 
 /// Returns the files in the replica `folder` that are marked as written by a VM.
 pub fn marked_in(folder: &Path) -> BTreeSet<String> {
@@ -47,6 +48,37 @@ impl Verifier {
         let message = format!("a VM is using the replica's file {name} as its image");
         Err(Refusal::new(Class::Refused, codes::POINT_IN_USE, message)
             .remedy("run `landfall doctor` for repair instructions"))
+    }
+
+    pub(in crate::folder) fn mark_overwritten(&mut self, core: &Core, name: &str) -> Result<(), Refusal> {
+        if self.overwritten.insert(name.to_owned()) || !marked_in(core.folder()).contains(name) {
+            let names: Vec<&str> = self.overwritten.iter().map(String::as_str).collect();
+            durable::replace(&core.layout().path(MARKER_FILE), names.join("\n").as_bytes())?;
+        }
+        Ok(())
+    }
+
+    pub(in crate::folder) fn reclaim(&mut self, core: &Core, uses: &Uses) -> Result<(), Refusal> {
+        let files: Vec<_> = self.overwritten.iter().map(|name| core.layout().path(name)).collect();
+        files.iter().try_for_each(|file| refuse_used(file, uses, |_| true))?;
+        for file in files.iter().filter(|file| file.exists()) {
+            let copy = durable::temporary(file);
+            let copied = std::fs::copy(file, &copy).and_then(|_| std::fs::File::open(&copy)?.sync_all());
+            copied.map_err(|error| fault("copy", file, &error)).inspect_err(|_| _ = durable::remove(&copy))?;
+            durable::set_read_only(&copy, true)?;
+            durable::rename(&copy, file)?;
+        }
+        for point in &core.manifest.points {
+            let damage = self.damage_of(core, point);
+            let proof = self.proofs.of_mut(point);
+            proof.suspect |= !damage.is_empty();
+            proof.damage = damage;
+        }
+        self.proofs.save(core.layout())?;
+        durable::sync_folder(core.folder())?;
+        durable::remove(&core.layout().path(MARKER_FILE))?;
+        self.overwritten.clear();
+        Ok(())
     }
 }
 

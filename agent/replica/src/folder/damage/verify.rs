@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use landfall_proto::Refusal;
+use landfall_proto::id::UnixMillis;
 
 use super::Verifier;
 use super::proofs::{Damage, RANGES_MAX};
@@ -131,6 +132,69 @@ impl Verifier {
     /// Returns true if `point` is known to be damaged.
     pub(in crate::folder) fn is_damaged(&self, core: &Core, point: &PointEntry) -> bool {
         !self.damage_of(core, point).is_empty()
+    }
+
+    /// Durably records the result of verifying `point`. See `ReplicaStore::take_examined`.
+    pub(in crate::folder) fn record_examined(
+        &mut self,
+        core: &Core,
+        point: &PointEntry,
+        at: UnixMillis,
+        damage: &[Damage],
+        prior_damage: &[Damage],
+    ) -> Result<Vec<u64>, Refusal> {
+        let (layout, mut damaged) = (core.layout(), Vec::new());
+        for listed in &core.manifest.points {
+            let is_examined = (listed.sequence, listed.root) == (point.sequence, point.root);
+            let point_damage = if is_examined {
+                let mut new_damage = self.damage_of(core, listed);
+                new_damage.retain(|range| !prior_damage.contains(range) && !damage.contains(range));
+                [damage, &confirm_damage(layout, listed, &new_damage)?].concat()
+            } else {
+                confirm_damage(layout, listed, damage)?
+            };
+            if !is_examined && point_damage.is_empty() {
+                continue;
+            }
+            let proof = self.proofs.of_mut(listed);
+            proof.suspect &= !is_examined;
+            if point_damage.is_empty() {
+                proof.verified_at = Some(at);
+            } else {
+                damaged.push(listed.sequence);
+                proof.verified_at = None;
+            }
+            proof.damage = point_damage;
+        }
+        self.proofs.trim(&core.manifest);
+        self.proofs.save(layout)?;
+        Ok(damaged)
+    }
+
+    pub(in crate::folder) fn describe_damage(&self, core: &Core) -> Option<String> {
+        let points = core.manifest.points.iter().filter_map(|point| {
+            let damage = Some(self.damage_of(core, point)).filter(|damage| !damage.is_empty())?;
+            let ranges: Vec<String> = damage.iter().take(3).map(Damage::to_string).collect();
+            let more = damage.len().saturating_sub(ranges.len());
+            let more = if more > 0 { format!(" and {more} more ranges") } else { String::new() };
+            Some(format!("point {} is damaged: {}{more}", point.sequence, ranges.join("; ")))
+        });
+        let lines: Vec<String> = points.collect();
+        (!lines.is_empty()).then(|| lines.join("; "))
+    }
+
+    pub(in crate::folder) fn recorded_damage(&self, point: &PointEntry) -> &[Damage] {
+        self.proofs.of(point).map(|proof| proof.damage.as_slice()).unwrap_or_default()
+    }
+
+    pub(in crate::folder) fn recheck_damage(&mut self, core: &Core) -> Result<(), Refusal> {
+        for point in &core.manifest.points {
+            let Some(proof) = self.proofs.of(point) else { continue };
+            let remaining = confirm_damage(core.layout(), point, &proof.damage)?;
+            self.proofs.of_mut(point).damage = remaining;
+        }
+        self.record_stamps(core)?;
+        self.proofs.save(core.layout())
     }
 }
 

@@ -12,19 +12,20 @@ use crate::codes;
 use crate::folder::branches::run::RunFolder;
 use crate::folder::chains::chain;
 use crate::folder::chains::fold::write_folded;
+use crate::folder::core::Core;
+use crate::folder::damage::Verifier;
 use crate::folder::merging::planner::BACKING_FILES_MAX;
 use crate::folder::reading::export::Progress;
-use crate::folder::store::ReplicaStore;
 use crate::image::room;
 
 impl RunFolder {
-    /// Returns true if [`ReplicaStore::shorten_below`] may have work to do. Does not need the store's lock.
+    /// Returns true if `ReplicaStore::shorten_below` may have work to do. Does not need the store's lock.
     pub fn may_have_long_chains(&self) -> bool {
         !self.long_chains().is_ok_and(|chains| chains.is_empty())
     }
 
     /// Returns the backing chains that are too long, each with its topmost file first.
-    fn long_chains(&self) -> Result<Vec<Vec<String>>, Refusal> {
+    pub(super) fn long_chains(&self) -> Result<Vec<Vec<String>>, Refusal> {
         let overlaid = self.point().entry().disks.iter().filter(|disk| self.image(&disk.target, false).exists());
         let chains = overlaid.map(|disk| chain::chain(self.point().layout(), &disk.file));
         let mut chains = chains.collect::<Result<Vec<_>, _>>()?;
@@ -33,42 +34,29 @@ impl RunFolder {
     }
 }
 
-impl ReplicaStore {
-    /// Shortens the backing chains of `run`, whose VM must not be running yet. Idempotent.
-    ///
-    /// Fails if `progress` fails or half of the initially free space is used up. Other runs need that space, and most
-    /// libvirt versions can start the VM anyway.
-    pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
-        let long_chains = run.long_chains()?;
-        if long_chains.is_empty() || !self.core.shared.may_skip_points() {
-            return Ok(());
-        }
-        self.verifier.ensure_not_overwritten()?;
-        self.detect_external_changes()?;
-        self.merge_queue.abandon();
-        self.core.shared.merge_later();
-        let min_free = room::available(self.folder())? / 2;
-        let shortened = long_chains.iter().try_for_each(|names| {
-            let mut progress = |bytes| progress(bytes).and_then(|()| self.require_free_space(min_free));
-            let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
-            let draft = write_folded(self.layout(), folded, &below[0], None, &mut progress)?.complete()?;
-            self.core.shared.abort_running_copies();
-            self.verifier.replace_layer(&self.core, &folded[0], &draft)
-        });
-        self.verifier.record_stamps(&self.core).and(shortened)?;
-        // A change set that is being applied has files that no point lists yet.
-        if self.intake.applying.is_some() { Ok(()) } else { self.remove_unused_files() }
-    }
+pub(super) fn shorten(
+    core: &Core,
+    verifier: &mut Verifier,
+    long_chains: &[Vec<String>],
+    progress: Progress<'_>,
+) -> Result<(), Refusal> {
+    let min_free = room::available(core.folder())? / 2;
+    let shortened = long_chains.iter().try_for_each(|names| {
+        let mut progress = |bytes| progress(bytes).and_then(|()| require_free_space(core, min_free));
+        let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
+        let draft = write_folded(core.layout(), folded, &below[0], None, &mut progress)?.complete()?;
+        core.shared.abort_running_copies();
+        verifier.replace_layer(core, &folded[0], &draft)
+    });
+    verifier.record_stamps(core).and(shortened)
+}
 
-    fn require_free_space(&self, min_free: u64) -> Result<(), Refusal> {
-        if room::available(self.folder())? >= min_free {
-            return Ok(());
-        }
-        let message = format!(
-            "shortening the backing chain needs more than half of the {} MiB of free space",
-            (2 * min_free) >> 20
-        );
-        Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
-            .remedy("if the VM does not start, free up space on the replica's storage"))
+fn require_free_space(core: &Core, min_free: u64) -> Result<(), Refusal> {
+    if room::available(core.folder())? >= min_free {
+        return Ok(());
     }
+    let message =
+        format!("shortening the backing chain needs more than half of the {} MiB of free space", (2 * min_free) >> 20);
+    Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
+        .remedy("if the VM does not start, free up space on the replica's storage"))
 }

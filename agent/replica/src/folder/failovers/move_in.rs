@@ -2,17 +2,14 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use landfall_proto::model::{DiskSpec, PointName, PromotionId};
+use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;
-use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 
-use super::closing::End;
 use crate::codes;
 use crate::folder::branches::run::RunFolder;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::receiving::local::Local;
-use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::{FileStamp, Image, ImageFormat, Readable, Source, links};
 
 impl RunFolder {
@@ -30,7 +27,7 @@ impl RunFolder {
         self.point().entry().disks.iter().filter_map(|disk| self.find_image(disk)).collect()
     }
 
-    fn image_stamps(&self) -> Vec<FileStamp> {
+    pub(super) fn image_stamps(&self) -> Vec<FileStamp> {
         self.images().iter().filter_map(|image| FileStamp::of(&image.path).ok()?).collect()
     }
 
@@ -53,20 +50,10 @@ impl RunFolder {
         let message = format!("the VM's disk {} {why} since the failover", quoted(current_image.target.as_str()));
         Err(Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message))
     }
-}
 
-impl ReplicaStore {
-    /// Saves the images of `run` as a recovery point for the failover `next`. The VM must be off.
-    pub fn take_in_run(
-        &mut self,
-        run: &RunFolder,
-        next: PromotionId,
-        epochs: &Epochs,
-        clock: &dyn Clock,
-    ) -> Result<PointName, Refusal> {
-        let point = run.point();
-        let images = run.images();
-        let stamps_before = run.image_stamps();
+    /// Opens the run's disks, and passes them to `read`.
+    pub(super) fn read_disks<T>(&self, read: impl FnOnce(&[Local<'_>]) -> Result<T, Refusal>) -> Result<T, Refusal> {
+        let (point, images) = (self.point(), self.images());
         let open = |disk: &DiskEntry| -> Result<Box<dyn Readable>, Refusal> {
             Ok(match images.iter().find(|image| image.target == disk.target) {
                 Some(image) => Box::new(Source::open_at_rest(image)?),
@@ -76,34 +63,16 @@ impl ReplicaStore {
         let sources = point.entry().disks.iter().map(open).collect::<Result<Vec<_>, _>>()?;
         let specs = point.entry().disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes });
         let disks: Vec<Local<'_>> = specs.zip(&sources).map(|(spec, source)| (spec, source.as_ref())).collect();
-        let new_point = self.take_in(epochs, &disks, (point.entry().sequence, clock.wall()), clock)?;
-        if run
-            .image_stamps()
-            .iter()
-            .map(|current| current.mtime_nanos)
-            .ne(stamps_before.iter().map(|recorded| recorded.mtime_nanos))
-        {
-            return Err(Refusal::new(
-                Class::Failed,
-                codes::DISKS_CHANGED,
-                "the VM's disks were modified while Landfall was reading them",
-            )
-            .remedy("make sure that the VM is off and no other program writes to its images, then try again"));
+        read(&disks)
+    }
+
+    /// Fails if an image has been written since `stamps` were taken.
+    pub(super) fn ensure_unmodified(&self, stamps: &[FileStamp]) -> Result<(), Refusal> {
+        if self.image_stamps().iter().map(|stamp| stamp.mtime_nanos).eq(stamps.iter().map(|stamp| stamp.mtime_nanos)) {
+            return Ok(());
         }
-        self.record_taken(next, false, &stamps_before)?;
-        Ok(PointName { sequence: new_point.sequence, root: new_point.root })
-    }
-
-    /// Records that the point of failover `next` contains the current content of the images of `run`.
-    pub fn record_run_taken(&mut self, run: &RunFolder, next: PromotionId) -> Result<(), Refusal> {
-        self.record_taken(next, false, &run.image_stamps())
-    }
-
-    /// Returns the earlier failover whose images were saved as the starting point of failover `id`, if it has not
-    /// ended yet, with the reason for ending it.
-    pub fn moved_out_for(&self, id: PromotionId) -> Result<Option<(PromotionId, End)>, Refusal> {
-        let earlier =
-            self.branches.runs.iter().find(|(other, run)| **other != id && !run.is_test).filter(|_| self.has_taken(id));
-        earlier.map(|(earlier, _)| Ok((*earlier, self.end_by(id)?))).transpose()
+        let message = "the VM's disks were modified while Landfall was reading them";
+        Err(Refusal::new(Class::Failed, codes::DISKS_CHANGED, message)
+            .remedy("make sure that the VM is off and no other program writes to its images, then try again"))
     }
 }

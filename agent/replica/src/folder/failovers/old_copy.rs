@@ -13,10 +13,10 @@ use landfall_proto::message::rounds::OldCopyBranch;
 use landfall_proto::model::{DiskSpec, PointName, PromotionId};
 use landfall_proto::{Class, Code, Refusal};
 
-use super::closing::{End, Host};
 use crate::codes;
 use crate::evidence::{self, Data, Evidence};
 use crate::folder::branches::branch::{EXPIRY_FILE, branch_folder, described_in, set_expiry};
+use crate::folder::branches::closing::{End, Host};
 use crate::folder::branches::run::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::folder::chains::chain;
 use crate::folder::manifest::PointEntry;
@@ -90,7 +90,8 @@ impl ReplicaStore {
         };
         // A fork may have listed the start point again under another number.
         let has_old_copy = |point: &&PointEntry| {
-            point.root == start.root && !self.is_damaged(point) && disks.iter().all(|disk| point.specs().contains(disk))
+            let is_intact = || !self.verifier.is_damaged(&self.core, point);
+            point.root == start.root && is_intact() && disks.iter().all(|disk| point.specs().contains(disk))
         };
         let Some(point) = self.core.manifest.points.iter().find(has_old_copy).cloned() else { return Err(why) };
         let base = self.pin(Some(point.sequence))?;
@@ -153,7 +154,8 @@ impl ReplicaStore {
     /// Fails unless the branch `id` is complete, or an intact point stands in for it. If the branch has an expiry time,
     /// postpones it to `until`.
     pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
-        if self.core.manifest.points.iter().any(|point| stand_in_id(point) == id && !self.is_damaged(point)) {
+        let mut stand_ins = self.core.manifest.points.iter().filter(|point| stand_in_id(point) == id);
+        if stand_ins.any(|point| !self.verifier.is_damaged(&self.core, point)) {
             return Ok(());
         }
         let folder = branch_folder(self.folder(), id);
@@ -207,11 +209,8 @@ impl Upload {
             None => {
                 let image = disk_image(&self.images_folder(), &self.disks[usize::from(extent.disk)].0);
                 let evidence = evidence::decide(vec![(image.path.clone(), Data::Unwritten)], &Ok(Vec::new()))?;
-                OpenImage {
-                    disk_index: extent.disk,
-                    image: WritableImage::open(&image, &Volumes::default())?,
-                    evidence,
-                }
+                let image = WritableImage::open(&image, &Volumes::default())?;
+                OpenImage { disk_index: extent.disk, image, evidence }
             }
         };
         let open = self.open_image.insert(open);

@@ -18,11 +18,10 @@ use self::leaf_ranges::{align_to_leaves, mismatched_ranges};
 use crate::codes;
 use crate::evidence::{self, Data, Evidence, FileUse, User, Uses};
 use crate::folder::branches::branch;
-use crate::folder::manifest::DiskEntry;
+use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
 use crate::folder::reading::diff::disk_difference;
 use crate::folder::reading::export::{PinnedPoint, Progress};
 use crate::folder::reading::read_back;
-use crate::folder::store::ReplicaStore;
 use crate::image::damage::{check_header, is_damage};
 use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
@@ -85,11 +84,6 @@ pub(in crate::folder) fn copy_record(folder: &Path, copy: &Path) -> Result<(), R
     OldImages { file: copy.join(RECORD_FILE), ..old }.save()
 }
 
-/// Removes the record from a folder that is kept only for its branches.
-pub(in crate::folder) fn remove_record(former_folder: &Path) -> Result<(), Refusal> {
-    durable::remove(&former_folder.join(RECORD_FILE))
-}
-
 /// Extends `uses` with the files needed by loop devices and by other images in the folders of `images`.
 pub fn with_neighbours(uses: Uses, images: &[Image]) -> Uses {
     let mut uses = uses?;
@@ -123,10 +117,8 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
             return Err(unusable_image_error(image, "is larger than the VM's current disk"));
         }
         if image.bytes < disk.bytes && !qemu::can_grow(image) {
-            return Err(unusable_image_error(
-                image,
-                "is smaller than the VM's current disk and cannot be enlarged automatically",
-            ));
+            let why = "is smaller than the VM's current disk and cannot be enlarged automatically";
+            return Err(unusable_image_error(image, why));
         }
         links::written(&image.path)?.iter().try_for_each(|file| evidence::refuse_used(file, uses, |_| true))?;
         volumes.hold(&image.path)?;
@@ -134,73 +126,45 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
     Ok(())
 }
 
-impl ReplicaStore {
-    /// Records that `images` contain the point `sequence`. The other site started from the root hash `sent_root`.
-    pub fn record_old_images(
-        &self,
-        left_by: PromotionId,
-        sent_root: Root,
-        sequence: u64,
-        images: &[Image],
-    ) -> Result<(), Refusal> {
-        let point =
-            self.core.manifest.point(sequence).ok_or_else(|| Refusal::not_found("point", &sequence.to_string()))?;
+impl OldImages {
+    pub(super) fn empty(folder: &Path, left_by: PromotionId) -> Self {
+        let (mount_points, images, file) = (Vec::new(), Vec::new(), folder.join(RECORD_FILE));
+        Self { left_by, unverified: None, is_held: true, was_sent: true, mount_points, images, file }
+    }
+
+    pub(super) fn record(mut self, point: &PointEntry, sent_root: Root, images: &[Image]) -> Result<(), Refusal> {
         let old = |image: &Image| {
-            let holds = Some((sequence, point.disk(&image.target)?.root));
+            let holds = Some((point.sequence, point.disk(&image.target)?.root));
             Some(OldImage { image: image.clone(), holds, stamps: None, new_because: None })
         };
-        let old = OldImages {
-            left_by,
-            unverified: Some(PointName { sequence, root: point.root }),
-            is_held: false,
-            was_sent: point.root == sent_root,
-            mount_points: images.iter().filter_map(|image| mounts::mount_point_of(stored_in(&image.path))).collect(),
-            images: images.iter().filter_map(old).collect(),
-            file: self.layout().path(RECORD_FILE),
-        };
-        old.save()
+        self.unverified = Some(PointName { sequence: point.sequence, root: point.root });
+        (self.is_held, self.was_sent) = (false, point.root == sent_root);
+        self.mount_points = images.iter().filter_map(|image| mounts::mount_point_of(stored_in(&image.path))).collect();
+        self.images = images.iter().filter_map(old).collect();
+        self.save()
     }
 
-    /// Returns the record of the images that the VM left behind in the failover `left_by`.
-    pub fn old_images(&self, left_by: PromotionId) -> Option<OldImages> {
-        OldImages::read(self.folder()).filter(|old| old.left_by == left_by)
+    /// Returns the point that was made from the images, if it is still listed.
+    pub(super) fn point_to_hold(&mut self, manifest: &Manifest) -> Option<PointName> {
+        // After a planned move, version 0.2.0 recorded the point only per image.
+        self.was_sent |= self.unverified.is_none();
+        let point = manifest.point(self.unverified.map(|point| point.sequence).or(self.points().next())?)?;
+        Some(PointName { sequence: point.sequence, root: point.root })
     }
 
-    /// Returns an empty record, for a VM that has no images on this node.
-    pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
-        let file = self.layout().path(RECORD_FILE);
-        OldImages {
-            left_by,
-            unverified: None,
-            is_held: true,
-            was_sent: true,
-            mount_points: Vec::new(),
-            images: Vec::new(),
-            file,
-        }
+    pub(super) fn mark_held(&mut self, point: PointName) {
+        (self.unverified, self.is_held) = (Some(point), true);
     }
 
-    /// Keeps the content of the images as a branch. If the other site received all of it, the branch expires at
-    /// `until`, which each call postpones until the first image is written.
-    pub fn hold_old_point(&mut self, old: &mut OldImages, until: UnixMillis) -> Result<(), Refusal> {
-        if !old.is_held {
-            // After a planned move, version 0.2.0 recorded the point only per image.
-            old.was_sent |= old.unverified.is_none();
-            let sequence = old.unverified.map(|point| point.sequence).or(old.points().next());
-            let Some(point) = sequence.and_then(|sequence| self.core.manifest.point(sequence)) else { return Ok(()) };
-            let point = PointName { sequence: point.sequence, root: point.root };
-            self.hold_point(old.left_by, point)?;
-            (old.unverified, old.is_held) = (Some(point), true);
-        }
-        let folder = branch::branch_folder(self.folder(), old.left_by);
-        if old.was_sent && old.unverified.is_some() && folder.exists() {
+    /// Postpones the expiry of the images' branch in the folder `replica`, if it expires, and saves the record.
+    pub(super) fn postpone_expiry(&self, replica: &Path, until: UnixMillis) -> Result<(), Refusal> {
+        let folder = branch::branch_folder(replica, self.left_by);
+        if self.was_sent && self.unverified.is_some() && folder.exists() {
             branch::set_expiry(&folder, Some(until))?;
         }
-        old.save()
+        self.save()
     }
-}
 
-impl OldImages {
     /// Reads the record from the replica `folder`. Does not need an open store.
     pub fn read(folder: &Path) -> Option<Self> {
         let file = folder.join(RECORD_FILE);
@@ -418,10 +382,8 @@ impl OldImages {
                 None => None,
             };
             if branch_root != Some(root.0) {
-                return Err(unusable_image_error(
-                    image,
-                    &format!("holds data that branch {} does not have", self.left_by),
-                ));
+                let why = format!("holds data that branch {} does not have", self.left_by);
+                return Err(unusable_image_error(image, &why));
             }
         }
         Ok(())

@@ -3,8 +3,8 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use super::*;
-use crate::folder::Manifest;
 use crate::folder::copying::import::Import;
+use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM};
 use crate::image::{ImageFormat, LEAF_BYTES};
 

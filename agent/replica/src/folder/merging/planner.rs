@@ -147,12 +147,7 @@ impl MergeQueue {
     }
 
     /// Creates the next fold job that is due and writes at most `bytes_max` bytes.
-    pub(in crate::folder) fn next_fold(
-        &self,
-        core: &Core,
-        survey: &ChainSurvey,
-        bytes_max: u64,
-    ) -> Result<Option<Job>, Refusal> {
+    pub(super) fn next_fold(&self, core: &Core, survey: &ChainSurvey, bytes_max: u64) -> Result<Option<Job>, Refusal> {
         let balance = room::balance(core.folder())?;
         let free_space = balance.available().min(bytes_max);
         let spare = balance.leaving(core.shared.failover_reserve(balance.total)) / 2;

@@ -104,6 +104,20 @@ impl MergeQueue {
         }
     }
 
+    /// Completes one fold of up to `limit` bytes that frees disk space, and returns its size.
+    pub(in crate::folder) fn fold_for_room(
+        &self,
+        core: &Core,
+        verifier: &mut Verifier,
+        limit: u64,
+    ) -> Result<Option<u64>, Refusal> {
+        let Some(mut job) = self.next_fold(core, &survey_chains(core, FoldPurpose::Room)?, limit)? else {
+            return Ok(None);
+        };
+        let Outcome::Complete(file) = job.advance(&mut Budget(u64::MAX))? else { return Ok(None) };
+        verifier.replace_layer(core, &job.layers[0], &file).map(|()| Some(job.bytes))
+    }
+
     /// Drops jobs whose files have changed or are gone, and merges into a base that another chain now needs unchanged.
     /// Also drops folds in the backing chain of a failed-over or tested VM, which may run for weeks.
     fn drop_outdated_jobs(&mut self, branches: &Branches, survey: &ChainSurvey) {

@@ -15,10 +15,11 @@ use landfall_proto::seam::Clock;
 
 use super::fill::fill_extent;
 use crate::codes;
+use crate::folder::layout::Layout;
 use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::extent::data_length;
-use crate::image::index::{HashIndex, IndexWriter};
+use crate::image::index::IndexWriter;
 use crate::image::room::Allowance;
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
@@ -30,7 +31,6 @@ pub type Local<'a> = (DiskSpec, &'a dyn Readable);
 /// An extent sink that forwards extents and progress to callbacks.
 struct CallbackSink<'a, F> {
     extent: F,
-    done_bytes: u64,
     progress: Progress<'a>,
 }
 
@@ -40,17 +40,8 @@ impl<F: FnMut(Extent) -> Result<(), Refusal>> ExtentSink for CallbackSink<'_, F>
     }
 
     fn progress(&mut self, offset: u64) -> Result<(), Refusal> {
-        (self.progress)(self.done_bytes + offset)
+        (self.progress)(offset)
     }
-}
-
-/// The inputs for scanning one disk.
-struct DiskScan<'a> {
-    /// The disk's index among the VM's disks.
-    number: u16,
-    spec: &'a DiskSpec,
-    content: &'a dyn Readable,
-    clock: &'a dyn Clock,
 }
 
 impl ReplicaStore {
@@ -88,8 +79,7 @@ impl ReplicaStore {
         self.core.save_manifest()?;
         let mut done_bytes = 0;
         for (number, ((spec, content), root)) in (0u16..).zip(disks) {
-            let disk_scan = DiskScan { number, spec, content: *content, clock };
-            let imported = self.fill_from(&disk_scan, &mut |bytes| progress(done_bytes + bytes));
+            let imported = self.fill_from(number, spec, *content, clock, &mut |bytes| progress(done_bytes + bytes));
             let verified = imported
                 .and_then(|actual| if actual == *root { Ok(()) } else { Err(seed_damaged_error(&spec.target)) });
             if let Err(refusal) = verified {
@@ -104,28 +94,22 @@ impl ReplicaStore {
     }
 
     /// Recreates a disk's initial replication image from local content, and returns its root hash.
-    fn fill_from(&mut self, disk_scan: &DiskScan<'_>, progress: Progress<'_>) -> Result<Root, Refusal> {
-        let DiskScan { number, spec, content, clock } = *disk_scan;
+    fn fill_from(
+        &mut self,
+        number: u16,
+        spec: &DiskSpec,
+        content: &dyn Readable,
+        clock: &dyn Clock,
+        progress: Progress<'_>,
+    ) -> Result<Root, Refusal> {
         self.intake.drop_filling(&self.core, &spec.target)?;
-        let writer = self.scratch_index(spec)?;
+        let writer = scratch_index(self.layout(), spec)?;
         let mut allowance = Allowance::new(self.folder(), "a replica")?;
         let filling = self.open_filling(spec)?;
         let extent = |extent: Extent| allowance.take(data_length(&extent)).and_then(|()| fill_extent(filling, &extent));
-        let report = scan(
-            content,
-            number,
-            Baseline::Zeroes,
-            writer,
-            clock,
-            &mut CallbackSink { extent, done_bytes: 0, progress },
-        )?;
+        let report = scan(content, number, Baseline::Zeroes, writer, clock, &mut CallbackSink { extent, progress })?;
         self.open_filling(spec)?.base.sync()?;
         Ok(report.root)
-    }
-
-    /// Creates a throwaway index, since a scan always writes one.
-    fn scratch_index(&self, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
-        IndexWriter::create_thin(&self.layout().path(&format!("{}.taken.index", spec.target)), spec.bytes)
     }
 
     /// Creates a point from the disks of a stopped local VM, numbered `sequence` or just above the newest point.
@@ -151,10 +135,12 @@ impl ReplicaStore {
         let is_first = self.core.manifest.points.is_empty();
         let mut roots = Vec::new();
         for (number, (spec, content)) in (0u16..).zip(disks) {
-            let disk_scan = DiskScan { number, spec, content: *content, clock };
             let root = match is_first {
-                true => self.fill_from(&disk_scan, &mut |_| Ok(()))?,
-                false => self.scan_root(&disk_scan)?,
+                true => self.fill_from(number, spec, *content, clock, &mut |_| Ok(()))?,
+                false => {
+                    let writer = scratch_index(self.layout(), spec)?;
+                    scan(*content, number, Baseline::None, writer, clock, &mut |_: Extent| Ok(()))?.root
+                }
             };
             roots.push((spec.clone(), root));
         }
@@ -175,8 +161,9 @@ impl ReplicaStore {
         let mut allowance = Allowance::new(self.folder(), "a replica")?;
         if !is_first {
             for (number, (spec, content)) in (0u16..).zip(disks) {
-                let index = self.baseline_index(&spec.target)?;
-                let writer = self.scratch_index(spec)?;
+                let is_known = self.intake.newest_content(&self.core, &spec.target).is_some();
+                let index = is_known.then(|| self.content_index(&spec.target)).transpose()?;
+                let writer = scratch_index(self.layout(), spec)?;
                 let mut append = |extent: Extent| {
                     extents += 1;
                     allowance.take(data_length(&extent))?;
@@ -189,22 +176,11 @@ impl ReplicaStore {
         self.finish(epochs, extents)?;
         self.commit()
     }
+}
 
-    /// Returns the index of a disk's newest content, or `None` if the replica does not have the disk.
-    fn baseline_index(&mut self, target: &DiskTarget) -> Result<Option<HashIndex>, Refusal> {
-        match self.intake.newest_content(&self.core, target) {
-            Some(_) => self.content_index(target).map(Some),
-            None => Ok(None),
-        }
-    }
-
-    /// Computes a local disk's root hash without importing its data.
-    fn scan_root(&self, disk_scan: &DiskScan<'_>) -> Result<Root, Refusal> {
-        let DiskScan { number, spec, content, clock } = *disk_scan;
-        let extent = |_: Extent| Ok(());
-        let mut sink = CallbackSink { extent, done_bytes: 0, progress: &mut |_| Ok(()) };
-        scan(content, number, Baseline::None, self.scratch_index(spec)?, clock, &mut sink).map(|report| report.root)
-    }
+/// Creates a throwaway index, since a scan always writes one.
+fn scratch_index(layout: &Layout, spec: &DiskSpec) -> Result<IndexWriter, Refusal> {
+    IndexWriter::create_thin(&layout.path(&format!("{}.taken.index", spec.target)), spec.bytes)
 }
 
 fn seed_damaged_error(target: &DiskTarget) -> Refusal {

@@ -13,6 +13,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::ChangeSet;
 
+use crate::folder::core::Core;
+use crate::folder::intake::Intake;
 use crate::folder::layout::{Pulse, hash_log_name, leaves_name, spare_leaves_name};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back::{open_leaves, open_valid_leaves};
@@ -48,22 +50,22 @@ impl ReplicaStore {
     ) -> Result<(Root, String), Refusal> {
         let (spec, root) = &set.disks[disk];
         let changes = || ChangeCursor::new(digest.changes(disk));
-        if let Some(entry) = self.trusted_top_disk(&spec.target)
+        if let Some(entry) = trusted_top_disk(&self.intake, &self.core, &spec.target)
             && entry.bytes == spec.bytes
             && changes()?.next.is_none()
         {
             return Ok((entry.root, entry.leaves));
         }
         let index = self.content_index(&spec.target)?;
-        let old = self.trusted_top_disk(&spec.target);
+        let old = trusted_top_disk(&self.intake, &self.core, &spec.target);
         if let Some(old) = &old
-            && self.log_new_hashes(set, disk, digest, &index, old)?
+            && log_new_hashes(&self.core, set, disk, digest, &index, old)?
         {
             return Ok((*root, old.leaves.clone()));
         }
         // The new file starts a new log, so the index must no longer depend on the old one.
         index.write_back()?;
-        let leaves = old.map(|old| self.open_old_leaves(&old)).transpose()?.flatten();
+        let leaves = old.map(|old| open_old_leaves(&self.core, &old)).transpose()?.flatten();
         // A node that has just started may not know the site's feature level yet, so keep a thin (sparse) file thin.
         let thin = self.core.shared.supports_thin_replicas() || leaves.as_ref().is_some_and(HashIndex::is_thin);
         let name = leaves_name(&spec.target, set.tip.sequence);
@@ -73,55 +75,55 @@ impl ReplicaStore {
         changes()?.write_disk(set.tip.sequence, old, &mut writer, &self.layout().pulse)?;
         Ok((writer.finish()?, name))
     }
+}
 
-    /// Returns a disk's entry in the newest content, if its leaf hashes can be trusted for unchanged blocks.
-    fn trusted_top_disk(&self, target: &DiskTarget) -> Option<DiskEntry> {
-        self.intake.top_disk(&self.core, target).filter(|_| !self.core.is_top_doubted())
+/// Returns a disk's entry in the newest content, if its leaf hashes can be trusted for unchanged blocks.
+fn trusted_top_disk(intake: &Intake, core: &Core, target: &DiskTarget) -> Option<DiskEntry> {
+    intake.top_disk(core, target).filter(|_| !core.is_top_doubted())
+}
+
+/// Appends the hashes that `set` changes in the disk `old` to its hash log. Returns false if the disk needs a new
+/// leaf hash file instead.
+fn log_new_hashes(
+    core: &Core,
+    set: &ChangeSet,
+    disk: usize,
+    digest: &Digest,
+    index: &HashIndex,
+    old: &DiskEntry,
+) -> Result<bool, Refusal> {
+    let (spec, expected) = &set.disks[disk];
+    // A point that stays gets its own file, so that damage to one file does not affect all points.
+    if set.stays || old.bytes != spec.bytes || !index.is_thin() || !core.shared.supports_hash_logs() {
+        return Ok(false);
     }
-
-    /// Appends the hashes that `set` changes in the disk `old` to its hash log. Returns false if the disk needs a new
-    /// leaf hash file instead.
-    fn log_new_hashes(
-        &self,
-        set: &ChangeSet,
-        disk: usize,
-        digest: &Digest,
-        index: &HashIndex,
-        old: &DiskEntry,
-    ) -> Result<bool, Refusal> {
-        let (spec, expected) = &set.disks[disk];
-        // A point that stays gets its own file, so that damage to one file does not affect all points.
-        if set.stays || old.bytes != spec.bytes || !index.is_thin() || !self.core.shared.supports_hash_logs() {
+    let mut blocks = Patches::default();
+    for change in digest.changes(disk) {
+        let change = change?;
+        if blocks.0.len() as u64 + (change.blocks.end - change.blocks.start) > RECORD_BLOCKS_MAX {
             return Ok(false);
         }
-        let mut blocks = Patches::default();
-        for change in digest.changes(disk) {
-            let change = change?;
-            if blocks.0.len() as u64 + (change.blocks.end - change.blocks.start) > RECORD_BLOCKS_MAX {
-                return Ok(false);
-            }
-            index.add_patches(&change, &mut blocks);
-        }
-        let leaves = self.open_old_leaves(old)?;
-        let Some(mut writer) = leaves.as_ref().and_then(LeafWriter::patching) else { return Ok(false) };
-        let old_hashes = OldHashes::new(index, leaves, spec.bytes);
-        let changes = ChangeCursor::new(digest.changes(disk))?;
-        changes.write_disk(set.tip.sequence, old_hashes, &mut writer, &self.layout().pulse)?;
-        let (root, leaves) = writer.into_patches();
-        // A damaged summary hash also gives a wrong root. Writing a new file computes that hash again.
-        if root != *expected {
-            return Ok(false);
-        }
-        let log = HashLog::read(&self.layout().path(&hash_log_name(&old.leaves)))?;
-        log.append(&Record { from: old.root, to: root, leaves, index: blocks })
+        index.add_patches(&change, &mut blocks);
     }
+    let leaves = open_old_leaves(core, old)?;
+    let Some(mut writer) = leaves.as_ref().and_then(LeafWriter::patching) else { return Ok(false) };
+    let old_hashes = OldHashes::new(index, leaves, spec.bytes);
+    let changes = ChangeCursor::new(digest.changes(disk))?;
+    changes.write_disk(set.tip.sequence, old_hashes, &mut writer, &core.layout().pulse)?;
+    let (root, leaves) = writer.into_patches();
+    // A damaged summary hash also gives a wrong root. Writing a new file computes that hash again.
+    if root != *expected {
+        return Ok(false);
+    }
+    let log = HashLog::read(&core.layout().path(&hash_log_name(&old.leaves)))?;
+    log.append(&Record { from: old.root, to: root, leaves, index: blocks })
+}
 
-    fn open_old_leaves(&self, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
-        let leaves = open_leaves(self.layout(), entry)?;
-        // Without page hashes, the file can only be verified as a whole.
-        let has_pages = leaves.as_ref().and_then(SummaryHashes::open).is_some();
-        Ok(if has_pages { leaves } else { open_valid_leaves(self.layout(), entry) })
-    }
+fn open_old_leaves(core: &Core, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
+    let leaves = open_leaves(core.layout(), entry)?;
+    // Without page hashes, the file can only be verified as a whole.
+    let has_pages = leaves.as_ref().and_then(SummaryHashes::open).is_some();
+    Ok(if has_pages { leaves } else { open_valid_leaves(core.layout(), entry) })
 }
 
 /// A cursor over the changed blocks of one disk, in ascending order.

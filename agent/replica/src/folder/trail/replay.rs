@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::message::data::Tip;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 
-use super::{Leg, Tick};
+use super::{Leg, Tick, Trail};
 use crate::folder::chains::chain::{Overlay, PointDisk};
 use crate::folder::core::Core;
 use crate::folder::manifest::{DiskEntry, PointEntry};
@@ -43,20 +44,34 @@ impl PointEntry {
 /// A prepared replay of one rewind point.
 #[derive(Debug)]
 pub struct Replay {
-    pub(in crate::folder) leg: Leg,
-    pub(in crate::folder) tick: Tick,
-    pub(in crate::folder) start: PinnedPoint,
-    pub(in crate::folder) _replaying: ReplayGuard,
+    leg: Leg,
+    tick: Tick,
+    start: PinnedPoint,
+    _replaying: ReplayGuard,
 }
 
 /// The verified files of a replayed point, which is not listed yet.
 #[derive(Debug)]
 pub struct Replayed {
-    pub(in crate::folder) replay: Replay,
-    pub(in crate::folder) disks: Vec<DiskEntry>,
+    replay: Replay,
+    disks: Vec<DiskEntry>,
 }
 
-pub(in crate::folder) fn replay_error(tick: &Tick, why: &str) -> Refusal {
+impl Replayed {
+    pub(in crate::folder) fn list(self, core: &mut Core) -> Result<(), Refusal> {
+        let point = self.replay.tick.point();
+        let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
+        // The changed bytes are already counted in the next point.
+        let entry = PointEntry { sequence, root, taken_at, consistency, bytes: 0, stays: false, disks: self.disks };
+        let at = core.manifest.points.partition_point(|point| point.sequence < sequence);
+        if core.manifest.points.get(at).is_none_or(|next| next.sequence == sequence) {
+            return Err(Refusal::not_found("point", &sequence.to_string()));
+        }
+        core.change_points(|points| points.insert(at, entry))
+    }
+}
+
+fn replay_error(tick: &Tick, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         Code::Damaged.word(),
@@ -70,6 +85,28 @@ pub(in crate::folder) fn replay_error(tick: &Tick, why: &str) -> Refusal {
 }
 
 impl Replay {
+    /// Finds the rewind point `sequence`, and pins the point among `intact` from which its replay starts.
+    pub(in crate::folder) fn prepare(
+        core: &Core,
+        intact: &[Tip],
+        sequence: u64,
+        pin: impl FnOnce(u64) -> Result<PinnedPoint, Refusal>,
+    ) -> Result<Self, Refusal> {
+        let newest = core.manifest.newest().map_or(0, |point| point.sequence);
+        let legs = Trail::of(core.folder()).legs.into_iter().rev();
+        let found =
+            legs.filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence)).find_map(|leg| {
+                Some((leg.ticks_with_starts(intact).find(|(tick, _)| tick.tip.sequence == sequence)?, leg))
+            });
+        let ((tick, start), leg) = found.ok_or_else(|| {
+            Refusal::not_found("point", &sequence.to_string())
+                .remedy("run `landfall point list VM` to see the available recovery points")
+        })?;
+        let start = start
+            .ok_or_else(|| replay_error(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
+        Ok(Self { leg, tick, start: pin(start.sequence)?, _replaying: ReplayGuard::new(&core.shared)? })
+    }
+
     /// Returns the ticks whose logs lead from the start point to the target.
     fn ticks_to_replay(&self) -> impl Iterator<Item = Tick> {
         let numbers = self.start.tip().sequence + 1..=self.tick.tip.sequence;

@@ -7,6 +7,7 @@ use crate::evidence::{FileUse, User};
 use crate::folder::branches::branch::{Branch, described};
 use crate::folder::branches::run::{has_failovers, tests_in};
 use crate::folder::copying::import::Import;
+use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 
 const RUN: PromotionId = PromotionId(0xabc);
