@@ -118,12 +118,8 @@ pub struct Digest {
 
 impl Digest {
     /// Computes the digest of the file `log`, which `reader` has open. `sizes` holds the size of each disk.
-    pub fn compute(log: &Path, reader: ChangeSetReader, sizes: &[u64], heartbeat: &dyn Fn()) -> Result<Self, Refusal> {
-        Self::compute_with(log, reader, &Images::new(), sizes, heartbeat)
-    }
-
-    /// Like [`Digest::compute`], but reads the data that the log lacks from `images`.
-    pub(crate) fn compute_with(
+    /// Data that the log lacks is read from `images`.
+    pub fn compute(
         log: &Path,
         mut reader: ChangeSetReader,
         images: &Images,
