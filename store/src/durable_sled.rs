@@ -29,7 +29,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use landfall_proto::id::NodeName;
 use landfall_proto::planted::{self, Bug};
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::commit_stamp::{Changes, CommitStamp};
@@ -63,8 +62,8 @@ pub struct DurableSled {
     db: Option<sled::Db>,
     work: Option<mpsc::Sender<CommitRequest>>,
     health: watch::Receiver<Health>,
-    thread: Mutex<Option<thread::JoinHandle<()>>>,
-    watchdog: Mutex<Option<FlushWatchdog>>,
+    thread: Option<thread::JoinHandle<()>>,
+    watchdog: Option<FlushWatchdog>,
     /// Declared last, so that the directory is unlocked only after all files are closed.
     _lock: File,
 }
@@ -104,8 +103,7 @@ impl DurableSled {
         let writer = Writer { db: db.clone(), log, stamp, journal, folder, sync, flushes, health: health_in };
         let thread =
             thread::Builder::new().name("store".into()).spawn(move || writer.run(requests)).map_err(unusable_error)?;
-        let (thread, watchdog) = (Mutex::new(Some(thread)), Mutex::new(Some(watchdog)));
-        Ok(Self { db: Some(db), work: Some(work), health, thread, watchdog, _lock: lock })
+        Ok(Self { db: Some(db), work: Some(work), health, thread: Some(thread), watchdog: Some(watchdog), _lock: lock })
     }
 
     /// Returns true if `folder` contains a store, even a damaged one.
@@ -123,15 +121,11 @@ impl Drop for DurableSled {
     fn drop(&mut self) {
         self.work = None;
         self.db = None;
-        let thread = self.thread.lock().take();
-        if let Some(thread) = thread
-            && thread.join().is_err()
-        {
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the state database's writer thread panicked");
         }
         // Stop the watchdog last, because the writer may need it to get out of a hung flush.
-        let watchdog = self.watchdog.lock().take();
-        if let Some(watchdog) = watchdog {
+        if let Some(watchdog) = self.watchdog.take() {
             watchdog.stop();
         }
     }

@@ -15,7 +15,7 @@ use crate::kv::{Batch, Change, Health, Kv, KvError, Pair};
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A store in memory. Clones are handles on the same store.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct MemoryKv {
     inner: Arc<Mutex<Inner>>,
     health: watch::Sender<Health>,
@@ -41,20 +41,10 @@ struct Inner {
     poisoned: Option<String>,
 }
 
-impl Default for MemoryKv {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl MemoryKv {
     /// Creates an empty store whose syncs take no time.
     pub fn new() -> Self {
-        Self {
-            inner: Arc::new(Mutex::new(Inner::default())),
-            health: watch::channel(Health::Good).0,
-            hung: watch::channel(false).0,
-        }
+        Self::default()
     }
 
     /// Simulates a power failure: unsynced writes are lost, pending commits fail, and injected errors are cleared.
@@ -114,10 +104,7 @@ impl MemoryKv {
 
 impl Inner {
     fn check_health(&self) -> Result<(), KvError> {
-        match &self.poisoned {
-            Some(why) => Err(KvError::Poisoned(why.clone())),
-            None => Ok(()),
-        }
+        self.poisoned.clone().map_or(Ok(()), |why| Err(KvError::Poisoned(why)))
     }
 
     /// Makes all batches up to ticket `own_ticket` durable, unless an injected failure is due.

@@ -37,6 +37,11 @@ impl RowWriter {
         self.push_raw(&codec::encode(value)?)
     }
 
+    /// Appends each of `values` as a row.
+    pub(crate) fn push_all<T: Serialize>(&mut self, values: impl IntoIterator<Item = T>) -> Result<(), RowError> {
+        values.into_iter().try_for_each(|value| self.push(&value))
+    }
+
     /// Appends a row of raw bytes.
     pub(crate) fn push_raw(&mut self, row: &[u8]) -> Result<(), RowError> {
         let length = u32::try_from(row.len()).map_err(|_| RowError::Long(row.len()))?;

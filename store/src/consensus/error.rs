@@ -103,7 +103,7 @@ pub(super) fn stopped_error(error: &Fatal<u64>) -> ProposeError {
     ProposeError::Stopped(error.to_string())
 }
 
-pub(super) fn serve_error(error: &RaftError<u64>) -> ServeError {
+pub(super) fn serve_error(error: &impl std::error::Error) -> ServeError {
     ServeError::Stopped(error.to_string())
 }
 

@@ -28,7 +28,7 @@ use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::error::stopped_error;
+use super::error::{serve_error, stopped_error};
 use super::types::{SnapshotMeta, Vote};
 use super::{Consensus, Progress, ProposeError, Rpc, ServeError, Wire, WireError, to_nanos, wire};
 
@@ -148,7 +148,7 @@ impl Consensus {
         let hold = self.inner.vote_hold_until.load(Ordering::SeqCst);
         let is_follower = self.still_follows(request).await?;
         if is_follower {
-            self.install_vote(request.vote()).await.map_err(|error| stopped_serve_error(&error))?;
+            self.install_vote(request.vote()).await.map_err(|error| serve_error(&error))?;
             self.release_vote_hold(hold);
         }
         encode_response(is_follower)
@@ -165,14 +165,14 @@ impl Consensus {
             self.record_candidacy(request.vote().leader_id().get_term());
             self.release_vote_hold(hold);
             let elect = self.inner.raft.trigger().elect().await;
-            elect.map_err(|error| ServeError::Stopped(error.to_string()))?;
+            elect.map_err(|error| serve_error(&error))?;
         }
         encode_response(starts_election)
     }
 
     /// Returns true if this node still follows the outgoing leader.
     async fn still_follows(&self, request: TransferRequest) -> Result<bool, ServeError> {
-        let vote = self.vote().await.map_err(|error| stopped_serve_error(&error))?;
+        let vote = self.vote().await.map_err(|error| serve_error(&error))?;
         Ok(vote == request.from || planted::is(Bug::LateYieldTaken))
     }
 
@@ -258,8 +258,4 @@ fn decode_request(payload: &[u8]) -> Result<TransferRequest, ServeError> {
 
 fn encode_response(is_accepted: bool) -> Result<Vec<u8>, ServeError> {
     wire::encode_one(&is_accepted).map_err(|error| ServeError::Malformed(error.to_string()))
-}
-
-fn stopped_serve_error(error: &ProposeError) -> ServeError {
-    ServeError::Stopped(error.to_string())
 }

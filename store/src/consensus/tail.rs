@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use landfall_proto::planted::{self, Bug};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Consensus;
@@ -40,13 +40,9 @@ struct EntryCache {
 }
 
 impl Tail {
-    fn lock_cache(&self) -> MutexGuard<'_, EntryCache> {
-        self.cache.lock()
-    }
-
     /// Caches newly appended entries with their encoded lengths.
     pub(super) fn push(&self, entries: impl IntoIterator<Item = (LogEntry, usize)>) {
-        let mut cache = self.lock_cache();
+        let mut cache = self.cache.lock();
         for (entry, length) in entries {
             let index = entry.log_id.index;
             cache.truncate(index);
@@ -64,7 +60,7 @@ impl Tail {
         if planted::is(Bug::OwnCopyNotSynced) {
             return;
         }
-        let mut cache = self.lock_cache();
+        let mut cache = self.cache.lock();
         cache.pending_appends.push_back(first);
         let pending = cache.pending_appends.front().copied();
         self.durable.send_modify(|durable| durable.pending = pending);
@@ -72,7 +68,7 @@ impl Tail {
 
     /// Records the result of the oldest unsynced append.
     pub(super) fn finish_append(&self, result: Result<(), String>) {
-        let mut cache = self.lock_cache();
+        let mut cache = self.cache.lock();
         if let Err(why) = result {
             self.durable.send_modify(|durable| durable.failed = Some(why));
             return;
@@ -85,12 +81,12 @@ impl Tail {
 
     /// Removes the entries at index `from` and above.
     pub(super) fn truncate(&self, from: u64) {
-        self.lock_cache().truncate(from);
+        self.cache.lock().truncate(from);
     }
 
     /// Removes the entries at index `upto` and below.
     pub(super) fn purge(&self, upto: u64) {
-        let mut cache = self.lock_cache();
+        let mut cache = self.cache.lock();
         while let Some(first) = cache.entries.first_key_value().map(|(first, _)| *first).filter(|first| *first <= upto)
         {
             cache.remove_entry(first);
@@ -116,12 +112,12 @@ impl Tail {
 
     /// Returns the index of the oldest cached entry.
     pub(super) fn first_index(&self) -> Option<u64> {
-        self.lock_cache().entries.first_key_value().map(|(first, _)| *first)
+        self.cache.lock().entries.first_key_value().map(|(first, _)| *first)
     }
 
     /// Calls `visit` with each cached entry in `start..end` and its length, until `visit` returns false.
     pub(super) fn read(&self, start: u64, end: u64, mut visit: impl FnMut(&LogEntry, usize) -> bool) {
-        let cache = self.lock_cache();
+        let cache = self.cache.lock();
         for (entry, length) in cache.entries.range(start..end.max(start)).map(|(_, entry)| entry) {
             if !visit(entry, *length) {
                 break;

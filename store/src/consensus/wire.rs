@@ -66,9 +66,7 @@ pub trait Wire: Send + Sync + fmt::Debug + 'static {
 pub(super) fn encode_append(request: &AppendEntriesRequest<Types>) -> Result<Vec<u8>, RowError> {
     let mut rows = RowWriter::default();
     rows.push(&(request.vote, request.prev_log_id, request.leader_commit))?;
-    for entry in &request.entries {
-        rows.push(entry)?;
-    }
+    rows.push_all(&request.entries)?;
     Ok(rows.finish())
 }
 

@@ -23,11 +23,7 @@ pub(super) struct Digest(u128);
 
 impl Digest {
     fn hash_pair(key: &[u8], value: &[u8]) -> u128 {
-        let mut bytes = Vec::with_capacity(8 + key.len() + value.len());
-        bytes.extend_from_slice(&(key.len() as u64).to_le_bytes());
-        bytes.extend_from_slice(key);
-        bytes.extend_from_slice(value);
-        u128::from_le_bytes(checksum(&bytes))
+        u128::from_le_bytes(checksum(&[&(key.len() as u64).to_le_bytes()[..], key, value].concat()))
     }
 
     /// Adds a key-value pair to the digest.

@@ -64,15 +64,9 @@ fn encode_change(bytes: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) -> io::R
 
 /// Encodes record number `index`. `stamp` describes the store after `changes`.
 fn encode_record(index: u64, stamp: &CommitStamp, changes: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(RECORD_HEADER_BYTES + changes.len());
-    bytes.extend_from_slice(&RECORD_MAGIC);
-    bytes.extend_from_slice(&index.to_le_bytes());
-    bytes.extend_from_slice(&stamp.encode());
-    bytes.extend_from_slice(&(changes.len() as u64).to_le_bytes());
-    let sum = record_checksum(&bytes, changes);
-    bytes.extend_from_slice(&sum);
-    bytes.extend_from_slice(changes);
-    bytes
+    let length = (changes.len() as u64).to_le_bytes();
+    let fields = [&RECORD_MAGIC[..], &index.to_le_bytes(), &stamp.encode(), &length].concat();
+    [&fields[..], &record_checksum(&fields, changes), changes].concat()
 }
 
 fn record_checksum(fields: &[u8], changes: &[u8]) -> [u8; CHECKSUM_BYTES] {

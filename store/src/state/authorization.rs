@@ -163,14 +163,8 @@ impl State {
             Self::check_limit(self.authorization.len(), limits::AUTHORIZATION_ENTRIES, "authorization entries")?;
         }
         self.authorization.put(entry.primary.clone(), entry.clone());
-        match trusted {
-            true => self.trusted.put(entry.primary.clone(), ()),
-            false => drop(self.trusted.take(&entry.primary)),
-        }
-        match allowance == Allowance::default() {
-            true => drop(self.allowances.take(&entry.primary)),
-            false => self.allowances.put(entry.primary.clone(), allowance),
-        }
+        self.trusted.set(entry.primary.clone(), trusted.then_some(()));
+        self.allowances.set(entry.primary.clone(), (allowance != Allowance::default()).then_some(allowance));
         // Changing an entry's trust group can stop replicas.
         let stopped = self.reconcile_stops();
         Ok(if stopped.is_empty() { Outcome::Done } else { Outcome::Stopped(stopped) })
@@ -208,19 +202,11 @@ impl State {
             }
         }
         let stop_if_unpaired = |to: &Fqdn| (!self.peers.contains(to)).then_some(Stop::PeerRemoved);
-        let primaries: Vec<(VmId, Option<Stop>)> = self
-            .primaries
-            .iter()
-            .map(|(vm, primary)| (*vm, stop_if_unpaired(&primary.to)))
-            .filter(|(vm, stop)| self.primaries.get(vm).is_some_and(|primary| primary.stopped != *stop))
-            .collect();
-        for (vm, stop) in primaries {
-            if let Some(primary) = self.primaries.edit(&vm) {
-                if primary.stopped.is_none() {
-                    stopped.push(vm);
-                }
-                primary.stopped = stop;
+        for primary in self.primaries.edit_where(|_, primary| primary.stopped != stop_if_unpaired(&primary.to)) {
+            if primary.stopped.is_none() {
+                stopped.push(primary.vm.id);
             }
+            primary.stopped = stop_if_unpaired(&primary.to);
         }
         stopped.truncate(limits::STOPPED_LISTED);
         stopped

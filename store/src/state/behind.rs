@@ -23,10 +23,7 @@ pub fn ordered_resync(state: &State, vm: VmId) -> Option<Position> {
 impl State {
     pub(super) fn record_behind(&mut self, vm: VmId, report: Option<BehindReport>) -> Result<(), Refusal> {
         self.require_replica(vm)?;
-        match report {
-            Some(report) => self.site.behind.put(vm, report),
-            None => _ = self.site.behind.take(&vm),
-        }
+        self.site.behind.set(vm, report);
         Ok(())
     }
 }

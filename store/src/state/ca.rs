@@ -112,9 +112,7 @@ impl State {
 
     /// Records that peer `cap` has committed the new CA.
     pub(super) fn record_ca_accepted(&mut self, cap: &Fqdn, ca: &Fingerprint) -> Answer {
-        if !self.peers.contains(cap) {
-            return Err(Refusal::not_found("peer", cap.as_str()));
-        }
+        self.require_peer(cap)?;
         self.require_rotation(ca)?.followed.insert(cap.clone());
         Ok(Outcome::Done)
     }
@@ -179,7 +177,7 @@ impl State {
 
     /// Updates the CA chain of peer `cap`. The new chain must descend from the pinned CA.
     pub(super) fn update_peer_ca(&mut self, entry: Entry, cap: &Fqdn, line: &CaLine) -> Answer {
-        let peer = self.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
+        let peer = self.require_peer(cap)?;
         // Several of the peer's hosts may report the same chain.
         if peer.line == *line {
             return Ok(Outcome::Done);
@@ -244,7 +242,7 @@ impl State {
     }
 }
 
-fn ca_in_use_error(cap: &Fqdn, other: &Peer) -> Refusal {
+pub(super) fn ca_in_use_error(cap: &Fqdn, other: &Peer) -> Refusal {
     let message = format!("the CA of {cap} is already registered for the paired site {}", other.list.cap);
     Refusal::new(Class::Refused, codes::CA_IN_USE, message)
         .field("ca")

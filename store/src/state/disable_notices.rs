@@ -4,7 +4,7 @@
 //! reachable. Enabling replication to that site again cancels the notice.
 
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
-use landfall_proto::model::{Answer, Outcome, Primary, VmSpec};
+use landfall_proto::model::{Answer, Outcome, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
@@ -21,14 +21,9 @@ pub struct Farewell {
 }
 
 impl State {
-    /// Queues a notice for the replica site of `primary`. If that site is unpaired or the queue is full, an operator
+    /// Queues a notice about `vm` for its replica site `to`. If that site is unpaired or the queue is full, an operator
     /// has to remove the replica.
-    pub(super) fn queue_disable_notice(&mut self, entry: Entry, primary: &Primary) {
-        self.queue_notice_for(entry, &primary.vm, &primary.to);
-    }
-
-    /// Like `queue_disable_notice`, for a VM that need not be a primary here.
-    pub(super) fn queue_notice_for(&mut self, entry: Entry, vm: &VmSpec, to: &Fqdn) {
+    pub(super) fn queue_disable_notice(&mut self, entry: Entry, vm: &VmSpec, to: &Fqdn) {
         if self.peers.contains(to) && self.farewells.len() < limits::FAREWELLS {
             let farewell = Farewell { name: vm.name.clone(), at: entry.position };
             self.farewells.put((vm.id, to.clone()), farewell);
@@ -37,10 +32,7 @@ impl State {
 
     /// Deletes the notice with position `at`, which site `cap` has processed or never will.
     pub(super) fn complete_disable_notice(&mut self, vm: VmId, cap: &Fqdn, at: Position) -> Answer {
-        let key = (vm, cap.clone());
-        if self.farewells.get(&key).is_some_and(|farewell| farewell.at == at) {
-            self.farewells.take(&key);
-        }
+        self.farewells.take_if(&(vm, cap.clone()), |farewell| farewell.at == at);
         Ok(Outcome::Done)
     }
 
@@ -53,10 +45,7 @@ impl State {
 
     /// Deletes all notices for `cap`, which is no longer paired.
     pub(super) fn drop_disable_notices(&mut self, cap: &Fqdn) {
-        let notice_keys: Vec<_> = self.farewells.keys().filter(|(_, to)| to == cap).cloned().collect();
-        for key in notice_keys {
-            self.farewells.take(&key);
-        }
+        self.farewells.remove_where(|(_, to), _| to == cap);
     }
 }
 

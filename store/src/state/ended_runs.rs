@@ -74,12 +74,8 @@ impl State {
 
     /// Marks the undecided runs of `vm` as lost, after an operator chose to continue without their hosts.
     pub(super) fn mark_undecided_runs_lost(&mut self, vm: VmId) {
-        let undecided =
-            self.site.ended_runs.iter().filter(|((row_vm, _), run)| *row_vm == vm && run.end == RunEnd::Undecided);
-        for key in undecided.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            if let Some(run) = self.site.ended_runs.edit(&key) {
-                run.end = RunEnd::Lost;
-            }
+        for run in self.site.ended_runs.edit_where(|(row_vm, _), run| *row_vm == vm && run.end == RunEnd::Undecided) {
+            run.end = RunEnd::Lost;
         }
     }
 

@@ -33,9 +33,7 @@ impl State {
         Self::check_limit(now.reused.len(), limits::DISKS + 1, "reused disk names")?;
         let paths = now.disks.iter().map(|disk| disk.images.len().max(disk.backing.len())).max().unwrap_or(0);
         Self::check_limit(paths, ExcludedDisk::PATHS_MAX + 1, "images of an excluded disk")?;
-        if let Some(primary) = self.primaries.edit(&vm) {
-            primary.excluded = names;
-        }
+        self.edit_primary(vm)?.excluded = names;
         self.site.exclusions.put(vm, now.clone());
         Ok(())
     }

@@ -9,6 +9,7 @@ use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::forks::failover_changed_error;
+use super::primary::{new_primary, unreplicated_error};
 use super::vm::check_vm;
 use super::{Entry, State};
 
@@ -55,23 +56,13 @@ impl State {
             return Some(record.clone());
         }
         let replica = self.replicas.get(&vm)?;
+        let schedule = (replica.frequency, replica.recovery_points);
         let sending = Primary {
-            vm: replica.vm.clone(),
-            to: self.cap()?.clone(),
-            frequency: replica.frequency,
-            recovery_points: replica.recovery_points,
-            sender: None,
-            sender_epoch: SenderEpoch::default(),
-            rivals: Default::default(),
-            stopped: None,
-            created_at: promotion.started_at,
             // A pause from before the failover applied only to the primary.
             paused: replica.paused.filter(|since| *since > promotion.started_at),
-            resync: None,
-            starts_at: None,
             limit: self.site.sent_as.get(&vm).and_then(|options| options.limit.clone()),
             excluded: self.site.excluded(vm).to_vec(),
-            formats: Default::default(),
+            ..new_primary(replica.vm.clone(), self.cap()?.clone(), schedule, promotion.started_at)
         };
         Some(FailedOver {
             sending,
@@ -102,7 +93,7 @@ impl State {
             true => self.primaries.edit(&vm),
             false => self.edit_failed_over(vm).map(|record| &mut record.sending),
         };
-        sending.ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))
+        sending.ok_or_else(|| unreplicated_error(vm))
     }
 
     pub(super) fn apply_stay_change(

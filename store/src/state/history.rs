@@ -13,6 +13,7 @@ use landfall_proto::model::{
 use serde::{Deserialize, Serialize};
 
 use super::authorization::Permit;
+use super::primary::unreplicated_error;
 use super::promotion::NewPromotion;
 use super::replica::new_replica;
 use super::reversal::vm_error;
@@ -85,7 +86,7 @@ impl State {
         point: PointName,
         node: MemberId,
     ) -> Answer {
-        self.replicated(vm).ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))?;
+        self.replicated(vm).ok_or_else(|| unreplicated_error(vm))?;
         self.require_host(node)?;
         self.refuse_tested(vm)?;
         self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });

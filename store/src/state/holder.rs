@@ -9,17 +9,29 @@ use std::collections::BTreeSet;
 use landfall_proto::id::{Epoch, MemberId, Position, VmId};
 use landfall_proto::model::{Answer, Handover, Joiner, Outcome, Replica};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Code, Refusal};
+use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State};
 use crate::codes;
 
-/// The advice shown when a replica was reassigned after the caller looked it up.
-pub(super) const REASSIGNED_REMEDY: &str =
-    "check the replica's current host with `landfall vm show VM`, then repeat the command";
-
 /// The remedy for a request that does not match the current placement of a replica.
 const SHOW_REPLICA_REMEDY: &str = "run `landfall vm show VM` to see where the replica is stored now";
+
+/// Creates the error for a request that expected `replica` to be at `epoch`.
+pub(super) fn reassigned_error(replica: &Replica, epoch: Epoch) -> Refusal {
+    let (name, current) = (&replica.vm.name, replica.epoch);
+    let message = format!("the replica of {name} was reassigned in the meantime (epoch {current}, expected {epoch})");
+    Refusal::new(Class::Refused, codes::STALE_EPOCH, message)
+        .field("epoch")
+        .remedy("check the replica's current host with `landfall vm show VM`, then repeat the command")
+}
+
+/// Cancels the seeding, move or copy of `replica` that is in progress.
+pub(super) fn cancel_transfers(replica: &mut Replica) {
+    replica.seeding = None;
+    replica.handover = None;
+    replica.joiner = None;
+}
 
 impl State {
     /// Returns the replica of `vm`. Fails if `epoch` is stale.
@@ -28,11 +40,7 @@ impl State {
         if replica.epoch == epoch || planted::is(Bug::EpochNotCompared) {
             return Ok(replica);
         }
-        let message = format!(
-            "the replica of {} was reassigned in the meantime (epoch {}, expected {epoch})",
-            replica.vm.name, replica.epoch
-        );
-        Err(Refusal::new(Class::Refused, Code::StaleEpoch.word(), message).field("epoch").remedy(REASSIGNED_REMEDY))
+        Err(reassigned_error(replica, epoch))
     }
 
     fn refuse_seeding(&self, replica: &Replica) -> Result<(), Refusal> {
@@ -77,9 +85,7 @@ impl State {
                 existing_joiner.or(Some(Joiner { member: to, begun: entry.position }))
             }
         };
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.joiner = new_joiner;
-        }
+        self.edit_replica(vm)?.joiner = new_joiner;
         Ok(Outcome::Epoch(epoch))
     }
 
@@ -100,10 +106,9 @@ impl State {
                 .field("member")
                 .remedy(SHOW_REPLICA_REMEDY));
         }
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.in_sync.insert(member);
-            replica.joiner = replica.joiner.filter(|joiner| joiner.member != member);
-        }
+        let replica = self.edit_replica(vm)?;
+        replica.in_sync.insert(member);
+        replica.joiner = replica.joiner.filter(|joiner| joiner.member != member);
         Ok(Outcome::Epoch(epoch))
     }
 
@@ -115,10 +120,9 @@ impl State {
             let message = format!("the copy of {} on its active replica host cannot be dropped", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_HOLDER, message).field("member"));
         }
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.in_sync.remove(&member);
-            replica.joiner = replica.joiner.filter(|joiner| joiner.member != member);
-        }
+        let replica = self.edit_replica(vm)?;
+        replica.in_sync.remove(&member);
+        replica.joiner = replica.joiner.filter(|joiner| joiner.member != member);
         Ok(Outcome::Epoch(epoch))
     }
 
@@ -126,19 +130,16 @@ impl State {
     pub(super) fn record_first_point(&mut self, vm: VmId, epoch: Epoch) -> Answer {
         let replica = self.require_replica_epoch(vm, epoch)?;
         self.refuse_seeding(replica)?;
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.acknowledged = true;
-            replica.in_sync.insert(replica.holder);
-        }
+        let replica = self.edit_replica(vm)?;
+        replica.acknowledged = true;
+        replica.in_sync.insert(replica.holder);
         Ok(Outcome::Epoch(epoch))
     }
 
     /// Records the disk space that the replica uses.
     pub(super) fn record_replica_size(&mut self, vm: VmId, epoch: Epoch, bytes: u64) -> Answer {
         self.require_replica_epoch(vm, epoch)?;
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.allocated.0 = Some(bytes);
-        }
+        self.edit_replica(vm)?.allocated.0 = Some(bytes);
         Ok(Outcome::Done)
     }
 
@@ -180,11 +181,10 @@ impl State {
                 }
             }
         };
-        if let Some(replica) = self.replicas.edit(&vm) {
-            // The move creates a copy on its target, so it replaces any other copy in progress.
-            replica.joiner = replica.joiner.filter(|_| new_handover.is_none());
-            replica.handover = new_handover;
-        }
+        let replica = self.edit_replica(vm)?;
+        // The move creates a copy on its target, so it replaces any other copy in progress.
+        replica.joiner = replica.joiner.filter(|_| new_handover.is_none());
+        replica.handover = new_handover;
         Ok(Outcome::Epoch(epoch))
     }
 
@@ -204,18 +204,15 @@ impl State {
                 .remedy(SHOW_REPLICA_REMEDY));
         }
         let copies = self.resolved_settings().copies;
-        if let Some(replica) = self.replicas.edit(&vm) {
-            let is_handover_target = replica.handover.as_ref().is_some_and(|handover| handover.to == to);
-            if is_handover_target && replica.in_sync.len() > copies {
-                // There is one copy too many, so drop the host that the replica was moved from.
-                replica.in_sync.remove(&replica.holder);
-            }
-            replica.holder = to;
-            replica.seeding = None;
-            replica.handover = None;
-            replica.joiner = None;
-            replica.epoch = Epoch(entry.position);
+        let replica = self.edit_replica(vm)?;
+        let is_handover_target = replica.handover.as_ref().is_some_and(|handover| handover.to == to);
+        if is_handover_target && replica.in_sync.len() > copies {
+            // There is one copy too many, so drop the host that the replica was moved from.
+            replica.in_sync.remove(&replica.holder);
         }
+        replica.holder = to;
+        cancel_transfers(replica);
+        replica.epoch = Epoch(entry.position);
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
 
@@ -233,12 +230,11 @@ impl State {
             );
             return Err(Refusal::new(Class::Refused, codes::IN_SYNC, message).field("to"));
         }
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.seeding = Some(to);
-            replica.handover = None;
-            replica.joiner = None;
-            replica.epoch = Epoch(entry.position);
-        }
+        let replica = self.edit_replica(vm)?;
+        replica.seeding = Some(to);
+        replica.handover = None;
+        replica.joiner = None;
+        replica.epoch = Epoch(entry.position);
         Ok(Outcome::Epoch(Epoch(entry.position)))
     }
 
@@ -255,14 +251,11 @@ impl State {
                 .field("vm")
                 .remedy(SHOW_REPLICA_REMEDY));
         };
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.holder = node;
-            replica.in_sync = BTreeSet::from([node]);
-            replica.acknowledged = true;
-            replica.seeding = None;
-            replica.handover = None;
-            replica.joiner = None;
-        }
+        let replica = self.edit_replica(vm)?;
+        replica.holder = node;
+        replica.in_sync = BTreeSet::from([node]);
+        replica.acknowledged = true;
+        cancel_transfers(replica);
         self.forget_forks(vm);
         Ok(Outcome::Epoch(epoch))
     }

@@ -24,8 +24,7 @@ impl SiteState {
     }
 
     pub(super) fn forget_hook_results(&mut self, run: u64) {
-        let moments: Vec<Moment> = self.steps_of(run).map(|(moment, _)| moment).collect();
-        moments.into_iter().for_each(|moment| drop(self.steps.take(&(run, moment))));
+        self.steps.remove_where(|(number, _), _| *number == run);
     }
 }
 

@@ -149,7 +149,7 @@ impl State {
             return;
         };
         import.is_lineage_known = true;
-        self.set_lineage(vm, lineage);
+        self.lineages.set(vm, lineage);
         self.promotions.edit(&vm).into_iter().for_each(|failover| failover.parent = lineage);
     }
 

@@ -1,12 +1,12 @@
 //! Kept points and arrival times. *Kept points* are the daily and weekly recovery points that the primary site cannot
 //! delete. All times come from this site's clock.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, MemberId, UnixMillis, VmId};
 use landfall_proto::model::{Dating, KeptPoint, PointName, Replica};
-use landfall_proto::{Class, Refusal};
 
+use super::holder::reassigned_error;
 use super::{Entry, SiteState, State};
-use crate::codes;
 use crate::limits;
 
 impl SiteState {
@@ -88,13 +88,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let replica = self.require_replica(vm)?;
         if replica.epoch != epoch {
-            let message = format!(
-                "the replica of {} was reassigned in the meantime (epoch {}, expected {epoch})",
-                replica.vm.name, replica.epoch
-            );
-            return Err(Refusal::new(Class::Refused, codes::STALE_EPOCH, message)
-                .field("epoch")
-                .remedy("if a command failed with this error, repeat it"));
+            return Err(reassigned_error(replica, epoch).remedy("if a command failed with this error, repeat it"));
         }
         let kept = KeptPoint { root: point.root, at: entry.at, vm: replica.vm.clone() };
         if keep {

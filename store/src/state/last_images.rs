@@ -76,9 +76,7 @@ impl State {
     }
 
     pub(super) fn forget_last_images(&mut self, vm: VmId, branch: PromotionId) {
-        if last_images(self, vm).is_some_and(|images| images.branch == branch) {
-            self.site.last_images.take(&vm);
-        }
+        self.site.last_images.take_if(&vm, |images| images.branch == branch);
     }
 
     /// Returns the start point for failover `id`. This is `chosen`, unless the failover wants the newest state and the

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use landfall_proto::id::{Epoch, Fingerprint, Fqdn, MemberId, NodeName, VmId};
-use landfall_proto::model::{Answer, External, Member, Outcome, Replica, TicketKind};
+use landfall_proto::id::{Epoch, Fingerprint, Fqdn, MemberId, NodeName};
+use landfall_proto::model::{Answer, External, Member, Outcome, Primary, Replica, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -277,24 +277,13 @@ impl State {
                 || replica.seeding == Some(id)
                 || replica.copying_since(id).is_some()
         };
-        let replicas: Vec<VmId> =
-            self.replicas.iter().filter(|(_, replica)| involves_member(replica)).map(|(vm, _)| *vm).collect();
-        for vm in replicas {
-            if let Some(replica) = self.replicas.edit(&vm) {
-                remove_from_replica(replica, entry, id, spare);
-            }
+        for replica in self.replicas.edit_where(|_, replica| involves_member(replica)) {
+            remove_from_replica(replica, entry, id, spare);
         }
-        let primaries: Vec<VmId> = self
-            .primaries
-            .iter()
-            .filter(|(_, primary)| primary.sender == Some(id) || primary.rivals.contains(&id))
-            .map(|(vm, _)| *vm)
-            .collect();
-        for vm in primaries {
-            if let Some(primary) = self.primaries.edit(&vm) {
-                primary.sender = primary.sender.filter(|sender| *sender != id);
-                primary.rivals.remove(&id);
-            }
+        let names_member = |primary: &Primary| primary.sender == Some(id) || primary.rivals.contains(&id);
+        for primary in self.primaries.edit_where(|_, primary| names_member(primary)) {
+            primary.sender = primary.sender.filter(|sender| *sender != id);
+            primary.rivals.remove(&id);
         }
     }
 }

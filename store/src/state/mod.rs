@@ -374,7 +374,7 @@ impl State {
 
     /// Returns the typed settings, with defaults filled in.
     pub fn resolved_settings(&self) -> Arc<Settings> {
-        self.settings.resolved()
+        Arc::clone(&self.settings.resolved)
     }
 
     /// The committed values of the settings.

@@ -119,10 +119,7 @@ impl State {
         for family in Family::BOTH.into_iter().filter(|family| !families.contains(family)) {
             after.extend(before.of(family));
         }
-        match after.is_empty() {
-            true => drop(self.failover_addresses.take(&key)),
-            false => self.failover_addresses.put(key, after),
-        }
+        self.failover_addresses.set(key, (!after.is_empty()).then_some(after));
         Ok(Outcome::Done)
     }
 
@@ -171,10 +168,7 @@ impl State {
         if self.replicated(vm).is_some() {
             return;
         }
-        let names: Vec<String> = self.addresses_of(vm).map(|(name, _)| name.to_owned()).collect();
-        for name in names {
-            self.failover_addresses.take(&(vm, name));
-        }
+        self.failover_addresses.remove_where(|(row_vm, _), _| *row_vm == vm);
         self.forget_retained_records(vm);
         self.site.forget_vm(vm);
         self.forget_unreplicated_changes(entry.at);
@@ -182,10 +176,8 @@ impl State {
 
     fn add_network_rule(&mut self, rule: &NetworkRule) -> Answer {
         let NetworkRule { peer, from, to } = rule;
-        if !self.peers.contains(peer) {
-            let remedy = "run `landfall peer list` to see the paired sites";
-            return Err(Refusal::not_found("peer", peer.as_str()).remedy(remedy));
-        }
+        self.require_peer(peer)
+            .map_err(|unknown| unknown.remedy("run `landfall peer list` to see the paired sites"))?;
         if from.family() != to.family() || from.length() != to.length() {
             let remedy =
                 format!("specify an {} subnet with a mask of {} bits, to match {from}", from.family(), from.length());

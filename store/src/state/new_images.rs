@@ -3,7 +3,7 @@
 //! A row lasts until its host confirms it, even if the VM's replication ends, because that host may be down for long.
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::id::{DiskTarget, MemberId, VmId};
 use landfall_proto::model::LaunchImage;
 
 use super::State;
@@ -19,20 +19,12 @@ impl State {
     pub(super) fn record_new_image(&mut self, by: MemberId, vm: VmId, image: &LaunchImage) -> Result<(), Refusal> {
         let others: Vec<MemberId> =
             self.members.values().filter(|member| !member.witness && member.id != by).map(|member| member.id).collect();
-        let obsolete: Vec<_> = self
-            .site
-            .new_images
-            .keys()
-            .filter(|(host, other_vm, target)| {
-                !self.members.contains(host) || (*other_vm == vm && *target == image.target)
-            })
-            .cloned()
-            .collect();
-        let count = self.site.new_images.len() - obsolete.len() + others.len();
+        let is_obsolete = |(host, other_vm, target): &(MemberId, VmId, DiskTarget)| {
+            !self.members.contains(host) || (*other_vm == vm && *target == image.target)
+        };
+        let count = self.site.new_images.keys().filter(|key| !is_obsolete(key)).count() + others.len();
         Self::check_limit(count, limits::NEW_IMAGES, "outdated VM definitions on unreachable hosts")?;
-        for key in obsolete {
-            self.site.new_images.take(&key);
-        }
+        self.site.new_images.remove_where(|key, _| is_obsolete(key));
         for host in others {
             self.site.new_images.put((host, vm, image.target.clone()), image.clone());
         }
@@ -40,10 +32,7 @@ impl State {
     }
 
     pub(super) fn confirm_new_image(&mut self, host: MemberId, vm: VmId, image: &LaunchImage) {
-        let key = (host, vm, image.target.clone());
         // Another restore may have replaced the image again.
-        if self.site.new_images.get(&key) == Some(image) {
-            self.site.new_images.take(&key);
-        }
+        self.site.new_images.take_if(&(host, vm, image.target.clone()), |expected| expected == image);
     }
 }

@@ -8,9 +8,7 @@ use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::feature;
 use landfall_proto::id::{Fingerprint, Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{
-    Answer, OldCopy, Outcome, Peer, Primary, PromotionId, PromotionState, Provenance, Return, Side,
-};
+use landfall_proto::model::{Answer, OldCopy, Outcome, Peer, PromotionId, PromotionState, Provenance, Return, Side};
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
@@ -160,7 +158,7 @@ impl State {
     /// Cancels the initial replication to a third site. `vm` remains failed over.
     pub(super) fn cancel_third_destination(&mut self, entry: Entry, vm: VmId) {
         let Some((to, sending)) = self.third_destination(vm).cloned().zip(self.sending(vm)) else { return };
-        self.queue_disable_notice(entry, &Primary { to, ..sending });
+        self.queue_disable_notice(entry, &sending.vm, &to);
         self.change_origin(vm, |origin| origin.destination = None);
         self.promotions.edit(&vm).into_iter().for_each(|promotion| promotion.state = PromotionState::Running);
     }
@@ -260,13 +258,13 @@ impl State {
         self.change_origin(vm, |origin| spare = origin.spare.take());
         let spare = spare.filter(|spare| Some(spare) != except && Some(spare) != self.home_of(vm));
         if let Some((to, primary)) = spare.zip(self.primaries.get(&vm).cloned()) {
-            self.queue_disable_notice(entry, &Primary { to, ..primary });
+            self.queue_disable_notice(entry, &primary.vm, &to);
         }
     }
 
     /// Redirects the replication of `vm` to site `to`, which also becomes its home if `is_home` is true.
     pub(super) fn redirect_replication(&mut self, entry: Entry, vm: VmId, to: &Fqdn, is_home: bool) -> Answer {
-        self.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
+        self.require_peer(to)?;
         self.refuse_unknown(vm)?;
         if !self.site.origins.contains(&vm) {
             Self::check_limit(self.site.origins.len(), limits::ORIGINS, "VMs of other sites")?;
@@ -298,7 +296,7 @@ impl State {
 
     /// Switches the primary `vm` to replica site `to`, updating its lineage and resetting its sender.
     pub(super) fn switch_replica_site(&mut self, entry: Entry, vm: VmId, to: &Fqdn) {
-        self.set_lineage(vm, self.lineage_for(vm, to));
+        self.lineages.set(vm, self.lineage_for(vm, to));
         let is_new = self.primaries.get(&vm).is_some_and(|primary| primary.to != *to);
         self.set_primary_peer(entry, vm, to);
         if is_new && let Some(primary) = self.primaries.edit(&vm) {

@@ -6,6 +6,7 @@ use landfall_proto::model::{Answer, CapAddress, MemberList, Outcome, Peer, Ticke
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
+use super::ca::ca_in_use_error;
 use super::ticket::Purpose;
 use super::{Entry, State};
 use crate::codes;
@@ -27,6 +28,10 @@ fn check_member_list(list: &MemberList) -> Result<(), Refusal> {
 }
 
 impl State {
+    pub(super) fn require_peer(&self, cap: &Fqdn) -> Result<&Peer, Refusal> {
+        self.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))
+    }
+
     /// Returns the format level supported by every host of this site and of `peer`.
     pub fn level_with(&self, peer: &Fqdn) -> Level {
         self.peers.get(peer).map_or(Level::FIRST, |peer| peer.list.level.0).min(self.level)
@@ -48,10 +53,7 @@ impl State {
             return Err(Refusal::new(Class::Refused, codes::SAME_CLUSTER, message).field("peer"));
         }
         if let Some(other) = self.peers.values().find(|other| other.ca == peer.ca && other.list.cap != *cap) {
-            let message = format!("the CA of {cap} is already registered for the paired site {}", other.list.cap);
-            return Err(Refusal::new(Class::Refused, codes::CA_IN_USE, message)
-                .field("ca")
-                .remedy(format!("if that site has a new name, run `landfall peer remove {}` first", other.list.cap)));
+            return Err(ca_in_use_error(cap, other));
         }
         if self.peers.get(cap).is_some_and(|existing| existing.ca != peer.ca) {
             let message = format!("{cap} is already paired, but with a different CA certificate");
@@ -78,7 +80,7 @@ impl State {
 
     /// Updates a peer's member list. Fails if `list` is older than the stored list.
     pub(super) fn update_peer_members(&mut self, entry: Entry, list: &MemberList) -> Answer {
-        let stored = self.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
+        let stored = self.require_peer(&list.cap)?;
         check_member_list(list)?;
         let current_position = stored.list.position;
         let is_older = list.position < current_position && !planted::is(Bug::PeerListGoesBack);

@@ -67,8 +67,6 @@ impl State {
 
     /// Clears the pending start of `vm` if it belongs to operation `by`, so a late report cannot clear a newer one.
     pub(super) fn clear_pending_start(&mut self, vm: VmId, by: PromotionId) {
-        if self.site.debts.get(&vm).is_some_and(|debt| debt.by == by) {
-            self.site.debts.take(&vm);
-        }
+        self.site.debts.take_if(&vm, |debt| debt.by == by);
     }
 }

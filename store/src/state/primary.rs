@@ -25,9 +25,38 @@ pub(super) struct EnableRequest<'a> {
     pub(super) formats: &'a BTreeMap<DiskTarget, DiskFormat>,
 }
 
+/// Returns a primary record that has no sender yet and no options.
+pub(super) fn new_primary(vm: VmSpec, to: Fqdn, schedule: (Frequency, u8), created_at: UnixMillis) -> Primary {
+    Primary {
+        vm,
+        to,
+        frequency: schedule.0,
+        recovery_points: schedule.1,
+        sender: None,
+        sender_epoch: SenderEpoch::default(),
+        rivals: BTreeSet::new(),
+        stopped: None,
+        created_at,
+        paused: None,
+        resync: None,
+        starts_at: None,
+        limit: None,
+        excluded: Vec::new(),
+        formats: Since::default(),
+    }
+}
+
+pub(super) fn unreplicated_error(vm: VmId) -> Refusal {
+    Refusal::not_found("replicated vm", &vm.to_string()).field("vm")
+}
+
 impl State {
     pub(super) fn require_primary(&self, vm: VmId) -> Result<&Primary, Refusal> {
-        self.primaries.get(&vm).ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))
+        self.primaries.get(&vm).ok_or_else(|| unreplicated_error(vm))
+    }
+
+    pub(super) fn edit_primary(&mut self, vm: VmId) -> Result<&mut Primary, Refusal> {
+        self.primaries.edit(&vm).ok_or_else(|| unreplicated_error(vm))
     }
 
     /// Enables replication, or updates its options if the VM already replicates to `to`.
@@ -51,24 +80,8 @@ impl State {
             return Ok(Outcome::Done);
         }
         Self::check_limit(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
-        let primary = Primary {
-            vm: vm.clone(),
-            to: to.clone(),
-            frequency,
-            recovery_points,
-            sender: None,
-            sender_epoch: SenderEpoch::default(),
-            rivals: BTreeSet::new(),
-            stopped: None,
-            created_at: entry.at,
-            paused: None,
-            resync: None,
-            starts_at,
-            limit,
-            excluded: excluded.to_vec(),
-            formats,
-        };
-        self.primaries.put(vm.id, primary);
+        let primary = new_primary(vm.clone(), to.clone(), (frequency, recovery_points), entry.at);
+        self.primaries.put(vm.id, Primary { starts_at, limit, excluded: excluded.to_vec(), formats, ..primary });
         if self.has_no_other_home(vm.id) {
             self.homes.put(vm.id, Vec::new());
         }
@@ -151,9 +164,7 @@ impl State {
         }
         check_excluded(&primary.vm.clone().without(disks), disks)?;
         self.retain_exclusions(vm, disks);
-        if let Some(primary) = self.primaries.edit(&vm) {
-            primary.excluded = disks.to_vec();
-        }
+        self.edit_primary(vm)?.excluded = disks.to_vec();
         Ok(())
     }
 
@@ -182,7 +193,7 @@ impl State {
             self.tests.take(&vm);
         }
         if let Some(primary) = self.primaries.take(&vm) {
-            self.queue_disable_notice(entry, &primary);
+            self.queue_disable_notice(entry, &primary.vm, &primary.to);
             if self.site.protection.is_some() {
                 self.site.add_exemption(vm);
             }
@@ -195,20 +206,17 @@ impl State {
     pub(super) fn update_primary_spec(&mut self, vm: &VmSpec) -> Answer {
         self.require_primary(vm.id)?;
         check_vm(vm)?;
-        if let Some(primary) = self.primaries.edit(&vm.id) {
-            primary.vm = vm.clone();
-            primary.formats.0 = filter_formats(&primary.formats.0, vm);
-        }
+        let primary = self.edit_primary(vm.id)?;
+        primary.vm = vm.clone();
+        primary.formats.0 = filter_formats(&primary.formats.0, vm);
         Ok(Outcome::Done)
     }
 
     /// Records the formats of disks that have none yet. A recorded format may be in use, so it is never changed.
     pub(super) fn record_formats(&mut self, vm: VmId, formats: &BTreeMap<DiskTarget, DiskFormat>) -> Answer {
-        self.require_primary(vm)?;
-        if let Some(primary) = self.primaries.edit(&vm) {
-            for (target, format) in filter_formats(formats, &primary.vm) {
-                primary.formats.0.entry(target).or_insert(format);
-            }
+        let primary = self.edit_primary(vm)?;
+        for (target, format) in filter_formats(formats, &primary.vm) {
+            primary.formats.0.entry(target).or_insert(format);
         }
         Ok(Outcome::Done)
     }
@@ -236,7 +244,7 @@ impl State {
         }
         let may_take_over = primary.sender.is_none() || is_sender_down || planted::is(Bug::SenderTakenFromLiveNode);
         self.site.gone.take(&vm);
-        let Some(primary) = self.primaries.edit(&vm) else { return Ok(Outcome::Done) };
+        let primary = self.edit_primary(vm)?;
         if may_take_over {
             primary.sender = Some(member);
             primary.sender_epoch = SenderEpoch(entry.position);
@@ -249,8 +257,7 @@ impl State {
 
     /// Records that `member` no longer has `vm`.
     pub(super) fn release_sender(&mut self, vm: VmId, member: MemberId) -> Answer {
-        self.require_primary(vm)?;
-        let Some(primary) = self.primaries.edit(&vm) else { return Ok(Outcome::Done) };
+        let primary = self.edit_primary(vm)?;
         primary.sender = primary.sender.filter(|sender| *sender != member);
         primary.rivals.remove(&member);
         Ok(Outcome::SenderEpoch(primary.sender_epoch))

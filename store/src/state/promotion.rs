@@ -18,7 +18,8 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::ended_runs::RunEnd;
-use super::holder::REASSIGNED_REMEDY;
+use super::holder::reassigned_error;
+use super::reversal::vm_error;
 use super::{Entry, State};
 use crate::{codes, limits};
 
@@ -147,35 +148,19 @@ impl State {
         let replica = self.require_replica(vm)?;
         let name = &replica.vm.name;
         let refuse =
-            |code, why: String, remedy: &str| Err(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
+            |code, why: &str, remedy: &str| Err(vm_error(code, format!("the replica of {name} {why}"), remedy));
         if replica.epoch != epoch {
-            let why = format!(
-                "the replica of {name} was reassigned in the meantime (epoch {}, expected {epoch})",
-                replica.epoch
-            );
-            return refuse(codes::STALE_EPOCH, why, REASSIGNED_REMEDY);
+            return Err(reassigned_error(replica, epoch).field("vm"));
         }
         if !replica.acknowledged {
-            let why = format!("the replica of {name} has no complete recovery point yet");
-            return refuse(
-                codes::NO_POINT,
-                why,
-                "wait for the initial replication to finish; run `landfall vm show VM` to see the progress",
-            );
+            let remedy = "wait for the initial replication to finish; run `landfall vm show VM` to see the progress";
+            return refuse(codes::NO_POINT, "has no complete recovery point yet", remedy);
         }
         if replica.seeding.is_some() {
-            return refuse(
-                codes::SEEDING,
-                format!("the replica of {name} is being rebuilt from the primary site"),
-                FILLED_BY,
-            );
+            return refuse(codes::SEEDING, "is being rebuilt from the primary site", FILLED_BY);
         }
         if replica.handover.is_some() {
-            return refuse(
-                codes::MOVING,
-                format!("the replica of {name} is being moved to another host"),
-                "try again when the move has finished",
-            );
+            return refuse(codes::MOVING, "is being moved to another host", "try again when the move has finished");
         }
         Ok(replica)
     }
@@ -188,9 +173,7 @@ impl State {
         self.refuse_promoted(vm)?;
         self.refuse_tested(vm)?;
         self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.tested_at = Some(entry.at);
-        }
+        self.edit_replica(vm)?.tested_at = Some(entry.at);
         Ok(Outcome::Done)
     }
 
@@ -204,9 +187,7 @@ impl State {
     }
 
     fn end_test(&mut self, vm: VmId, id: PromotionId) -> Answer {
-        if self.tests.get(&vm).is_some_and(|test| test.id == id) {
-            self.tests.take(&vm);
-        }
+        self.tests.take_if(&vm, |test| test.id == id);
         Ok(Outcome::Done)
     }
 

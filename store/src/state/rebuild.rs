@@ -8,6 +8,7 @@ use landfall_proto::id::{Epoch, UnixMillis, VmId};
 use landfall_proto::model::{PointName, Replica};
 use serde::{Deserialize, Serialize};
 
+use super::holder::cancel_transfers;
 use super::{Entry, SiteState, State};
 
 /// The latest rebuild of a replica.
@@ -50,14 +51,11 @@ impl State {
         self.refuse_promoted(vm)?;
         self.refuse_returning(vm)?;
         let epoch = Epoch(entry.position);
-        if let Some(replica) = self.replicas.edit(&vm) {
-            replica.acknowledged = false;
-            replica.in_sync.clear();
-            replica.seeding = None;
-            replica.handover = None;
-            replica.joiner = None;
-            replica.epoch = epoch;
-        }
+        let replica = self.edit_replica(vm)?;
+        replica.acknowledged = false;
+        replica.in_sync.clear();
+        cancel_transfers(replica);
+        replica.epoch = epoch;
         // An empty folder has no point to fork from.
         self.site.forks.take(&vm);
         let lost = self.site.marked_points(vm, entry.at);

@@ -12,6 +12,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::State;
 use super::ended_runs::RunEnd;
+use super::holder::cancel_transfers;
 use crate::codes;
 
 /// The node from which the cluster is recovered.
@@ -53,15 +54,13 @@ impl State {
         for vm in left_behind.map(|(vm, _)| *vm).collect::<Vec<_>>() {
             self.end_run_on_host(vm, RunEnd::Undecided, survivor.at);
         }
-        let others: Vec<MemberId> = self.members.keys().copied().filter(|id| *id != me).collect();
-        others.iter().for_each(|id| drop(self.members.take(id)));
+        self.members.remove_where(|id, _| *id != me);
         // This must run before the replicas are reassigned.
         self.mark_rights_unknown(survivor);
         self.recover_replicas(now, survivor);
         self.recover_primaries(now, me);
         self.mark_lost_restores_torn();
-        let tests: Vec<VmId> = self.tests.iter().filter(|(_, test)| test.node != me).map(|(vm, _)| *vm).collect();
-        tests.iter().for_each(|vm| drop(self.tests.take(vm)));
+        self.tests.remove_where(|_, test| test.node != me);
         Ok(())
     }
 
@@ -69,8 +68,7 @@ impl State {
     /// its host was removed and may still be running the VM.
     fn mark_rights_unknown(&mut self, survivor: &Survivor) {
         let unknown_right = |lost_run| UnknownRight { since: survivor.at, lost_run, decided: None };
-        let primaries: Vec<VmId> = self.primaries.keys().copied().collect();
-        primaries.into_iter().for_each(|vm| self.unknown_rights.put(vm, unknown_right(false)));
+        self.primaries.keys().for_each(|vm| self.unknown_rights.put(*vm, unknown_right(false)));
         let replicas: Vec<VmId> = self.replicas.keys().copied().collect();
         for vm in replicas {
             let Some(promotion) = self.promotions.edit(&vm) else {
@@ -109,16 +107,12 @@ impl State {
             replica.in_sync = if has_points { BTreeSet::from([me]) } else { BTreeSet::new() };
             replica.acknowledged = has_points;
             replica.epoch = Epoch(now);
-            replica.seeding = None;
-            replica.handover = None;
-            replica.joiner = None;
+            cancel_transfers(replica);
         }
     }
 
     fn recover_primaries(&mut self, now: Position, me: MemberId) {
-        let vms: Vec<VmId> = self.primaries.keys().copied().collect();
-        for vm in vms {
-            let Some(primary) = self.primaries.edit(&vm) else { continue };
+        for primary in self.primaries.edit_where(|_, _| true) {
             primary.sender = primary.sender.filter(|sender| *sender == me);
             primary.sender_epoch = SenderEpoch(now);
             primary.rivals.clear();

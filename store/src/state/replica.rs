@@ -9,6 +9,7 @@ use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, Vm
 use landfall_proto::{Class, Code, Refusal};
 
 use super::authorization::Permit;
+use super::holder::cancel_transfers;
 use super::selftest::check_selftest_size;
 use super::unusual_change::change_holds;
 use super::vm::{check_points, check_vm};
@@ -77,6 +78,10 @@ impl State {
     /// Returns the replica of `vm`. Fails if there is none.
     pub(super) fn require_replica(&self, vm: VmId) -> Result<&Replica, Refusal> {
         self.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))
+    }
+
+    pub(super) fn edit_replica(&mut self, vm: VmId) -> Result<&mut Replica, Refusal> {
+        self.replicas.edit(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))
     }
 
     /// Fails unless `primary` owns the replica or is in its trust group.
@@ -166,7 +171,7 @@ impl State {
         let mut replica = new_replica(entry, request.vm.clone(), request.primary.clone(), permit, schedule, holder);
         replica.allocated = Since(request.allocated);
         self.replicas.put(id, replica.clone());
-        self.set_lineage(id, request.lineage);
+        self.lineages.set(id, request.lineage);
         Ok(Outcome::Placed { replica: Box::new(replica), created: true })
     }
 
@@ -219,15 +224,13 @@ impl State {
             replica.allocated.0 = request.allocated.or(replica.allocated.0);
             if let Some(holder) = holder {
                 replica.holder = holder;
-                replica.seeding = None;
-                replica.handover = None;
-                replica.joiner = None;
+                cancel_transfers(replica);
                 replica.in_sync.clear();
                 replica.epoch = Epoch(entry.position);
             }
         }
         if !self.returns.contains(&request.vm.id) {
-            self.set_lineage(request.vm.id, request.lineage);
+            self.lineages.set(request.vm.id, request.lineage);
         }
         self.site.ended.take(&request.vm.id);
         self.site.rewinds.take(&request.vm.id);
@@ -245,9 +248,7 @@ impl State {
         }
         check_vm(vm)?;
         check_selftest_size(self, vm.id, &vm.disks)?;
-        if let Some(replica) = self.replicas.edit(&vm.id) {
-            replica.vm = vm.clone();
-        }
+        self.edit_replica(vm.id)?.vm = vm.clone();
         Ok(Outcome::Done)
     }
 

@@ -103,9 +103,7 @@ impl State {
     }
 
     pub(super) fn cancel_restart(&mut self, vm: VmId, id: PromotionId) {
-        if self.site.planned_restarts.get(&vm).is_some_and(|planned| planned.id == id) {
-            self.site.planned_restarts.take(&vm);
-        }
+        self.site.planned_restarts.take_if(&vm, |planned| planned.id == id);
     }
 
     pub(super) fn restart_on_host(
@@ -157,9 +155,7 @@ impl State {
                 replica.acknowledged |= self.level >= feature::ENDED_RUNS;
             }
         }
-        if self.tests.get(&vm).is_some_and(|test| test.node == from) {
-            self.tests.take(&vm);
-        }
+        self.tests.take_if(&vm, |test| test.node == from);
         Ok(())
     }
 

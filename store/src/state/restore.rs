@@ -10,8 +10,12 @@ use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 
+use super::reversal::vm_error;
 use super::{Entry, SiteState, State};
 use crate::{codes, limits};
+
+const IN_SITE_RUN: &str = "is part of a running site failover, failback, drill or restore";
+const SITE_RUN_REMEDY: &str = "try again once `landfall site status` shows that the operation has finished";
 
 impl SiteState {
     /// Returns the unfinished restores as `(run number, run, VM row)`.
@@ -57,7 +61,36 @@ impl SiteState {
 
 /// Checks that a restore of `vm` with `choices` can begin.
 pub fn check_restore(state: &State, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
-    state.check_restore(vm, choices)
+    let (primary, record) = (state.require_primary(vm)?, state.vm(vm));
+    state.refuse_unknown(vm)?;
+    let superseded_restore = state.restore_that_gives_way(vm);
+    if superseded_restore.is_none() {
+        state.refuse_departing(vm)?;
+    }
+    state.refuse_branched(vm)?;
+    let refused = |code, why: &str, remedy: &str| Err(vm_error(code, format!("{} {why}", primary.vm.name), remedy));
+    if state.site.run_of(vm).is_some() && superseded_restore.is_none() {
+        return refused(codes::SITE_RUN, IN_SITE_RUN, SITE_RUN_REMEDY);
+    }
+    if state.site.half_restored.contains(&vm) || state.site.inbound.contains(&vm) {
+        let why = "has disk images that an earlier restore or failback left half written";
+        return refused(codes::IMAGE_HALF_WRITTEN, why, "run `landfall doctor` to see the next step");
+    }
+    if primary.paused.is_some() && !choices.no_undo {
+        let why = "has its replication paused, so its current state cannot be saved before the restore";
+        let skip = if state.level >= feature::RECOVERY {
+            "; or add --no-undo to restore without saving that state"
+        } else {
+            ""
+        };
+        let remedy = format!("first resume replication with `landfall vm resume {vm}`{skip}");
+        return refused(codes::NOT_REPLICATING, why, &remedy);
+    }
+    if !record.is_sent() {
+        let remedy = format!("run `landfall vm show {vm}` to see why");
+        return refused(codes::NOT_REPLICATING, "is not being replicated by any host", &remedy);
+    }
+    State::check_limit(state.site.restores().count(), limits::SITE_RUNS / 4, "concurrent restores")
 }
 
 impl State {
@@ -76,7 +109,7 @@ impl State {
         vm: VmId,
         choices: &RunChoices,
     ) -> Result<(), Refusal> {
-        if goal == Goal::Restore { self.check_restore(vm, choices) } else { self.refuse_rewind(vm) }?;
+        if goal == Goal::Restore { check_restore(self, vm, choices) } else { self.refuse_rewind(vm) }?;
         self.cancel_failback(entry, vm);
         if let Some(number) = self.restore_that_gives_way(vm) {
             for row in self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms) {
@@ -89,15 +122,9 @@ impl State {
 
     /// Checks that `vm`, which came here by failover, can be restarted from a local recovery point.
     pub fn refuse_rewind(&self, vm: VmId) -> Result<(), Refusal> {
-        let refused = |code, why: &str, remedy: String| {
-            Err(Refusal::new(Class::Refused, code, format!("VM {vm} {why}")).field("vm").remedy(remedy))
-        };
+        let refused = |code, why: &str, remedy: &str| Err(vm_error(code, format!("VM {vm} {why}"), remedy));
         if (self.site.run_of(vm).is_some() && self.failback_of(vm).is_none()) || self.rewinds_to(vm).is_some() {
-            return refused(
-                codes::SITE_RUN,
-                "is part of a running site failover, failback, drill or restore",
-                "try again once `landfall site status` shows that the operation has finished".to_owned(),
-            );
+            return refused(codes::SITE_RUN, IN_SITE_RUN, SITE_RUN_REMEDY);
         }
         let Some(promotion) = self.promotions.get(&vm) else { return self.refuse_branched(vm) };
         self.check_may_start(vm, promotion.id)?;
@@ -107,11 +134,8 @@ impl State {
                 "run `landfall failover reverse {vm} --wait` first; if the home site has no disk space for a \
                  replica, run `landfall site failback {vm}` and restore the VM at that site"
             );
-            return refused(
-                codes::FAILED_OVER,
-                "was moved here by a planned failover and is not replicated back yet",
-                remedy,
-            );
+            let why = "was moved here by a planned failover and is not replicated back yet";
+            return refused(codes::FAILED_OVER, why, &remedy);
         }
         Ok(())
     }
@@ -127,51 +151,6 @@ impl State {
         if self.level >= feature::HALF_RESTORED {
             vms.into_iter().for_each(|vm| self.site.half_restored.put(vm, ()));
         }
-    }
-
-    fn check_restore(&self, vm: VmId, choices: &RunChoices) -> Result<(), Refusal> {
-        let (primary, record) = (self.require_primary(vm)?, self.vm(vm));
-        self.refuse_unknown(vm)?;
-        let superseded_restore = self.restore_that_gives_way(vm);
-        if superseded_restore.is_none() {
-            self.refuse_departing(vm)?;
-        }
-        self.refuse_branched(vm)?;
-        let refused = |code, why: &str, remedy: String| {
-            Err(Refusal::new(Class::Refused, code, format!("{} {why}", primary.vm.name)).field("vm").remedy(remedy))
-        };
-        if self.site.run_of(vm).is_some() && superseded_restore.is_none() {
-            return refused(
-                codes::SITE_RUN,
-                "is part of a running site failover, failback, drill or restore",
-                "try again once `landfall site status` shows that the operation has finished".to_owned(),
-            );
-        }
-        if self.site.half_restored.contains(&vm) || self.site.inbound.contains(&vm) {
-            let why = "has disk images that an earlier restore or failback left half written";
-            return refused(codes::IMAGE_HALF_WRITTEN, why, "run `landfall doctor` to see the next step".to_owned());
-        }
-        if primary.paused.is_some() && !choices.no_undo {
-            let why = "has its replication paused, so its current state cannot be saved before the restore";
-            let skip = if self.level >= feature::RECOVERY {
-                "; or add --no-undo to restore without saving that state"
-            } else {
-                ""
-            };
-            return refused(
-                codes::NOT_REPLICATING,
-                why,
-                format!("first resume replication with `landfall vm resume {vm}`{skip}"),
-            );
-        }
-        if !record.is_sent() {
-            return refused(
-                codes::NOT_REPLICATING,
-                "is not being replicated by any host",
-                format!("run `landfall vm show {vm}` to see why"),
-            );
-        }
-        Self::check_limit(self.site.restores().count(), limits::SITE_RUNS / 4, "concurrent restores")
     }
 
     /// Advances restore `number` from step `from`. Fails unless `by` is the restoring host.

@@ -69,8 +69,7 @@ impl State {
             RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),
             // Ignore full label slots: they must not block a restore (invariant R22), nor be evicted by it (R17).
             RecoveryStep::KeepPrevious(point, until) => drop(self.label_previous_point(entry, vm, point, until)),
-            RecoveryStep::Restore(_, Some(restore)) => self.site.reported_restores.put(vm, restore),
-            RecoveryStep::Restore(_, None) => _ = self.site.reported_restores.take(&vm),
+            RecoveryStep::Restore(_, restore) => self.site.reported_restores.set(vm, restore),
         }
         Ok(())
     }

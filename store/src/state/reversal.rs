@@ -9,12 +9,12 @@
 //! same parent promotion; timestamps are never compared.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Since;
 use landfall_proto::model::{
     Answer, Goal, HomeContent, Outcome, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
 };
 use landfall_proto::{Class, Refusal, feature};
 
+use super::primary::new_primary;
 use super::second_version::diverging_failover;
 use super::site::SavedSendOptions;
 use super::{Entry, Phase, State};
@@ -39,14 +39,6 @@ impl State {
     /// Returns the failover from which the primary of `vm` descends, or `None` if it was never failed over.
     pub fn lineage(&self, vm: VmId) -> Option<PromotionId> {
         self.lineages.get(&vm).copied()
-    }
-
-    /// Sets or clears the lineage of `vm`.
-    pub(super) fn set_lineage(&mut self, vm: VmId, lineage: Option<PromotionId>) {
-        match lineage {
-            Some(id) => self.lineages.put(vm, id),
-            None => drop(self.lineages.take(&vm)),
-        }
     }
 
     /// Deletes the lineage and split-brain records of `vm` when its replication ends or changes direction.
@@ -133,24 +125,10 @@ impl State {
         let spec = current_spec.unwrap_or_else(|| replica.vm.clone()).without(&regained);
         // The other site may have given a new disk the target of an excluded one.
         excluded.retain(|target| spec.disks.iter().all(|disk| disk.target != *target));
-        let primary = Primary {
-            vm: self.with_home_addresses(spec),
-            to,
-            frequency: replica.frequency,
-            recovery_points: replica.recovery_points,
-            sender: None,
-            sender_epoch: Default::default(),
-            rivals: Default::default(),
-            stopped: None,
-            created_at: entry.at,
-            paused: None,
-            resync: None,
-            starts_at: None,
-            limit,
-            excluded,
-            // The images are new, so their sender will report the formats.
-            formats: Since::default(),
-        };
+        let schedule = (replica.frequency, replica.recovery_points);
+        // No formats are recorded: the images are new, so their sender will report them.
+        let primary =
+            Primary { limit, excluded, ..new_primary(self.with_home_addresses(spec), to, schedule, entry.at) };
         self.end_own_points(entry, vm);
         self.forget_promotion(vm);
         self.replicas.take(&vm);
@@ -298,8 +276,7 @@ impl State {
     /// Ends a split brain at the primary site after the other site has dropped its branch. Requests a resync unless
     /// the site has received a failback round.
     pub(super) fn drop_rival(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
-        if self.rivals.get(&vm).is_some_and(|rival| rival.id == id) {
-            self.rivals.take(&vm);
+        if self.rivals.take_if(&vm, |rival| rival.id == id).is_some() {
             self.site.takeovers.take(&vm);
             self.site.diverged.take(&vm);
             self.site.consents.take(&vm);

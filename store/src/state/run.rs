@@ -16,6 +16,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal, feature};
 
 use super::imports::known_sites;
+use super::primary::unreplicated_error;
 use super::selftest::{check_selftest_run, is_selftest_run};
 use super::{Entry, SiteState, State};
 use crate::codes;
@@ -185,7 +186,7 @@ impl State {
             !seen_vms.insert(row.vm) || (self.vm(row.vm).peer() != Some(&run.peer) && !goes_home)
         };
         if let Some(row) = run.taking_part().find(is_foreign) {
-            return Err(Refusal::not_found("replicated vm", &row.vm.to_string()).field("vm"));
+            return Err(unreplicated_error(row.vm));
         }
         check_selftest_run(self, run)?;
         if run.goal.is_restore() {
@@ -415,11 +416,9 @@ impl State {
         run.cancelled = run.vms.iter().any(|row| !row.progress.step.is_over()) || why.is_some();
         run.fault = why.cloned().or(run.fault.take().filter(|_| !run.cancelled));
         for row in &mut run.vms {
-            let departure =
-                self.departures.get(&row.vm).filter(|departure| Some(departure.id) == row.progress.failover);
-            if departure.is_some_and(|departure| departure.state == DepartureState::Preparing) {
-                self.departures.take(&row.vm);
-            }
+            self.departures.take_if(&row.vm, |departure| {
+                Some(departure.id) == row.progress.failover && departure.state == DepartureState::Preparing
+            });
             if !row.progress.step.is_over() {
                 row.progress = row.progress.at(RunStep::Cancelled, entry.at);
             }
@@ -434,12 +433,8 @@ impl State {
         self.site.in_place.take(&run.token);
         self.site.choices.take(&number);
         for row in &run.vms {
-            if self.site.outbound.get(&row.vm).is_some_and(|outbound| outbound.token == run.token) {
-                self.site.outbound.take(&row.vm);
-            }
-            if self.tests.get(&row.vm).is_some_and(|test| Some(test.id) == row.progress.failover) {
-                self.tests.take(&row.vm);
-            }
+            self.site.outbound.take_if(&row.vm, |outbound| outbound.token == run.token);
+            self.tests.take_if(&row.vm, |test| Some(test.id) == row.progress.failover);
         }
     }
 }

@@ -110,9 +110,7 @@ impl State {
         if self.is_right_unknown(vm) || self.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
             return Ok(Outcome::Right(self.right_for(vm, from)));
         }
-        self.check_handover_record_limit(vm, from)?;
-        let floor = self.hand_off_floors.get(&(vm, from.clone())).copied().unwrap_or_default();
-        self.hand_off_floors.put((vm, from.clone()), floor.max(before));
+        self.raise_handover_floor(vm, before)?;
         if contested
             && let Some(promotion) = self.promotions.edit(&vm)
             && !promotion.state.is_over()

@@ -139,7 +139,7 @@ impl State {
     pub(super) fn disable_selftest(&mut self, entry: Entry, vm: VmId) {
         let record = self.vm(vm);
         if let Some((spec, peer)) = record.spec().cloned().zip(record.peer().cloned()) {
-            self.queue_notice_for(entry, &spec, &peer);
+            self.queue_disable_notice(entry, &spec, &peer);
         }
         self.delete_selftest(entry, vm);
     }
@@ -156,7 +156,7 @@ impl State {
         self.replicas.take(&vm);
         self.departures.take(&vm);
         self.tests.take(&vm);
-        self.hand_off_floors.remove_keys(|(id, _)| *id == vm);
+        self.hand_off_floors.remove_where(|(id, _), _| *id == vm);
         // These rows outlast the replication of an ordinary VM.
         let site = &mut self.site;
         site.inbound.take(&vm);
@@ -169,9 +169,9 @@ impl State {
         site.stays.take(&vm);
         site.changes.take(&vm);
         site.chosen_locations.take(&vm);
-        site.disks.remove_keys(|(id, _)| *id == vm);
-        site.ended_runs.remove_keys(|(id, _)| *id == vm);
-        site.new_images.remove_keys(|(_, id, _)| *id == vm);
+        site.disks.remove_where(|(id, _), _| *id == vm);
+        site.ended_runs.remove_where(|(id, _), _| *id == vm);
+        site.new_images.remove_where(|(_, id, _), _| *id == vm);
         self.forget_promotion(vm);
         self.remove_failed_over(vm);
         self.forget_forks(vm);

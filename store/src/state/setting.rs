@@ -34,7 +34,7 @@ pub struct SettingsState {
     /// The values that differ from the defaults.
     pub(crate) values: Values,
     /// The typed form of `values`, cached because any command may need it.
-    resolved: Arc<Settings>,
+    pub(super) resolved: Arc<Settings>,
     /// The position of the entry that last changed the settings.
     pub revision: Revision,
     /// The latest changes, oldest first.
@@ -47,10 +47,6 @@ impl SettingsState {
     /// Rebuilds the typed settings after `values` has changed.
     pub(super) fn refresh_resolved(&mut self) {
         self.resolved = Arc::new(Settings::resolve(&self.values));
-    }
-
-    pub(super) fn resolved(&self) -> Arc<Settings> {
-        Arc::clone(&self.resolved)
     }
 }
 

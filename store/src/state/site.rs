@@ -22,6 +22,7 @@ use super::imports::Imported;
 use super::last_images::LastImages;
 use super::origin::Origin;
 use super::pause::TimedPause;
+use super::primary::unreplicated_error;
 use super::rebuild::Rebuild;
 use super::saved_options::FormerOptions;
 use super::site_tables::{Rows, RunsByPeer, site_tables};
@@ -328,21 +329,21 @@ impl State {
 
     /// Returns the site tables for applying a report from `peer`. Fails if `peer` is not paired.
     fn site_mut_if_paired(&mut self, peer: &Fqdn) -> Result<&mut SiteState, Refusal> {
-        self.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
+        self.require_peer(peer)?;
         Ok(&mut self.site)
     }
 
     fn set_protection(&mut self, rule: Option<&Protection>) -> Result<(), Refusal> {
         if let Some(rule) = rule {
             check_points(rule.recovery_points)?;
-            self.peers.get(&rule.to).ok_or_else(|| Refusal::not_found("peer", rule.to.as_str()))?;
+            self.require_peer(&rule.to)?;
         }
         self.site.protection = rule.cloned();
         Ok(())
     }
 
     fn change_plan(&mut self, vm: VmId, change: impl FnOnce(&mut VmPlan)) -> Result<(), Refusal> {
-        self.replicated(vm).ok_or_else(|| Refusal::not_found("replicated vm", &vm.to_string()).field("vm"))?;
+        self.replicated(vm).ok_or_else(|| unreplicated_error(vm))?;
         let mut plan = self.site.plans.get(&vm).cloned().unwrap_or_default();
         change(&mut plan);
         self.site.plans.put(vm, plan);

@@ -103,77 +103,56 @@ impl State {
             revision: self.settings.revision,
             floor: self.settings.floor,
         })?;
-        for row in self.rows() {
-            rows.push(&row)?;
-        }
+        self.write_rows(&mut rows)?;
         Ok(rows.finish())
     }
 
-    fn rows(&self) -> impl Iterator<Item = Row> {
-        let members = self.members.values().map(|row| Row::Member(Box::new(row.clone())));
-        let tickets = self.tickets.values().map(|row| Row::Ticket(Box::new(row.clone())));
-        let values = self.settings.values.iter().map(|(key, value)| Row::Value(key.clone(), value.clone()));
-        let changes = self.settings.history.iter().map(|row| Row::Change(Box::new(SettingsChange::clone(row))));
-        let entries = self.authorization.values().map(|row| Row::Authorization(Box::new(row.clone())));
-        let entries = entries.chain(self.trusted.iter().map(|(primary, ())| Row::Trusted(Form, primary.clone())));
-        let allowances = self.allowances.iter().map(|(key, row)| Row::Allowance(Form, key.clone(), row.clone()));
-        let replaced = self.replaced.iter().map(|(vm, points)| Row::Replaced(Form, *vm, points.clone()));
-        let peers = self.peers.values().map(|row| Row::Peer(Box::new(row.clone())));
-        let replicas = self.replicas.values().map(|row| Row::Replica(Box::new(row.clone())));
-        let primaries = self.primaries.values().map(|row| Row::Primary(Box::new(row.clone())));
-        let sessions = self.sessions.iter().flat_map(|(id, session)| {
-            let answers = session.answers.iter().map(|(sequence, answer)| Row::Answer {
-                session: *id,
-                sequence: *sequence,
-                answer: Box::new(answer.clone()),
-            });
-            let head = Row::Session { id: *id, forgotten: session.forgotten, used: session.used };
-            std::iter::once(head).chain(answers)
-        });
-        let farewells = self.farewells.iter().map(|((vm, cap), row)| Row::Farewell(*vm, cap.clone(), row.clone()));
-        let drained = self.drained.iter().map(|member| Row::Drained(*member));
-        let restored = self.restored.iter().map(|(member, at)| Row::Restored(*member, *at));
-        let marks = self.marks.iter().map(|(member, mark)| Row::Mark(*member, *mark));
+    /// Writes every table, in a fixed order.
+    fn write_rows(&self, rows: &mut RowWriter) -> Result<(), RowError> {
         // Omit the row at the first level, whose oldest members cannot decode it.
-        let level = (self.level > Level::FIRST).then_some(Row::Level(Form, self.level));
-        let notified =
-            (*self.notified != Notified::default()).then(|| Row::Notified(Form, Notified::clone(&self.notified)));
-        let cluster = level
-            .into_iter()
-            .chain(notified)
-            .chain(members)
-            .chain(drained)
-            .chain(marks)
-            .chain(restored)
-            .chain(tickets)
-            .chain(values)
-            .chain(changes)
-            .chain(entries.chain(allowances))
-            .chain(peers);
-        let promotions = self.promotions.iter().map(|(vm, row)| Row::Promotion(*vm, Box::new(row.clone())));
-        let promotions = promotions.chain(self.losses_if_died.iter().map(|(vm, row)| Row::LossIfDied(Form, *vm, *row)));
-        let tests = self.tests.iter().map(|(vm, row)| Row::Test(*vm, Box::new(row.clone())));
-        let departures = self.departures.iter().map(|(vm, row)| Row::Departure(*vm, Box::new(row.clone())));
-        let floors = self.hand_off_floors.iter().map(|((vm, from), at)| Row::Floor(*vm, from.clone(), *at));
-        let lineages = self.lineages.iter().map(|(vm, id)| Row::Lineage(*vm, *id));
-        let returns = self.returns.iter().map(|(vm, back)| Row::Return(*vm, *back));
-        let rivals = self.rivals.iter().map(|(vm, row)| Row::Rival(*vm, Box::new(row.clone())));
-        let dropped = self.dropped.iter().map(|(vm, ids)| Row::Dropped(*vm, ids.clone()));
-        let unknown = self.unknown_rights.iter().map(|(vm, mark)| Row::UnknownRight(*vm, *mark));
-        let reversals = lineages.chain(returns).chain(rivals).chain(dropped).chain(unknown);
-        let failovers = promotions.chain(tests).chain(departures).chain(floors).chain(reversals);
-        let addresses = self.failover_addresses.iter();
-        let addresses =
-            addresses.map(|((vm, name), row)| Row::FailoverAddresses(*vm, name.clone(), Box::new(row.clone())));
-        let rules = self.network_rules.iter().map(|((peer, from), to)| {
-            Row::NetworkRule(Box::new(NetworkRule { peer: peer.clone(), from: *from, to: *to }))
-        });
-        let homes = self.homes.iter().map(|(vm, adapters)| Row::Home(*vm, adapters.clone()));
-        let definitions =
-            self.home_definitions.iter().map(|(vm, row)| Row::HomeDefinition(Form, *vm, row.clone().into()));
-        let vms = replicas.chain(primaries).chain(farewells).chain(homes).chain(definitions).chain(replaced);
-        let site = self.site.rows().map(|row| Row::Site(Form, Box::new(row)));
-        cluster.chain(vms).chain(sessions).chain(failovers).chain(addresses).chain(rules).chain(site)
+        rows.push_all((self.level > Level::FIRST).then_some(Row::Level(Form, self.level)))?;
+        rows.push_all((*self.notified != Notified::default()).then(|| Row::Notified(Form, (*self.notified).clone())))?;
+        rows.push_all(self.members.values().map(|row| Row::Member(Box::new(row.clone()))))?;
+        rows.push_all(self.drained.iter().map(|member| Row::Drained(*member)))?;
+        rows.push_all(self.marks.iter().map(|(member, mark)| Row::Mark(*member, *mark)))?;
+        rows.push_all(self.restored.iter().map(|(member, at)| Row::Restored(*member, *at)))?;
+        rows.push_all(self.tickets.values().map(|row| Row::Ticket(Box::new(row.clone()))))?;
+        rows.push_all(self.settings.values.iter().map(|(key, value)| Row::Value(key.clone(), value.clone())))?;
+        rows.push_all(self.settings.history.iter().map(|row| Row::Change(Box::new(SettingsChange::clone(row)))))?;
+        rows.push_all(self.authorization.values().map(|row| Row::Authorization(Box::new(row.clone()))))?;
+        rows.push_all(self.trusted.keys().map(|primary| Row::Trusted(Form, primary.clone())))?;
+        rows.push_all(self.allowances.iter().map(|(key, row)| Row::Allowance(Form, key.clone(), row.clone())))?;
+        rows.push_all(self.peers.values().map(|row| Row::Peer(Box::new(row.clone()))))?;
+        rows.push_all(self.replicas.values().map(|row| Row::Replica(Box::new(row.clone()))))?;
+        rows.push_all(self.primaries.values().map(|row| Row::Primary(Box::new(row.clone()))))?;
+        rows.push_all(self.farewells.iter().map(|((vm, cap), row)| Row::Farewell(*vm, cap.clone(), row.clone())))?;
+        rows.push_all(self.homes.iter().map(|(vm, adapters)| Row::Home(*vm, adapters.clone())))?;
+        let definitions = self.home_definitions.iter();
+        rows.push_all(definitions.map(|(vm, row)| Row::HomeDefinition(Form, *vm, row.clone().into())))?;
+        rows.push_all(self.replaced.iter().map(|(vm, points)| Row::Replaced(Form, *vm, points.clone())))?;
+        for (id, session) in self.sessions.iter() {
+            rows.push(&Row::Session { id: *id, forgotten: session.forgotten, used: session.used })?;
+            for (sequence, answer) in &session.answers {
+                rows.push(&Row::Answer { session: *id, sequence: *sequence, answer: Box::new(answer.clone()) })?;
+            }
+        }
+        rows.push_all(self.promotions.iter().map(|(vm, row)| Row::Promotion(*vm, Box::new(row.clone()))))?;
+        rows.push_all(self.losses_if_died.iter().map(|(vm, row)| Row::LossIfDied(Form, *vm, *row)))?;
+        rows.push_all(self.tests.iter().map(|(vm, row)| Row::Test(*vm, Box::new(row.clone()))))?;
+        rows.push_all(self.departures.iter().map(|(vm, row)| Row::Departure(*vm, Box::new(row.clone()))))?;
+        rows.push_all(self.hand_off_floors.iter().map(|((vm, from), at)| Row::Floor(*vm, from.clone(), *at)))?;
+        rows.push_all(self.lineages.iter().map(|(vm, id)| Row::Lineage(*vm, *id)))?;
+        rows.push_all(self.returns.iter().map(|(vm, back)| Row::Return(*vm, *back)))?;
+        rows.push_all(self.rivals.iter().map(|(vm, row)| Row::Rival(*vm, Box::new(row.clone()))))?;
+        rows.push_all(self.dropped.iter().map(|(vm, ids)| Row::Dropped(*vm, ids.clone())))?;
+        rows.push_all(self.unknown_rights.iter().map(|(vm, mark)| Row::UnknownRight(*vm, *mark)))?;
+        for ((vm, name), row) in self.failover_addresses.iter() {
+            rows.push(&Row::FailoverAddresses(*vm, name.clone(), Box::new(row.clone())))?;
+        }
+        for ((peer, from), to) in self.network_rules.iter() {
+            rows.push(&Row::NetworkRule(Box::new(NetworkRule { peer: peer.clone(), from: *from, to: *to })))?;
+        }
+        rows.push_all(self.site.rows().map(|row| Row::Site(Form, Box::new(row))))
     }
 
     /// Deserializes a state from a snapshot.

@@ -101,11 +101,31 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         if self.contains(key) { Arc::make_mut(&mut self.rows).remove(key) } else { None }
     }
 
-    /// Removes the rows whose keys satisfy `matches`.
-    pub(crate) fn remove_keys(&mut self, matches: impl Fn(&K) -> bool) {
-        if self.keys().any(&matches) {
-            Arc::make_mut(&mut self.rows).retain(|key, _| !matches(key));
+    /// Sets the row of `key`, or removes it if `row` is `None`.
+    pub(crate) fn set(&mut self, key: K, row: Option<V>) {
+        match row {
+            Some(row) => self.put(key, row),
+            None => drop(self.take(&key)),
         }
+    }
+
+    /// Removes and returns the row for `key` if it satisfies `matches`.
+    pub(crate) fn take_if(&mut self, key: &K, matches: impl FnOnce(&V) -> bool) -> Option<Arc<V>> {
+        if self.get(key).is_some_and(matches) { self.take(key) } else { None }
+    }
+
+    /// Removes the rows that satisfy `matches`.
+    pub(crate) fn remove_where(&mut self, matches: impl Fn(&K, &V) -> bool) {
+        if self.iter().any(|(key, row)| matches(key, row)) {
+            Arc::make_mut(&mut self.rows).retain(|key, row| !matches(key, row));
+        }
+    }
+
+    /// Iterates mutably over the rows that satisfy `matches`, in key order. The other rows stay shared.
+    pub(crate) fn edit_where(&mut self, matches: impl Fn(&K, &V) -> bool) -> impl Iterator<Item = &mut V> {
+        let has_match = self.iter().any(|(key, row)| matches(key, row));
+        let rows = if has_match { Some(Arc::make_mut(&mut self.rows)) } else { None };
+        rows.into_iter().flatten().filter(move |(key, row)| matches(key, row)).map(|(_, row)| Arc::make_mut(row))
     }
 
     /// Returns the row for `key` mutably, cloning it first if it is shared.

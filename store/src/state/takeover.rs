@@ -97,10 +97,7 @@ impl State {
         at: Option<UnixMillis>,
     ) -> Result<(), Refusal> {
         self.running(vm).filter(|running| running.id == run).ok_or_else(|| failover_changed_error(vm))?;
-        match at {
-            Some(at) => self.site.taken_over.put(vm, (run, at)),
-            None => _ = self.site.taken_over.take(&vm),
-        }
+        self.site.taken_over.set(vm, at.map(|at| (run, at)));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Tickets: join tokens and pairing codes. Each can be redeemed by only one key.
 
-use landfall_proto::id::{Fingerprint, UnixMillis};
+use landfall_proto::id::Fingerprint;
 use landfall_proto::model::{Answer, Outcome, Ticket, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -37,7 +37,7 @@ impl State {
             return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists")
                 .remedy("repeat the command"));
         }
-        self.purge_tickets(entry.at);
+        self.tickets.remove_where(|_, stored| stored.expires_at <= entry.at);
         self.tickets.put(ticket.id, ticket.clone());
         Ok(Outcome::Done)
     }
@@ -49,15 +49,6 @@ impl State {
                 Err(Refusal::not_found("ticket", &id.to_string())
                     .remedy("run `landfall token list` to see the token IDs"))
             }
-        }
-    }
-
-    /// Forgets tickets that have expired.
-    pub(super) fn purge_tickets(&mut self, at: UnixMillis) {
-        let expired: Vec<u64> =
-            self.tickets.iter().filter(|(_, ticket)| ticket.expires_at <= at).map(|(id, _)| *id).collect();
-        for id in expired {
-            self.tickets.take(&id);
         }
     }
 

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{
     ChangeHold, FailoverRecord, FolderImport, ForkRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord,
     Resumption, StartRecord, StayRecord,
 };
 use landfall_proto::model::{DiskId, KeptPoint, Label, Promotion, Provenance, VmPlan, VmSpec};
-use landfall_proto::{Class, Refusal};
 
 use super::{Imported, is_live};
 use crate::state::forks::CancelledPoints;
 use crate::state::last_images::LastImages;
 use crate::state::replica::new_replica;
+use crate::state::reversal::vm_error;
 use crate::state::unusual_change::HELD_POINTS_MAX;
 use crate::state::vm::{check_points, check_vm};
 use crate::state::{Entry, Fork, Permit, Running, State, Stay};
@@ -110,19 +111,17 @@ impl State {
     /// Removes a replica of `vm` that has no data. Fails if this site has any other use for the VM's ID.
     fn make_room_for_import(&mut self, entry: Entry, vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
         let name = &record.vm.name;
-        let refuse = |code, message: String, remedy: String| {
-            Err(Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy))
-        };
         if is_live(self, vm) || self.primaries.contains(&vm) || self.is_detached(vm) {
             let remedy = format!("run `landfall vm show {vm}` to see it; an import never replaces a VM or a replica");
-            return refuse(codes::ALREADY_HERE, format!("this site already has {name}, or a replica of it"), remedy);
+            let message = format!("this site already has {name}, or a replica of it");
+            return Err(vm_error(codes::ALREADY_HERE, message, &remedy));
         }
         if self.cap() == Some(&record.home) {
             let message = format!("{name} was replicated from {}, which is the name of this site", record.home);
             let remedy = format!(
                 "export its disks with `landfall point export {vm} DIR`, or import it at a site that has another CAP"
             );
-            return refuse(codes::SAME_CLUSTER, message, remedy);
+            return Err(vm_error(codes::SAME_CLUSTER, message, &remedy));
         }
         if self.replicas.contains(&vm) {
             self.refuse_other_primary(vm, &record.home)?;
@@ -132,8 +131,7 @@ impl State {
         self.forget_forks(vm);
         self.forget_lineage(vm);
         self.clean_up_unreplicated(entry, vm);
-        let old_rows: Vec<u64> = self.site.disk_rows(vm).map(|row| row.first).collect();
-        old_rows.into_iter().for_each(|first| _ = self.site.disks.take(&(vm, first)));
+        self.site.disks.remove_where(|(row_vm, _), _| *row_vm == vm);
         self.site.stays.take(&vm);
         Ok(())
     }
@@ -189,7 +187,7 @@ impl State {
     }
 
     fn import_lineage(&mut self, vm: VmId, home: &Fqdn, lineage: &LineageRecord) -> Result<(), Refusal> {
-        self.set_lineage(vm, lineage.descends_from);
+        self.lineages.set(vm, lineage.descends_from);
         lineage.provenance.iter().for_each(|from| self.record_provenance(home, &Provenance { vm, ..from.clone() }));
         if let Some(order) = lineage.last_handover {
             self.check_handover_record_limit(vm, home)?;

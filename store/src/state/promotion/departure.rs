@@ -5,6 +5,7 @@ use landfall_proto::model::{Answer, Departure, DepartureState, Outcome, PointNam
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
+use crate::state::primary::unreplicated_error;
 use crate::state::{Entry, State};
 
 impl State {
@@ -15,9 +16,7 @@ impl State {
         self.refuse_departing(vm)?;
         self.refuse_branched(vm)?;
         let primary = self.primaries.get(&vm).ok_or_else(|| {
-            Refusal::not_found("replicated vm", &vm.to_string())
-                .field("vm")
-                .remedy("first enable its replication with `landfall vm enable VM --to SITE`")
+            unreplicated_error(vm).remedy("first enable its replication with `landfall vm enable VM --to SITE`")
         })?;
         if !self.vm(vm).is_sent() || self.site.inbound.contains(&vm) {
             let message = format!("{} is not being replicated now", primary.vm.name);
@@ -88,8 +87,7 @@ impl State {
     }
 
     pub(super) fn remove_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
-        if self.departures.get(&vm).is_some_and(|departure| departure.id == id) {
-            self.departures.take(&vm);
+        if self.departures.take_if(&vm, |departure| departure.id == id).is_some() {
             self.site.consents.take(&vm);
         }
         Ok(Outcome::Done)
