@@ -4,11 +4,11 @@ use landfall_api::shapes::words::Activity;
 use landfall_proto::Code;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;
+use landfall_replica::image::durable;
 
 use super::Sender;
 use crate::decide::send::in_flight::{InFlightAction, RejectionRecovery, action_on_reconnect, recovery_for};
 use crate::send::source::rounds::Part;
-use crate::send::spool::folder::remove_spool;
 use crate::send::transport::location::unless_moved;
 use crate::send::transport::session::{Session, SessionError};
 use crate::send::transport::transfer_slots::TransferSlot;
@@ -82,7 +82,7 @@ impl Sender {
         // Wait for the reader even if sending fails, so that its spool file can be removed.
         let (answer, next_part) = tokio::join!(sending, reading);
         if answer.is_err() && next_part.is_some() {
-            self.spool.sender_folder.run_locked(|folder| remove_spool(&folder.next_spool_path())).await?;
+            self.spool.sender_folder.run_locked(|folder| durable::remove(&folder.next_spool_path())).await?;
         }
         Ok(SendOutcome { acknowledgement: answer?, next_part })
     }

@@ -301,15 +301,9 @@ fn missing_file_error(path: &Path) -> Refusal {
 fn write_extent(file: &File, extent: &Extent) -> std::io::Result<()> {
     match &extent.content {
         Content::Data(data, _) => file.write_all_at(data, extent.offset),
-        Content::Zero(length) => {
-            let (mut offset, end) = (extent.offset, extent.offset + length);
-            while offset < end {
-                let chunk_bytes = (end - offset).min(ZEROES.len() as u64);
-                file.write_all_at(&ZEROES[..chunk_bytes as usize], offset)?;
-                offset += chunk_bytes;
-            }
-            Ok(())
-        }
+        Content::Zero(length) => (0..*length).step_by(ZEROES.len()).try_for_each(|done| {
+            file.write_all_at(&ZEROES[..(length - done).min(ZEROES.len() as u64) as usize], extent.offset + done)
+        }),
     }
 }
 

@@ -123,21 +123,13 @@ pub async fn export_or_import(
     import: bool,
 ) -> Result<Seed, Refusal> {
     let seed_folder = folder.clone();
-    let result = match import {
-        true => {
-            exports::run(node, vm, "vm seed import", &folder, |export| {
-                import_seed(node, replicas, vm, seed_folder, export)
-            })
-            .await
-        }
-        false => {
-            exports::run(node, vm, "vm seed export", &folder, |export| {
-                export::export_seed(node, vm, seed_folder, export)
-            })
-            .await
-        }
+    let seed = if import {
+        let work = |export| import_seed(node, replicas, vm, seed_folder, export);
+        exports::run(node, vm, "vm seed import", &folder, work).await?
+    } else {
+        let work = |export| export::export_seed(node, vm, seed_folder, export);
+        exports::run(node, vm, "vm seed export", &folder, work).await?
     };
-    let seed = result?;
     let action = if import { "was imported and will be resynced with the VM's disks" } else { "was exported" };
     let message = format!("a seed of {} {action}", seed.name);
     let kind = if import { "seed_imported" } else { "seed_exported" };

@@ -43,7 +43,7 @@ impl Senders {
             let (this, primary) = (self.clone(), primary.clone());
             node.tasks.spawn(async move {
                 let result = this.commit_supported_layout(&primary, current).await;
-                if this.layout_errors().record(vm, &result)
+                if this.layout_errors.record(vm, &result)
                     && let Err(refusal) = result
                 {
                     let message = format!(
@@ -66,7 +66,7 @@ impl Senders {
             Destination::LocalReplica => {
                 failed_over::oversized_new_disks(&state, &primary, &report).into_values().next()
             }
-            Destination::Peer(_) => self.layout_errors().disk_size_error(vm).filter(|_| has_new),
+            Destination::Peer(_) => self.layout_errors.disk_size_error(vm).filter(|_| has_new),
         };
         unsupported_disks::skip_reason(&primary, &report).or(too_large)
     }

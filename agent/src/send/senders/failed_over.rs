@@ -17,10 +17,10 @@ use crate::codes;
 use crate::decide::send::disk_size::{ORDINARY_DISK_BYTES_MAX, check_limits};
 use crate::decide::vms::verb::change_command;
 use crate::node::Node;
-use crate::node::workers::blocking::blocking;
 use crate::send::destination::Destination;
 use crate::send::source::{live_disks, unsupported_disks};
 use crate::send::spool::backlog::Backlog;
+use crate::send::spool::folder::SenderFolder;
 
 /// A VM is not read while it boots, so being busy is expected for this long after a failover.
 const BOOT_GRACE_MS: u64 = 120_000;
@@ -110,15 +110,13 @@ impl Senders {
 
     /// Removes the indexes, backlog and spool that the sender of the failed-over `vm` has left on this host.
     pub(crate) async fn remove_failed_over_files(&self, vm: VmId) {
-        let sender_folder = self.sender_folder(vm);
-        let remove_files = move || {
-            let _guard = sender_folder.lock_blocking();
+        let remove_files = |sender_folder: &SenderFolder| {
             sender_folder.remove_precopy_folder();
             landfall_replica::folder::leftover::remove(&sender_folder.path.join(live_disks::LIVE_FOLDER))?;
-            Backlog::remove(&sender_folder)?;
+            Backlog::remove(sender_folder)?;
             if sender_folder.path.exists() { sender_folder.discard_capture(&[]) } else { Ok(()) }
         };
-        if let Err(refusal) = blocking(remove_files).await {
+        if let Err(refusal) = self.sender_folder(vm).run_locked(remove_files).await {
             tracing::warn!(%vm, %refusal, "failed to remove the checksum indexes left over from a failover");
         }
     }

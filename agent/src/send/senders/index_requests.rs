@@ -7,7 +7,6 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 
 use super::Senders;
-use crate::node::workers::blocking::blocking;
 use crate::send::spool::record::SenderRecord;
 
 impl Senders {
@@ -18,20 +17,14 @@ impl Senders {
             return ControlAnswer::Refused(not_found());
         };
         let sender_folder = self.sender_folder(vm);
-        let answer = blocking(move || {
-            let _guard = sender_folder.lock_blocking();
-            match request {
-                IndexRequest::Roots(root) => {
-                    let content = SenderRecord::load(&sender_folder.path, relationship).0.acknowledged;
-                    let content = content.filter(|content| content.tip.root == root).ok_or_else(not_found)?;
-                    Ok(IndexAnswer::Roots(content.disks))
-                }
-                IndexRequest::Regions { disk, root, first } => sender_folder
-                    .indexes()?
-                    .find(&disk, &root)?
-                    .ok_or_else(not_found)?
-                    .part(first)
-                    .map(IndexAnswer::Regions),
+        let answer = sender_folder.run_locked(move |folder| match request {
+            IndexRequest::Roots(root) => {
+                let content = SenderRecord::load(&folder.path, relationship).0.acknowledged;
+                let content = content.filter(|content| content.tip.root == root).ok_or_else(not_found)?;
+                Ok(IndexAnswer::Roots(content.disks))
+            }
+            IndexRequest::Regions { disk, root, first } => {
+                folder.indexes()?.find(&disk, &root)?.ok_or_else(not_found)?.part(first).map(IndexAnswer::Regions)
             }
         });
         answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(Form, answer))

@@ -42,10 +42,8 @@ use crate::node::{Node, vm_service::vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::send::destination::Destination;
 use crate::send::schedule::demand::PointRequest;
-use crate::send::source::SourceKind;
-use crate::send::source::disk::reading_order::ResyncQueue;
-use crate::send::source::instant::tracking_check::CheckBudget;
 use crate::send::source::live_disks::SharedDisks;
+use crate::send::source::{ReadQueues, SourceKind};
 use crate::send::spool::folder::SenderFolder;
 use crate::send::statistics::counters::CounterRegistry;
 use crate::send::transport::bandwidth::{BandwidthLimits, Throttle};
@@ -72,9 +70,7 @@ pub struct Senders {
     exclusion_checks: exclusions::LastChecks,
     session_slots: SessionSlots,
     transfer_slots: TransferSlots,
-    initial_slots: TransferSlots,
-    resync_queue: ResyncQueue,
-    check_budget: CheckBudget,
+    read_queues: ReadQueues,
     limits: BandwidthLimits,
     /// Each VM's sender folder. It outlives the sender, so that a successor waits for any I/O that is still running.
     folders: Arc<Mutex<BTreeMap<VmId, SenderFolder>>>,
@@ -103,7 +99,6 @@ impl Senders {
         let settings = node.state().resolved_settings();
         let transfer_slots = TransferSlots::new(settings.maximum_active_transfers);
         let initial_slots = TransferSlots::new(settings.maximum_initial_copies);
-        let counters = CounterRegistry::default();
         Self {
             node,
             replicas,
@@ -116,12 +111,14 @@ impl Senders {
             exclusion_checks: Default::default(),
             session_slots: SessionSlots::default(),
             transfer_slots,
-            initial_slots,
-            resync_queue: Default::default(),
-            check_budget: CheckBudget::default(),
+            read_queues: ReadQueues {
+                initial_slots,
+                resync_queue: Default::default(),
+                check_budget: Default::default(),
+            },
             limits: BandwidthLimits::default(),
             folders: Arc::default(),
-            counters,
+            counters: CounterRegistry::default(),
         }
     }
 
@@ -137,7 +134,7 @@ impl Senders {
         let state = self.node.state();
         let settings = state.resolved_settings();
         self.transfer_slots.set_limit(settings.maximum_active_transfers);
-        self.initial_slots.set_limit(settings.maximum_initial_copies);
+        self.read_queues.initial_slots.set_limit(settings.maximum_initial_copies);
         self.limits.update(&state, self.node.outside.clock.as_ref());
         let reporting = vm_locations::reporting_hosts(&self.node);
         vm_locations::record_reporting_hosts(&self.node, &state, &reporting);
@@ -200,10 +197,6 @@ impl Senders {
             self.node.state().resolved_settings().bandwidth_limit.zone,
             self.node.outside.clock.as_ref(),
         )
-    }
-
-    fn layout_errors(&self) -> &LayoutErrors {
-        &self.layout_errors
     }
 
     pub(crate) fn end_commit(&self, vm: VmId) {

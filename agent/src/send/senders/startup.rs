@@ -20,7 +20,7 @@ use crate::send::context::SenderContext;
 use crate::send::destination::Destination;
 use crate::send::schedule::demand::REQUEST_QUEUE_CAPACITY;
 use crate::send::schedule::{Sender, Triggers};
-use crate::send::source::{ReadQueues, SourceKind, SourceReader};
+use crate::send::source::{SourceKind, SourceReader};
 use crate::send::spool::Spool;
 use crate::send::statistics::Reporter;
 use crate::send::statistics::counters::Counters;
@@ -73,7 +73,7 @@ impl Senders {
             transfer_slots: self.transfer_slots.clone(),
             throttle,
         };
-        let queues = self.read_queues();
+        let queues = self.read_queues.clone();
         let reporter = Reporter::new(&context, status_tx, counters, sender_folder.path.clone());
         let sender = Sender::new(
             &context,
@@ -101,14 +101,6 @@ impl Senders {
             cycle_now,
             point_requests: request_tx,
         })
-    }
-
-    fn read_queues(&self) -> ReadQueues {
-        ReadQueues {
-            initial_slots: self.initial_slots.clone(),
-            resync_queue: self.resync_queue.clone(),
-            check_budget: self.check_budget.clone(),
-        }
     }
 
     /// Fetches the other nodes' traffic for `vm` into `counters`, once and in the background.

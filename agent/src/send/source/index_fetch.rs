@@ -132,11 +132,8 @@ impl SourceReader {
     pub(super) async fn import_replica_indexes(&self, spool: &mut Spool) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(replica) = state.replicas.get(&self.primary.vm.id) else { return Ok(()) };
-        let (mut store, sender_folder) = (self.replicas.lock_with_fork(replica).await?, self.sender_folder.clone());
-        let newest = blocking(move || {
-            let _guard = sender_folder.lock_blocking();
-            sender_folder.import_indexes(&mut store)
-        });
+        let mut store = self.replicas.lock_with_fork(replica).await?;
+        let newest = self.sender_folder.run_locked(move |folder| folder.import_indexes(&mut store));
         spool.record.scans.clear();
         spool.record.acknowledged = newest.await?.map(|point| PointContent {
             tip: point.tip(),

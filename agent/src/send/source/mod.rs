@@ -54,6 +54,7 @@ pub(crate) enum SourceKind {
 }
 
 /// The queues in which the senders of this host wait before they read whole disks.
+#[derive(Clone)]
 pub(crate) struct ReadQueues {
     /// The slots for initial replications.
     pub initial_slots: TransferSlots,

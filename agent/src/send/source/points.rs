@@ -13,7 +13,6 @@ use landfall_vm::launching::is_disk_of_guest;
 use super::instant::disk_identity;
 use super::{SourceReader, baseline};
 use crate::codes;
-use crate::node::workers::blocking::blocking;
 use crate::send::spool::Spool;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::transport::session::{Session, SessionError};
@@ -52,19 +51,13 @@ impl SourceReader {
         spool.drop_backlog().await?;
         self.point = None;
         let replica = self.node.state().replicas.get(&self.primary.vm.id).cloned();
-        let mut store = self
-            .replicas
-            .lock_with_fork(&replica.ok_or_else(|| not_ready_error("the VM's failover has ended"))?)
-            .await?;
-        let folder = self.sender_folder.clone();
-        let pinning = blocking(move || {
-            let _guard = folder.lock_blocking();
+        let replica = replica.ok_or_else(|| not_ready_error("the VM's failover has ended"))?;
+        let mut store = self.replicas.lock_with_fork(&replica).await?;
+        let pinning = self.sender_folder.run_locked(move |folder| {
             let newest = folder.import_indexes(&mut store)?;
-            store.pin(Some(
-                newest
-                    .ok_or_else(|| not_ready_error("a large batch of the VM's changes is still being saved"))?
-                    .sequence,
-            ))
+            let newest =
+                newest.ok_or_else(|| not_ready_error("a large batch of the VM's changes is still being saved"))?;
+            store.pin(Some(newest.sequence))
         });
         let point = pinning.await?;
         let disks = point.entry().specs();

@@ -28,7 +28,7 @@ use crate::decide::send::rounds::{CYCLE_BYTES_MAX, SpoolLimit, can_read_ahead};
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog, PartCoverage};
-use crate::send::spool::folder::{SenderFolder, remove_spool};
+use crate::send::spool::folder::SenderFolder;
 use crate::send::spool::{Spool, disk_space};
 use crate::send::statistics::progress::Progress;
 use crate::send::transport::frames::ExtentEncoding;
@@ -113,7 +113,7 @@ impl SourceReader {
         self.sender_folder
             .run_locked(move |folder| {
                 let reader = PartReader { folder, path: &path, encoding, sources, clock, number, new_bytes };
-                let part = reader.write_spool(&mut backlog).inspect_err(|_| drop(remove_spool(&path)))?;
+                let part = reader.write_spool(&mut backlog).inspect_err(|_| drop(durable::remove(&path)))?;
                 Ok((backlog, part))
             })
             .await
@@ -163,7 +163,7 @@ impl SourceReader {
         self.sender_folder
             .run_locked(|folder| {
                 // On ext4, a rename that replaces a file first writes the new file to disk.
-                remove_spool(&folder.spool_path())?;
+                durable::remove(&folder.spool_path())?;
                 durable::rename(&folder.next_spool_path(), &folder.spool_path())
             })
             .await?;
@@ -281,7 +281,7 @@ impl PartReader<'_> {
         if writer.counts().extents > 0 {
             return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, coverage }));
         }
-        remove_spool(self.path)?;
+        durable::remove(self.path)?;
         backlog.advance(&part, &coverage);
         backlog.save(self.folder).map(|()| None)
     }

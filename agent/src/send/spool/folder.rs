@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,7 +12,7 @@ use landfall_proto::message::control::Traffic;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{PointEntry, ReplicaStore};
 use landfall_replica::image::durable::fault;
-use landfall_replica::image::{HashIndex, IndexFolder, IndexForm};
+use landfall_replica::image::{HashIndex, IndexFolder, IndexForm, durable};
 use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -23,7 +23,7 @@ use crate::codes;
 use crate::node::workers::blocking::blocking;
 
 /// A handle to the folder with a VM's indexes and spool, shared by the VM's successive senders.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct SenderFolder {
     /// The folder's path.
     pub path: PathBuf,
@@ -49,18 +49,7 @@ pub struct SenderFolder {
 impl SenderFolder {
     /// Creates the handle for `folder`. Create only one per folder and clone it, so that all users share its lock.
     pub fn new(folder: PathBuf) -> Self {
-        Self {
-            path: folder,
-            shortage: ShortageCache::default(),
-            lock: Arc::default(),
-            untracked: Arc::default(),
-            off_since: Arc::default(),
-            is_behind: Arc::default(),
-            index_form: Arc::default(),
-            precopy_lock: Arc::default(),
-            precopied_root: Arc::default(),
-            precopy_traffic: Arc::default(),
-        }
+        Self { path: folder, ..Self::default() }
     }
 
     /// Returns the subfolder of the sender that pre-copies the VM's recovery points before a reversal.
@@ -141,8 +130,8 @@ impl SenderFolder {
 
     /// Deletes the spool files and all indexes except those of `disks`.
     pub(crate) fn discard_capture(&self, disks: &[(DiskTarget, Root)]) -> Result<(), Refusal> {
-        remove_spool(&self.spool_path())?;
-        remove_spool(&self.next_spool_path())?;
+        durable::remove(&self.spool_path())?;
+        durable::remove(&self.next_spool_path())?;
         self.indexes()?.retain(disks)
     }
 
@@ -211,9 +200,4 @@ impl SenderFolder {
 pub(crate) fn lost_index_error(target: &DiskTarget) -> Refusal {
     Refusal::new(Class::Failed, codes::INDEX_LOST, format!("the checksum index of disk '{target}' is missing"))
         .remedy("Landfall rebuilds the index automatically with a resync")
-}
-
-/// Deletes a spool file. Performs blocking I/O.
-pub(crate) fn remove_spool(path: &Path) -> Result<(), Refusal> {
-    landfall_replica::image::durable::remove(path)
 }

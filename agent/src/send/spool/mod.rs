@@ -17,11 +17,11 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::{InFlight, Point, PointState};
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::Primary;
-use landfall_replica::image::inspect;
 use landfall_replica::image::room::available;
+use landfall_replica::image::{durable, inspect};
 
 use self::backlog::{Backlog, PartCoverage};
-use self::folder::{SenderFolder, remove_spool};
+use self::folder::SenderFolder;
 use self::record::{PointContent, SenderRecord};
 use crate::decide::send::behind::Continuity;
 use crate::node::workers::blocking::blocking;
@@ -108,7 +108,7 @@ impl Spool {
         self.record.scans.clear();
         self.sender_folder
             .run_locked(|folder| {
-                remove_spool(&folder.next_spool_path()).and_then(|()| remove_spool(&folder.spool_path()))
+                durable::remove(&folder.next_spool_path()).and_then(|()| durable::remove(&folder.spool_path()))
             })
             .await
     }
@@ -156,8 +156,8 @@ impl Spool {
                     saved.disks.iter().map(|disk| &disk.spec).eq(part.disks.iter().map(|(spec, _)| spec))
                 };
                 // Delete the spools first to free space for the index. After a crash here, the index is realigned.
-                remove_spool(&folder.spool_path())?;
-                remove_spool(&folder.next_spool_path())?;
+                durable::remove(&folder.spool_path())?;
+                durable::remove(&folder.next_spool_path())?;
                 let Some(mut backlog) = Backlog::load(folder, relationship).filter(has_same_disks) else {
                     return Ok(());
                 };
@@ -182,15 +182,14 @@ impl Spool {
         self.root_mismatches = 0;
         let disks: Vec<_> = change_set.disks.iter().map(|(disk, root)| (disk.target.clone(), *root)).collect();
         self.record.acknowledge(point, change_set.base, PointContent { tip: change_set.tip, disks: disks.clone() });
-        let (sender_folder, record) = (self.sender_folder.clone(), self.record.clone());
-        blocking(move || {
-            let _guard = sender_folder.lock_blocking();
-            record.save(&sender_folder.path)?;
-            Backlog::remove(&sender_folder)?;
-            remove_spool(&sender_folder.spool_path())?;
-            sender_folder.indexes()?.retain(&disks)
-        })
-        .await?;
+        let record = self.record.clone();
+        let saving = self.sender_folder.run_locked(move |folder| {
+            record.save(&folder.path)?;
+            Backlog::remove(folder)?;
+            durable::remove(&folder.spool_path())?;
+            folder.indexes()?.retain(&disks)
+        });
+        saving.await?;
         self.publish_points();
         self.reporter.status.send_modify(|status| status.in_flight = None);
         Ok(())
@@ -227,13 +226,12 @@ fn read_saved_state(
 ) -> Result<(SenderRecord, Option<ChangeSet>), Refusal> {
     let (folder, spool) = (&sender_folder.path, sender_folder.spool_path());
     let _guard = sender_folder.lock_blocking();
-    std::fs::create_dir_all(folder)
-        .map_err(|error| landfall_replica::image::durable::fault("create", folder, &error))?;
-    remove_spool(&sender_folder.next_spool_path())?;
+    std::fs::create_dir_all(folder).map_err(|error| durable::fault("create", folder, &error))?;
+    durable::remove(&sender_folder.next_spool_path())?;
     let (record, is_new) = SenderRecord::load(folder, relationship);
     if is_new {
         sender_folder.remove_precopy_folder();
-        remove_spool(&spool)?;
+        durable::remove(&spool)?;
         Backlog::remove(sender_folder)?;
         sender_folder.forget_continuity()?;
         record.save(folder)?;

@@ -167,7 +167,8 @@ impl Transport {
                 known: spool.record.known_points(),
             },
         };
-        let target = self.data_target(location);
+        let key = self.destination.member(&self.node.state(), location.member).map(|member| member.key);
+        let target = Target { cap: self.primary.to.clone(), address: location.data, key };
         let clock = Arc::clone(&self.node.outside.clock);
         let meter = Meter { counters: self.reporter.counters.clone(), throttle: self.limits.throttle.clone(), clock };
         let slot = self.limits.session_slots.acquire(target.address).await;
@@ -175,11 +176,5 @@ impl Transport {
         self.reporter.set_receiver(location);
         self.reporter.status.send_modify(|status| status.route.0 = self.node.calls.route(&target, Alpn::Data));
         Ok(session)
-    }
-
-    pub(super) fn data_target(&self, location: &Location) -> Target {
-        let state = self.node.state();
-        let member = self.destination.member(&state, location.member);
-        Target { cap: self.primary.to.clone(), address: location.data, key: member.map(|member| member.key) }
     }
 }

@@ -141,8 +141,8 @@ impl ReadMethod {
     pub fn open(&self) -> Result<DiskReader, Refusal> {
         match self {
             Self::Image(image) => Source::open(image).map(|source| DiskReader::Image(name_disk(source, &image.target))),
-            Self::Direct(direct) => Ok(DiskReader::Direct(direct.clone())),
-            Self::Point(point, target) => point.open_unverified(target).map(DiskReader::Point),
+            Self::Direct(direct) => Ok(DiskReader::Other(Box::new(direct.clone()))),
+            Self::Point(point, target) => point.open_unverified(target).map(DiskReader::Other),
             Self::Instants(config) => {
                 Ok(DiskReader::Slices(Box::new(SliceReader { config: config.clone(), current: Mutex::default() })))
             }
@@ -154,8 +154,8 @@ impl ReadMethod {
 pub(crate) enum DiskReader {
     Image(Source),
     Slices(Box<SliceReader>),
-    Point(Box<dyn Readable>),
-    Direct(DirectReader),
+    /// A recovery point, or an image that is read directly.
+    Other(Box<dyn Readable>),
 }
 
 impl DiskReader {
@@ -163,7 +163,7 @@ impl DiskReader {
     pub fn stamp(&self) -> Result<Option<FileStamp>, Refusal> {
         match self {
             Self::Image(source) => source.stamp(),
-            Self::Slices(_) | Self::Direct(_) | Self::Point(_) => Ok(None),
+            Self::Slices(_) | Self::Other(_) => Ok(None),
         }
     }
 
@@ -180,8 +180,7 @@ impl Readable for DiskReader {
         match self {
             Self::Image(source) => source.bytes(),
             Self::Slices(slices) => slices.config.disk.bytes,
-            Self::Direct(direct) => direct.bytes(),
-            Self::Point(point) => point.bytes(),
+            Self::Other(reader) => reader.bytes(),
         }
     }
 
@@ -189,8 +188,7 @@ impl Readable for DiskReader {
         match self {
             Self::Image(source) => source.run_at(offset, max),
             Self::Slices(slices) => slices.read(&mut |source| source.run_at(offset, max)),
-            Self::Direct(direct) => direct.run_at(offset, max),
-            Self::Point(point) => point.run_at(offset, max),
+            Self::Other(reader) => reader.run_at(offset, max),
         }
     }
 
@@ -198,13 +196,12 @@ impl Readable for DiskReader {
         match self {
             Self::Image(source) => source.read_at(offset, buffer),
             Self::Slices(slices) => slices.read(&mut |source| source.read_at(offset, buffer)),
-            Self::Direct(direct) => direct.read_at(offset, buffer),
-            Self::Point(point) => point.read_at(offset, buffer),
+            Self::Other(reader) => reader.read_at(offset, buffer),
         }
     }
 
     fn is_direct(&self) -> bool {
-        matches!(self, Self::Direct(_))
+        matches!(self, Self::Other(reader) if reader.is_direct())
     }
 }
 

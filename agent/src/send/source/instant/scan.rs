@@ -207,8 +207,7 @@ impl ScanJob {
         let max_bytes = match self.closing {
             SpoolLimit::Never => return Ok(None),
             SpoolLimit::Within(max_bytes) if dirty_bytes > max_bytes => return Ok(None),
-            SpoolLimit::Within(max_bytes) => Some(max_bytes),
-            SpoolLimit::Largest(max_bytes) => Some(max_bytes),
+            SpoolLimit::Within(max_bytes) | SpoolLimit::Largest(max_bytes) => Some(max_bytes),
             SpoolLimit::Only => None,
         };
         for disk in disks.iter_mut() {
