@@ -23,7 +23,7 @@ const L2_SLICE_BYTES: u64 = 4096;
 /// Number of cached L2 slices: the current and the previous slice of each reader thread.
 const L2_CACHE_SLICES: usize = 4;
 /// L2 entry flag for a compressed cluster.
-const COMPRESSED_FLAG: u64 = 1 << 62;
+pub(super) const COMPRESSED_FLAG: u64 = 1 << 62;
 /// L2 entry flag for a cluster that reads as zeroes.
 const ZERO_FLAG: u64 = 1;
 /// Number of subclusters per cluster, with extended L2 entries.

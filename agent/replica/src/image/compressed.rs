@@ -3,12 +3,11 @@
 use std::fs::File;
 use std::path::Path;
 
+use super::clusters::COMPRESSED_FLAG;
 use super::file_system::is_on_zfs;
 use super::holes::next_data;
 use super::qcow2::{self, Layer, OFFSET_MASK};
 
-/// The flag of a compressed cluster in an L2 entry.
-const COMPRESSED_FLAG: u64 = 1 << 62;
 /// Each L2 table costs a seek, so larger images are sampled. With default clusters, this many cover 16 GiB.
 const MAX_SAMPLED_TABLES: usize = 32;
 /// Past this many extents, the rest of a file counts as data.

@@ -13,6 +13,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::durable::fault;
+use super::file_system::ZFS;
 use super::holes;
 use super::links::metadata_identity;
 use super::regions::REGION_BYTES;
@@ -22,9 +23,6 @@ use super::tree::BLOCK_BYTES;
 /// The strictest alignment that `O_DIRECT` requires of a read's address, offset and length.
 const ALIGNMENT: usize = BLOCK_BYTES as usize;
 
-/// The statfs(2) type of ZFS. Seeking for holes in a busy ZFS file waits for a transaction group to be written
-/// (`zfs_dmu_offset_next_sync`), so holes are only queried where the file reads as zeroes.
-const ZFS_MAGIC: u32 = 0x2fc1_2fc1;
 /// The default ZFS record size, which is also the size of the smallest hole.
 const ZFS_RECORD_BYTES: u64 = 128 << 10;
 
@@ -116,7 +114,9 @@ impl Readable for DirectFile {
         if !file.metadata().is_ok_and(|stat| stat.is_file()) {
             return Ok(Stretch { hole: false, length: max });
         }
-        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|stat| stat.f_type as u32 == ZFS_MAGIC);
+        // Seeking for holes in a busy ZFS file waits for a transaction group to be written
+        // (`zfs_dmu_offset_next_sync`), so holes are only queried where the file reads as zeroes.
+        let is_zfs = rustix::fs::fstatfs(&file).is_ok_and(|stat| stat.f_type as u32 == ZFS);
         match if is_zfs { self.probe_data(offset, max)? } else { None } {
             Some(data) => Ok(data),
             None => holes::stretch_at(&file, &self.path, offset, max),

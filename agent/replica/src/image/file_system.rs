@@ -9,7 +9,7 @@ const F2FS: u32 = 0xf2f5_2010;
 const OVERLAY: u32 = 0x794c_7630;
 const TMPFS: u32 = 0x0102_1994;
 const XFS: u32 = 0x5846_5342;
-const ZFS: u32 = 0x2fc1_2fc1;
+pub(super) const ZFS: u32 = 0x2fc1_2fc1;
 
 /// The file in which exportfs(8) lists this host's NFS exports.
 const NFS_EXPORTS_PATH: &str = "/var/lib/nfs/etab";

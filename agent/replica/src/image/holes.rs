@@ -15,6 +15,8 @@ use super::source::Stretch;
 
 /// Maximum size of one write of zeroes, on file systems that cannot punch holes.
 const ZERO_WRITE_BYTES: u64 = 1 << 20;
+/// Number of bytes to copy at a time.
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// Returns the offset of the first data at or after `offset`, or `u64::MAX` if there is none. Without `SEEK_DATA`
 /// support, the whole file counts as data.
@@ -66,21 +68,31 @@ pub(crate) fn stretch_at(file: &File, path: &Path, offset: u64, max: u64) -> Res
 
 /// Copies a file without filling its holes, and syncs the copy.
 pub(super) fn copy_sparse(from: &Path, to: &Path) -> Result<(), Refusal> {
+    copy_sparse_with(from, to, |_| Ok(()))
+}
+
+/// Like [`copy_sparse`], but calls `reserve` with the size of each write before making it.
+pub(super) fn copy_sparse_with(
+    from: &Path,
+    to: &Path,
+    mut reserve: impl FnMut(u64) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
     let read_error = |error| fault("read", from, &error);
     let write_error = |error| fault("write", to, &error);
     let source = File::open(from).map_err(read_error)?;
-    let bytes = source.metadata().map_err(read_error)?.len();
+    let length = source.metadata().map_err(read_error)?.len();
     let copy = super::durable::create(to)?;
-    copy.set_len(bytes).map_err(write_error)?;
-    let mut offset = 0;
-    while offset < bytes {
-        let run = stretch_at(&source, from, offset, (bytes - offset).min(4 << 20))?;
-        if !run.hole {
-            let mut data = vec![0; run.length as usize];
-            source.read_exact_at(&mut data, offset).map_err(read_error)?;
-            copy.write_all_at(&data, offset).map_err(write_error)?;
+    copy.set_len(length).map_err(write_error)?;
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    let mut done = 0;
+    while let Some(data) = next_data(&source, done).map_err(read_error)?.filter(|data| data.start < length) {
+        done = data.end.min(length);
+        for at in (data.start..done).step_by(COPY_BUFFER_BYTES) {
+            let piece = &mut buffer[..(done - at).min(COPY_BUFFER_BYTES as u64) as usize];
+            reserve(piece.len() as u64)?;
+            source.read_exact_at(piece, at).map_err(read_error)?;
+            copy.write_all_at(piece, at).map_err(write_error)?;
         }
-        offset += run.length;
     }
     super::durable::sync(&copy, to)
 }

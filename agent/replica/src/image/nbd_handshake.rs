@@ -127,9 +127,7 @@ pub(super) fn handshake(
 
 /// Encodes a string with a 32-bit length prefix.
 fn encode_string(text: &str) -> Vec<u8> {
-    let mut bytes = (text.len() as u32).to_be_bytes().to_vec();
-    bytes.extend(text.as_bytes());
-    bytes
+    [&(text.len() as u32).to_be_bytes()[..], text.as_bytes()].concat()
 }
 
 /// Sends an option and passes intermediate replies to `on_reply`. Returns the last reply's type, [`REP_ACK`] or an
@@ -141,11 +139,8 @@ fn send_option(
     body: &[u8],
     on_reply: &mut dyn FnMut(u32, &[u8]) -> io::Result<()>,
 ) -> io::Result<u32> {
-    let mut request = OPTION_MAGIC.to_be_bytes().to_vec();
-    request.extend(option.to_be_bytes());
-    request.extend((body.len() as u32).to_be_bytes());
-    request.extend(body);
-    stream.write_all(&request)?;
+    let length = (body.len() as u32).to_be_bytes();
+    stream.write_all(&[&OPTION_MAGIC.to_be_bytes()[..], &option.to_be_bytes(), &length, body].concat())?;
     for _ in 0..MAX_REPLIES {
         if read_u64(reader)? != OPTION_REPLY_MAGIC || read_u32(reader)? != option {
             return handshake_error("the server's reply does not match the request");

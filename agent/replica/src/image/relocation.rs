@@ -3,8 +3,8 @@
 //! The copy is created as `PATH.new`. Then `PATH` is renamed to `PATH.old`, and `PATH.new` to `PATH`. After a crash, a
 //! missing `PATH` is restored from `PATH.old`, and any leftovers are deleted.
 
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
@@ -13,9 +13,6 @@ use super::durable::{self, fault, folder_of};
 use super::holes;
 use super::links::identity;
 use super::room::Allowance;
-
-/// Number of bytes to copy at a time.
-const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// A directory and the location where its content should be stored.
 #[derive(Debug)]
@@ -121,31 +118,13 @@ fn copy_folder(from: &Path, to: &Path, allowance: &mut Allowance) -> Result<(), 
     if from.try_exists().map_err(list_error)? {
         for entry in fs::read_dir(from).map_err(list_error)? {
             let entry = entry.map_err(list_error)?;
-            let copy = if entry.path().is_dir() { copy_folder } else { copy_file };
-            copy(&entry.path(), &to.join(entry.file_name()), allowance)?;
+            let (original, copy) = (entry.path(), to.join(entry.file_name()));
+            match original.is_dir() {
+                true => copy_folder(&original, &copy, allowance)?,
+                // The index of a thin disk is mostly holes.
+                false => holes::copy_sparse_with(&original, &copy, |bytes| allowance.take(bytes))?,
+            }
         }
     }
     durable::sync_folder(to)
-}
-
-/// Copies a file and preserves its holes, since the index of a thin disk is mostly holes.
-fn copy_file(from: &Path, to: &Path, allowance: &mut Allowance) -> Result<(), Refusal> {
-    let read_error = |error| fault("read", from, &error);
-    let write_error = |error| fault("write", to, &error);
-    let source = File::open(from).map_err(read_error)?;
-    let length = source.metadata().map_err(read_error)?.len();
-    let copy = durable::create(to)?;
-    copy.set_len(length).map_err(write_error)?;
-    let mut buffer = vec![0; COPY_BUFFER_BYTES];
-    let mut done = 0;
-    while let Some(data) = holes::next_data(&source, done).map_err(read_error)?.filter(|data| data.start < length) {
-        done = data.end.min(length);
-        for at in (data.start..done).step_by(COPY_BUFFER_BYTES) {
-            let piece = &mut buffer[..(done - at).min(COPY_BUFFER_BYTES as u64) as usize];
-            allowance.take(piece.len() as u64)?;
-            source.read_exact_at(piece, at).map_err(read_error)?;
-            copy.write_all_at(piece, at).map_err(write_error)?;
-        }
-    }
-    durable::sync(&copy, to)
 }

@@ -20,14 +20,12 @@ use super::change_set::ChangeSetReader;
 use super::entry::Entry;
 use super::indirect::stored_in;
 use super::qemu::WritableImage;
-use super::regions::REGION_BYTES;
+use super::regions::{REGION_BLOCKS, REGION_BYTES};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::unchanged::{Volumes, uncache};
 use super::{HashIndex, Image, IndexFolder, Readable, block_hashes, extent, links};
 use crate::codes;
 use crate::evidence::{self, Data, ONLY_COPY, Uses};
-
-const REGION_BLOCKS: u64 = REGION_BYTES / BLOCK_BYTES;
 
 /// One disk of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
