@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use landfall_proto::Refusal;
 
 use super::entry::IndexForm;
-use super::index::{HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN};
+use super::index::{HASH_BYTES, HashIndex, TABLE_OFFSET};
 use super::source::Readable;
 use super::tree::{BLOCK_BYTES, Hash, LEAF_BYTES};
 use super::zeroes;
@@ -130,7 +130,8 @@ pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
 pub(crate) fn data_end(index: &HashIndex) -> Result<u64, Refusal> {
     let data_end_in = |region: u64| {
         let first = region * REGION_BLOCKS;
-        let last = index.read_stored(first, REGION_BLOCKS)?.iter().rposition(|hash| *hash != UNKNOWN);
+        let hashes = index.read_stored(first, REGION_BLOCKS)?;
+        let last = (0..hashes.len()).rfind(|at| !index.matches_data(first + *at as u64, hashes[*at], None));
         Ok::<_, Refusal>(last.map(|last| index.disk_bytes().min((first + last as u64 + 1) * BLOCK_BYTES)))
     };
     // The blocks after the last full region are not covered by the search below.
