@@ -32,10 +32,7 @@ impl FailedOverVms {
         end: End,
     ) -> Result<Option<Refusal>, Refusal> {
         let host = host_facts(&self.node, file_uses(&self.node, replica.vm.id).await).await?;
-        let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        let (store, keep_reason) =
-            blocking(move || store.close_run(id, &end, &host).map(|keep_reason| (store, keep_reason))).await?;
-        self.replicas.refresh_stats(replica.vm.id, replica.epoch, &store);
+        let keep_reason = self.replicas.change_store(replica, move |store| store.close_run(id, &end, &host)).await?;
         self.lock_backing_files(replica.vm.id).await.map(|()| keep_reason)
     }
 
@@ -48,11 +45,8 @@ impl FailedOverVms {
     ) -> Result<(), Refusal> {
         let (vm, host) = (replica.vm.id, host_facts(&self.node, uses).await?);
         let should_warn = matches!(end, End::Left(_));
-        let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        let (store, kept_branches) =
-            blocking(move || store.close_failovers(&end, &host).map(|kept_branches| (store, kept_branches))).await?;
-        self.replicas.refresh_stats(vm, replica.epoch, &store);
-        drop(store);
+        let kept_branches =
+            self.replicas.change_store(replica, move |store| store.close_failovers(&end, &host)).await?;
         self.lock_backing_files(vm).await?;
         if !replica.is_kept_at(self.node.me) {
             // Close the store, which was opened only for this. Copying the replica or deleting the branch needs the

@@ -51,9 +51,9 @@ impl FailedOverVms {
         let Some(images) = resumed_images(&self.node.state(), vm, id) else { return Ok(None) };
         if has_files {
             let uses = Ok(file_uses(&self.node, vm).await?);
-            let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
-            let store = blocking(move || return_branch(&mut store, id, images.branch, &uses).map(|()| store)).await?;
-            self.replicas.refresh_stats(vm, run.replica.epoch, &store);
+            self.replicas
+                .change_store(&run.replica, move |store| return_branch(store, id, images.branch, &uses))
+                .await?;
         }
         Ok(self.replicas.find_branch(vm, images.branch).await?.filter(|branch| !branch.files.is_empty()))
     }

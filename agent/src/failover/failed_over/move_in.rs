@@ -19,7 +19,6 @@ use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::replication::assignment;
-use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
 impl FailedOverVms {
@@ -46,17 +45,11 @@ impl FailedOverVms {
         let sent_point = final_point.as_ref().map(|final_point| point_name(&final_point.point));
         let epochs = assignment::local_sender_epochs(&self.node.state(), &run.replica)?;
         let clock = Arc::clone(&self.node.outside.clock);
-        let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
-        let (store, point) = blocking(move || {
-            let point = match sent_point {
-                Some(point) => store.record_run_taken(&folder, next).map(|()| point)?,
-                None => store.take_in_run(&folder, next, &epochs, clock.as_ref())?,
-            };
-            Ok((store, point))
-        })
-        .await?;
-        self.replicas.refresh_stats(vm, run.replica.epoch, &store);
-        drop(store);
+        let recording = self.replicas.change_store(&run.replica, move |store| match sent_point {
+            Some(point) => store.record_run_taken(&folder, next).map(|()| point),
+            None => store.take_in_run(&folder, next, &epochs, clock.as_ref()),
+        });
+        let point = recording.await?;
         // Wait for a fresh report, or the site run would mistake an old one for the VM's next start.
         self.node.vms.wait_for_power_state(vm, false).await;
         self.node.proposer.commit(history_command(vm, HistoryStep::MoveIn(point))).await.map(drop)

@@ -91,18 +91,17 @@ impl Failbacks {
                 || state.site.is_being_restored(*vm)
                 || state.site.restore_of(*vm).is_some()
         };
-        self.disks.write_states.lock().retain(|vm, _| is_active(vm));
-        // Release the volumes held for rounds. A failback through a replica opens them itself.
-        for (_, write_state) in
-            self.disks.write_states.lock().iter_mut().filter(|(vm, _)| !state.site.inbound.contains(vm))
-        {
-            write_state.rounds = None;
-        }
-        // Discard the findings of an earlier failback, which do not apply to the next.
         let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
-        for (_, write_state) in self.disks.write_states.lock().iter_mut().filter(|(vm, _)| is_idle(vm)) {
-            *write_state = WriteState { rounds: write_state.rounds.take(), ..WriteState::default() };
-        }
+        self.disks.write_states.lock().retain(|vm, write_state| {
+            if !state.site.inbound.contains(vm) {
+                // Release the volumes held for rounds. A failback through a replica opens them itself.
+                write_state.rounds = None;
+            } else if is_idle(vm) {
+                // Discard the findings of an earlier failback, which do not apply to the next.
+                *write_state = WriteState { rounds: write_state.rounds.take(), ..WriteState::default() };
+            }
+            is_active(vm)
+        });
         self.admissions.retain_arrivals(|vm| is_active(vm) && !is_idle(vm));
     }
 
@@ -271,9 +270,7 @@ impl Failbacks {
         if !own_disks.excluded.is_empty() {
             let branch = temporary_disks_branch(run.id);
             let name = PointName { sequence: point.sequence, root: point.root };
-            let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
-            let store = blocking(move || store.hold_point(branch, name).map(|()| store)).await?;
-            self.replicas.refresh_stats(vm, run.replica.epoch, &store);
+            self.replicas.change_store(&run.replica, move |store| store.hold_point(branch, name)).await?;
             let note = regained_disks_note(&own_disks.excluded, &format!("branch {branch}"));
             let message = format!(
                 "{}: {note}; \

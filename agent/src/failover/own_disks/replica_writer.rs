@@ -243,19 +243,15 @@ impl Failbacks {
         let missing_error = no_images_error(&self.node.name);
         let until = branch_expiry(&self.node);
         let point = pass.point();
-        let mut store = self.replicas.store(replica).await?.lock_owned().await;
-        let (store, source) = blocking(move || {
+        let pinning = self.replicas.change_store(replica, move |store| {
             let empty_record = || can_add_images.then(|| store.no_old_images(left_by));
             let mut old = store.old_images(left_by).or_else(empty_record).ok_or(missing_error)?;
             old.leave_out(state.site.excluded(vm));
             store.hold_old_point(&mut old, until)?;
             let earlier = old.points().filter_map(|point| store.pin(Some(point)).ok()).collect();
-            let to = store.pin(point)?;
-            Ok((store, WriteSource { old, to, earlier }))
-        })
-        .await?;
-        self.replicas.refresh_stats(vm, replica.epoch, &store);
-        Ok(source)
+            Ok(WriteSource { old, to: store.pin(point)?, earlier })
+        });
+        pinning.await
     }
 
     /// Reserves the planned images, writes them, and releases those that are complete.

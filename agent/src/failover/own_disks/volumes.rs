@@ -220,14 +220,19 @@ impl OwnImages {
     }
 
     /// Locks `vm`, blocks all VMs of the site from using the images on behalf of the operation `token`, and opens them.
-    /// Fails if another VM uses an image. `volumes` are the volumes still held from an earlier write.
+    /// Fails if another VM uses an image. `retired` is the VM's archived definition, if it has no current one.
+    /// `volumes` are the volumes still held from an earlier write.
     pub(in crate::failover::own_disks) async fn hold_images(
         &self,
         vm: VmId,
         token: PromotionId,
-        reservation: Reservation,
+        images: Vec<Image>,
+        retired: Option<String>,
         mut volumes: Volumes,
     ) -> Result<(Uses, Volumes), Refusal> {
+        let mut reservation = Reservation { images, terms: Terms::default() };
+        reservation.terms.in_place = true;
+        reservation.terms.retired = retired;
         let Reservation { images, terms } = &reservation;
         self.local.lock(vm, true).await?;
         let uses = self.search_uses(vm, images.clone()).await;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{OldCopy, Peer};
 use landfall_store::State;
@@ -59,28 +58,18 @@ async fn send_due_notices(node: &Node, answered: &mut BTreeMap<Notice, Instant>)
 async fn notify_site(node: &Node, peer: &Peer, notices: &[(Notice, &OldCopy)]) -> Vec<Notice> {
     let mut delivered = Vec::new();
     for (notice, old_copy) in notices.iter().filter(|(notice, _)| notice.site == peer.list.cap) {
-        match send_notice(node, peer, notice, old_copy).await {
+        let branch = rpc::branch(notice.vm, old_copy.back.id, old_copy.parent, old_copy.back.point);
+        let mut answer = peers::ask_peer(node, peer, &branch).await;
+        if notice.runs_here && matches!(answer, Ok(Ok(()))) {
+            // This dry-run reversal tells the other site which of the notifying sites has the VM.
+            let reverse_check = rpc::reverse(notice.vm, old_copy.back, old_copy.parent, true);
+            answer = peers::ask_peer(node, peer, &reverse_check).await.map(|reply| reply.map(drop));
+        }
+        match answer {
             Err(_) => break,
             Ok(Err(refusal)) if refusal.is_retryable() => break,
             Ok(_) => delivered.push(notice.clone()),
         }
     }
     delivered
-}
-
-/// Sends one notice. The outer error means that `peer` did not respond.
-async fn send_notice(
-    node: &Node,
-    peer: &Peer,
-    notice: &Notice,
-    old_copy: &OldCopy,
-) -> Result<Result<(), Refusal>, Refusal> {
-    let branch = rpc::branch(notice.vm, old_copy.back.id, old_copy.parent, old_copy.back.point);
-    let answer = peers::ask_peer(node, peer, &branch).await?;
-    if answer.is_err() || !notice.runs_here {
-        return Ok(answer);
-    }
-    // This dry-run reversal tells the other site which of the notifying sites has the VM.
-    let reverse_check = rpc::reverse(notice.vm, old_copy.back, old_copy.parent, true);
-    Ok(peers::ask_peer(node, peer, &reverse_check).await?.map(drop))
 }

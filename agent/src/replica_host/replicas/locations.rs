@@ -122,14 +122,10 @@ impl Locations {
     /// have moved to this site.
     pub(crate) fn test_folders(&self, state: &State, filter: impl Fn(VmId) -> bool) -> Vec<(VmId, PathBuf)> {
         let vm_folders = |vm: VmId| {
-            let matches_storage = |storage: &StorageName| {
-                state.replicas.get(&vm).is_none_or(|replica| self.location(&replica.storage, vm) == *storage)
-            };
-            self.candidate_folders(vm)
-                .into_iter()
-                .filter(|(storage, _)| matches_storage(storage))
-                .map(|(_, folder)| (vm, folder))
-                .collect::<Vec<_>>()
+            let location = state.replicas.get(&vm).map(|replica| self.location(&replica.storage, vm));
+            let mut folders = self.candidate_folders(vm);
+            folders.retain(|(storage, _)| location.as_ref().is_none_or(|location| location == storage));
+            folders.into_iter().map(move |(_, folder)| (vm, folder))
         };
         let moved = state.lineages.keys().filter(|vm| !state.replicas.contains(vm));
         state.replicas.keys().chain(moved).copied().filter(|vm| filter(*vm)).flat_map(vm_folders).collect()

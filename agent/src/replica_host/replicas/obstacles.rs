@@ -21,16 +21,12 @@ impl Obstacles {
     /// Sets or clears the obstacle of `vm`. Returns true if the obstacle is new or its error code has changed.
     pub(crate) fn update(&self, vm: VmId, obstacle: Option<Refusal>) -> bool {
         let mut obstacles = self.0.lock();
-        match obstacle {
-            Some(refusal) => {
-                let code = refusal.code.clone();
-                obstacles.insert(vm, refusal).is_none_or(|before| before.code != code)
-            }
-            None => {
-                obstacles.remove(&vm);
-                false
-            }
-        }
+        let Some(refusal) = obstacle else {
+            obstacles.remove(&vm);
+            return false;
+        };
+        let code = refusal.code.clone();
+        obstacles.insert(vm, refusal).is_none_or(|before| before.code != code)
     }
 
     /// Keeps only the obstacles of the VMs for which `should_keep` returns true.

@@ -127,12 +127,10 @@ impl Registrar {
         if !obsolete.is_empty() && self.node.consensus.status().leader.is_some() {
             self.unregister_all(service.as_ref(), &obsolete).await;
         }
-        for vm in registered.keys().filter(|vm| filter(vm)) {
-            if state.replicas.get(vm).is_none_or(|replica| replica.receiver() != self.node.me) {
-                self.node.registered.send_modify(|registered| {
-                    Arc::make_mut(registered).remove(vm);
-                });
-            }
+        for vm in registered.keys().filter(|vm| filter(vm) && !is_hosted_here(vm)) {
+            self.node.registered.send_modify(|registered| {
+                Arc::make_mut(registered).remove(vm);
+            });
         }
     }
 

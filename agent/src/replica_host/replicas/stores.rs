@@ -58,8 +58,8 @@ pub struct Stores {
     pub(crate) retention: Retention,
     pub(crate) statistics: Statistics,
     pub(super) open: AsyncMutex<BTreeMap<VmId, SharedStore>>,
-    /// The number of active readers of each replica's files, such as exports, restores and verifications.
-    readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
+    /// The guard shared by the readers of each replica's files, such as exports, restores and verifications.
+    readers: Mutex<BTreeMap<VmId, ReadGuard>>,
     /// The running or finished replay of each replica, kept until a request collects the outcome or the store closes.
     pub(super) replays: Mutex<BTreeMap<VmId, (Which, ReplayOutcome)>>,
     progress_counters: Mutex<BTreeMap<VmId, Pulse>>,
@@ -111,6 +111,18 @@ impl Stores {
         let store = Arc::new(AsyncMutex::new(store));
         open.insert(vm, Arc::clone(&store));
         Ok(store)
+    }
+
+    /// Runs `change` on the locked store on a blocking thread. If it succeeds, refreshes the replica's statistics.
+    pub(crate) async fn change_store<T: Send + 'static>(
+        &self,
+        replica: &Replica,
+        change: impl FnOnce(&mut ReplicaStore) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let mut store = self.store(replica).await?.lock_owned().await;
+        let (result, store) = blocking(move || Ok((change(&mut store)?, store))).await?;
+        self.refresh_stats(replica.vm.id, replica.epoch, &store);
+        Ok(result)
     }
 
     async fn open_store(&self, replica: &Replica) -> Result<ReplicaStore, Refusal> {
@@ -294,8 +306,9 @@ impl Stores {
 
     /// Marks the replica's files as in use until the returned guard is dropped.
     pub(crate) fn read_guard(&self, vm: VmId) -> ReadGuard {
-        *self.readers.lock().entry(vm).or_default() += 1;
-        ReadGuard { vm, readers: Arc::clone(&self.readers) }
+        let mut readers = self.readers.lock();
+        readers.retain(|_, guard| Arc::strong_count(guard) > 1);
+        Arc::clone(readers.entry(vm).or_default())
     }
 
     /// Returns true if the replica's files have an active reader.
@@ -304,8 +317,8 @@ impl Stores {
     }
 
     /// Returns the number of active readers of the replica's files.
-    pub(crate) fn reader_count(&self, vm: VmId) -> u32 {
-        self.readers.lock().get(&vm).copied().unwrap_or(0)
+    pub(crate) fn reader_count(&self, vm: VmId) -> usize {
+        self.readers.lock().get(&vm).map_or(0, |guard| Arc::strong_count(guard) - 1)
     }
 
     /// Moves a superseded replica's files away for deletion, if its manifest still equals `expected`. No store can be
@@ -372,19 +385,4 @@ fn error_stats(epoch: Epoch, fault: &Refusal) -> HolderFigures {
 }
 
 /// A guard that marks a replica's files as in use.
-pub(crate) struct ReadGuard {
-    vm: VmId,
-    readers: Arc<Mutex<BTreeMap<VmId, u32>>>,
-}
-
-impl Drop for ReadGuard {
-    fn drop(&mut self) {
-        let mut readers = self.readers.lock();
-        if let Some(count) = readers.get_mut(&self.vm) {
-            *count -= 1;
-            if *count == 0 {
-                readers.remove(&self.vm);
-            }
-        }
-    }
-}
+pub(crate) type ReadGuard = Arc<()>;

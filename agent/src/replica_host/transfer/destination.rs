@@ -13,7 +13,6 @@ use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
-use landfall_proto::message::control::ProofFigures;
 use landfall_proto::message::data::{
     CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello, RUNS_MAX,
 };
@@ -94,11 +93,7 @@ impl IncomingTransfer<'_> {
                 Happening::info("replica_moved", message).with("epoch", &epoch)
             }
             (CopyAnswer::Admitted, Purpose::Join) => {
-                let mut states = node.consensus.watch_state();
-                let joined = states.wait_for(|state| {
-                    state.replicas.get(&vm).is_none_or(|replica| !Purpose::Join.is_assigned(replica, node.me))
-                });
-                drop(timeout(IO_TIMEOUT, joined).await);
+                self.wait_while_assigned().await;
                 let message =
                     format!("this host now has a copy of the replica of {} ({bytes} bytes copied)", replica.vm.name);
                 Happening::info("copy_joined", message)
@@ -120,15 +115,19 @@ impl IncomingTransfer<'_> {
     async fn outcome_after_disconnect(&self, broken: Refusal) -> Result<CopyAnswer, Refusal> {
         let (vm, me, purpose) = (self.replica.vm.id, self.node.me, self.purpose);
         tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete; waiting for the replica host to commit it");
-        let mut states = self.node.consensus.watch_state();
-        let settled =
-            states.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| !purpose.is_assigned(replica, me)));
-        drop(timeout(IO_TIMEOUT, settled).await);
+        self.wait_while_assigned().await;
         match self.node.state().replicas.get(&vm) {
             Some(replica) if purpose == Purpose::Hold && replica.holder == me => Ok(CopyAnswer::Handed(replica.epoch)),
             Some(replica) if purpose == Purpose::Join && replica.in_sync.contains(&me) => Ok(CopyAnswer::Admitted),
             _ => Err(broken),
         }
+    }
+
+    async fn wait_while_assigned(&self) {
+        let is_assigned = |replica: &Replica| self.purpose.is_assigned(replica, self.node.me);
+        let mut states = self.node.consensus.watch_state();
+        let settled = states.wait_for(|state| !state.replicas.get(&self.replica.vm.id).is_some_and(is_assigned));
+        drop(timeout(IO_TIMEOUT, settled).await);
     }
 
     /// Runs the passes during which replication continues, until little enough remains for the final pass.
@@ -181,7 +180,8 @@ impl IncomingTransfer<'_> {
         tracing::warn!(vm = %self.replica.vm.name, point, "a copied recovery point is damaged; asking the replica host to verify the original");
         let (mut start, mut last_bytes, mut last_progress) = (true, 0, Instant::now());
         loop {
-            let progress = self.verify_at_source(point, start).await?;
+            let question = rpc::prove(self.replica.vm.id, point, start);
+            let progress = question.ask_member(self.node, self.replica.holder, IO_TIMEOUT, codes::COPY_BROKEN).await?;
             start = false;
             if progress.damage.is_some() {
                 return Ok(());
@@ -202,11 +202,6 @@ impl IncomingTransfer<'_> {
             client.send_keepalive().await?;
             sleep(VERIFY_POLL_INTERVAL).await;
         }
-    }
-
-    async fn verify_at_source(&self, point: u64, begin: bool) -> Result<ProofFigures, Refusal> {
-        let holder = self.replica.holder;
-        rpc::prove(self.replica.vm.id, point, begin).ask_member(self.node, holder, IO_TIMEOUT, codes::COPY_BROKEN).await
     }
 
     /// Reports the points that are damaged here because they were damaged at the source.

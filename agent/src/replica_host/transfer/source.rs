@@ -153,8 +153,8 @@ impl SourceSession<'_> {
     /// Commits the caller as the new replica host. This node acknowledges no change set until the outcome is known.
     async fn commit_handover(&self, replica: &Replica) -> Result<Epoch, Refusal> {
         let CopyParams { to, vm, epoch } = self.params;
-        self.commit_until_answered(self.admit_command(replica)).await?;
-        match self.commit_until_answered(Command::Assign { vm, epoch, to }).await? {
+        commit_until_answered(self.node, vm, self.admit_command(replica)).await?;
+        match commit_until_answered(self.node, vm, Command::Assign { vm, epoch, to }).await? {
             Outcome::Epoch(epoch) => {
                 // Notify in the background, so that an unreachable primary cannot delay the answer.
                 self.node.tasks.spawn(peers::announce_holder(self.node.clone(), vm, epoch));
@@ -189,10 +189,6 @@ impl SourceSession<'_> {
         outcome.await.unwrap_or_else(|_| {
             Err(Refusal::new(Class::Failed, codes::ENDED, "this host is no longer a member of the site"))
         })
-    }
-
-    async fn commit_until_answered(&self, command: Command) -> Result<Outcome, Refusal> {
-        commit_until_answered(self.node, self.params.vm, command).await
     }
 }
 

@@ -152,20 +152,14 @@ impl Restores {
         check_measured(report)?;
         let has_disk_identities =
             self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES);
-        let matches = match has_disk_identities {
-            true => {
-                match rewind::ask_replica_site(
-                    &self.node,
-                    primary,
-                    RewindRequest::SameDisks(Form, content_root_of(wanted)),
-                )
-                .await?
-                {
-                    RewindAnswer::SameDisks(_, _, matches) => matches,
-                    _ => return Err(unexpected_response_error("the replica host")),
-                }
+        let matches = if has_disk_identities {
+            let request = RewindRequest::SameDisks(Form, content_root_of(wanted));
+            match rewind::ask_replica_site(&self.node, primary, request).await? {
+                RewindAnswer::SameDisks(_, _, matches) => matches,
+                _ => return Err(unexpected_response_error("the replica host")),
             }
-            false => compat::match_by_name(&present, wanted),
+        } else {
+            compat::match_by_name(&present, wanted)
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
         Ok(DiskMapping { primary, images, present, wanted, matches, damaged: Objections::new() })

@@ -16,8 +16,7 @@ use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{BLOCK_BYTES, durable};
 use landfall_replica::internal::{Recovering, check_responds};
 use landfall_store::State;
-use landfall_vm::service::{Image, Terms};
-use landfall_vm::site::Reservation;
+use landfall_vm::service::Image;
 
 use super::record::RestoreJob;
 use super::{Restore, restore_ended_error};
@@ -45,7 +44,7 @@ struct OpenTarget {
 }
 
 /// Returns true while the restore `token` is active, or half-written images still need its data.
-fn is_restore_needed(state: &State, vm: VmId, token: PromotionId) -> bool {
+pub(super) fn is_restore_needed(state: &State, vm: VmId, token: PromotionId) -> bool {
     state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.site.half_restored.contains(&vm)
 }
 
@@ -236,12 +235,7 @@ impl Restores {
                 Ok((images.collect(), disks.volumes.clone()))
             })
             .await?;
-        let mut terms = Terms::default();
-        terms.in_place = true;
-        self.disks
-            .hold_images(job.vm, job.record.token, Reservation { images, terms }, volumes)
-            .await
-            .map(|(uses, _)| uses)
+        Ok(self.disks.hold_images(job.vm, job.record.token, images, None, volumes).await?.0)
     }
 
     /// Reads and hashes the images whose content is unknown. Performs blocking I/O.

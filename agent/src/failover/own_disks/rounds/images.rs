@@ -16,7 +16,6 @@ use landfall_vm::admission::{Candidate, FetchedDefinition, Freshness};
 use landfall_vm::launching::{MACHINE_DISK, is_disk_of_guest};
 use landfall_vm::retired::retired_definition;
 use landfall_vm::service::{Image, Terms, VmReport, VmRole};
-use landfall_vm::site::Reservation;
 
 use super::definition::is_in_definition;
 use super::{ActiveRound, FailbackDisks};
@@ -229,16 +228,15 @@ impl Failbacks {
     /// Confirms that the VM is off on every host, then reserves and opens its images.
     pub(super) async fn hold_round_images(&self, failback: &FailbackDisks) -> Result<Uses, Refusal> {
         let vm = failback.vm;
-        let mut terms = Terms::default();
-        terms.in_place = true;
+        let mut retired = None;
         match self.old_copy_report(vm).await? {
             Some(_) => drop(self.local.wait_until_stopped(vm).await?),
             None => {
-                terms.retired = self.archived_definition(failback).await?;
+                retired = self.archived_definition(failback).await?;
                 let is_old = |disk: &HomeDisk| disk.new_because.is_none();
                 // The old images can only be attached through the old definition. Without it the VM would be rolled
                 // back.
-                if terms.retired.is_none() && failback.disks.lock().disks().iter().any(is_old) {
+                if retired.is_none() && failback.disks.lock().disks().iter().any(is_old) {
                     return Err(unusable_image_error(
                         "the VM is no longer defined in libvirt at the home site".to_owned(),
                     )
@@ -247,9 +245,7 @@ impl Failbacks {
             }
         }
         let images = failback.images().into_iter().filter(is_guest_image).collect();
-        let (uses, _) =
-            self.disks.hold_images(vm, failback.id, Reservation { images, terms }, failback.volumes.clone()).await?;
-        Ok(uses)
+        Ok(self.disks.hold_images(vm, failback.id, images, retired, failback.volumes.clone()).await?.0)
     }
 
     async fn archived_definition(&self, failback: &FailbackDisks) -> Result<Option<String>, Refusal> {

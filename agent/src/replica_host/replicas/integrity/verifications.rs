@@ -19,7 +19,6 @@ pub(crate) struct Verification {
     pub(crate) was_modified: bool,
     /// True for a throttled background verification, which pauses for other work.
     pub(crate) is_throttled: bool,
-    pub(crate) bytes: u64,
     pub(crate) read_bytes: AtomicU64,
     pub(crate) outcome: Mutex<Option<Result<VerifyOutcome, Refusal>>>,
 }
@@ -40,7 +39,7 @@ impl Verification {
         Ok(ProofFigures {
             point: self.point.sequence,
             root: self.point.root,
-            bytes: self.bytes,
+            bytes: self.point.disks.iter().map(|disk| disk.bytes).sum(),
             read_bytes: self.read_bytes.load(Ordering::Relaxed),
             verified_at: outcome.as_ref().filter(|result| result.damage.is_none()).map(|result| result.finished_at),
             damage: outcome.as_ref().and_then(|result| result.damage.clone()),

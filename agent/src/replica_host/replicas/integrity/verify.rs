@@ -72,26 +72,20 @@ impl Integrity {
         point: Option<u64>,
         pace: Pace,
     ) -> Result<Arc<Verification>, Refusal> {
-        let store = self.stores.store(replica).await?;
-        let mut store = store.lock_owned().await;
-        let (pinned, known_damage, was_modified) = blocking(move || {
+        let mut store = self.stores.store(replica).await?.lock_owned().await;
+        let (pinned, verification) = blocking(move || {
             let pinned = store.pin(point)?;
-            let (known_damage, was_modified) =
-                (store.damage_of(pinned.entry()), store.is_touched(pinned.entry().sequence));
-            Ok((pinned, known_damage, was_modified))
+            let verification = Verification {
+                point: pinned.entry().clone(),
+                known_damage: store.damage_of(pinned.entry()),
+                was_modified: store.is_touched(pinned.entry().sequence),
+                is_throttled: matches!(pace, Pace::Slow(_)),
+                read_bytes: AtomicU64::new(0),
+                outcome: Mutex::new(None),
+            };
+            Ok((pinned, Arc::new(verification)))
         })
         .await?;
-        let bytes = pinned.entry().disks.iter().map(|disk| disk.bytes).sum();
-        let (read_bytes, outcome, is_throttled) = (AtomicU64::new(0), Mutex::new(None), matches!(pace, Pace::Slow(_)));
-        let verification = Arc::new(Verification {
-            point: pinned.entry().clone(),
-            known_damage,
-            was_modified,
-            is_throttled,
-            bytes,
-            read_bytes,
-            outcome,
-        });
         let (this, shared, replica) = (self.clone(), Arc::clone(&verification), replica.clone());
         self.verifications.lock().insert(replica.vm.id, Arc::clone(&verification));
         let read_guard = self.stores.read_guard(replica.vm.id);
@@ -142,15 +136,10 @@ impl Integrity {
         let (vm, at) = (replica.vm.id, self.node.outside.clock.wall());
         let (repaired, damage) = self.repair_point(replica, &verification.point, damage).await?;
         let ranges: Vec<String> = damage.iter().take(3).map(ToString::to_string).collect();
-        let store = self.stores.store(replica).await?;
-        let (mut guard, entry, known_damage) =
-            (store.lock_owned().await, verification.point.clone(), verification.known_damage.clone());
-        let (guard, damaged) = blocking(move || {
-            let damaged = guard.take_examined(&entry, at, &damage, &known_damage)?;
-            Ok((guard, damaged))
-        })
-        .await?;
-        self.stores.refresh_stats(vm, replica.epoch, &guard);
+        let (entry, known_damage) = (verification.point.clone(), verification.known_damage.clone());
+        let recording =
+            self.stores.change_store(replica, move |store| store.take_examined(&entry, at, &damage, &known_damage));
+        let damaged = recording.await?;
         let vm_runs_from_it =
             self.node.state().runs_from(vm).is_some_and(|point| point.root == verification.point.root);
         if ranges.is_empty() {

@@ -37,23 +37,17 @@ const DEFINITION_BYTES_MAX: u64 = 256 << 10;
 impl Inventory {
     /// Returns the replica folders on this node, each with its usage status.
     pub async fn list_stored(&self) -> Result<Vec<(ReplicaFolder, FileStatus)>, Refusal> {
-        let locations = self.node.config.storage.clone();
-        let vms = self.node.vms.vms();
-        let reported = vms.clone();
-        let stored = blocking(move || {
-            let folders = scan_locations(&locations);
-            Ok(folders
-                .into_iter()
-                .map(|stored| (is_used_by_vm(&stored, reported.as_deref()), stored))
-                .collect::<Vec<_>>())
-        });
-        let stored = stored.await?;
-        let state = self.node.state();
-        let with_status = stored.into_iter().map(|(used_by_vm, stored)| {
-            let status = self.file_status(&state, &stored, vms.is_some(), used_by_vm);
-            (stored, status)
-        });
-        Ok(with_status.collect())
+        let (this, vms) = (self.clone(), self.node.vms.vms());
+        blocking(move || {
+            let folders = scan_locations(&this.node.config.storage);
+            let with_status = |stored: ReplicaFolder| {
+                let used_by_vm = is_used_by_vm(&stored, vms.as_deref());
+                let status = this.file_status(&this.node.state(), &stored, vms.is_some(), used_by_vm);
+                (stored, status)
+            };
+            Ok(folders.into_iter().map(with_status).collect())
+        })
+        .await
     }
 
     /// Returns the status of `stored` once an operator has discarded its branches and failover images. The caller must

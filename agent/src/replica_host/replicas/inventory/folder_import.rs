@@ -136,7 +136,9 @@ impl Inventory {
         }
         node.proposer.commit(command).await?;
         // A store that was opened meanwhile has not claimed the folder.
-        self.close_former(vm).await;
+        if self.stores.locations.is_former(vm) {
+            self.stores.close(vm).await;
+        }
         let notes: String = report.notes.iter().map(|note| format!("; {note}")).collect();
         let message = format!("the replica of {name} from {home} was imported from this host's storage{notes}");
         node.events.record(Happening::info("replica_imported", message).vm(vm).node(&node.name));
@@ -162,11 +164,5 @@ impl Inventory {
             Ok(FolderFacts { manifest, record, standing, former_name, journal_seconds, runs, defined })
         });
         inspection.await
-    }
-
-    async fn close_former(&self, vm: VmId) {
-        if self.stores.locations.is_former(vm) {
-            self.stores.close(vm).await;
-        }
     }
 }

@@ -97,31 +97,22 @@ impl Points {
 
     /// Exports the disks of a recovery point as raw images into `folder`, which is created if needed.
     pub async fn export(&self, vm: VmId, point: Option<u64>, folder: PathBuf) -> Result<ExportSummary, Refusal> {
-        exports::run(&self.node, vm, "point export", &folder, |export| {
-            self.write_point(vm, point, folder.clone(), export)
-        })
-        .await
-    }
-
-    async fn write_point(
-        &self,
-        vm: VmId,
-        point: Option<u64>,
-        folder: PathBuf,
-        export: Arc<Export>,
-    ) -> Result<ExportSummary, Refusal> {
-        let read_guard = self.stores.read_guard(vm);
-        let store = self.stores.store(&self.stores.find_replica(vm).await?).await?;
-        let pinned = store.lock().await.pin(point)?;
-        blocking(move || {
-            let entry = pinned.entry();
-            export.begin(entry.disks.iter().map(|disk| disk.bytes).sum(), &folder)?;
-            pinned.export(&folder, &mut |bytes| export.report_progress(bytes))?;
-            let files = entry.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root)).collect();
-            drop(read_guard);
-            Ok(ExportSummary { point: entry.sequence, files })
-        })
-        .await
+        let destination = folder.clone();
+        let write_point = |export: Arc<Export>| async move {
+            let read_guard = self.stores.read_guard(vm);
+            let store = self.stores.store(&self.stores.find_replica(vm).await?).await?;
+            let pinned = store.lock().await.pin(point)?;
+            blocking(move || {
+                let entry = pinned.entry();
+                export.begin(entry.disks.iter().map(|disk| disk.bytes).sum(), &folder)?;
+                pinned.export(&folder, &mut |bytes| export.report_progress(bytes))?;
+                let files = entry.disks.iter().map(|disk| (disk.target.to_string(), disk.bytes, disk.root)).collect();
+                drop(read_guard);
+                Ok(ExportSummary { point: entry.sequence, files })
+            })
+            .await
+        };
+        exports::run(&self.node, vm, "point export", &destination, write_point).await
     }
 
     /// Pins the newest point for a failover and returns its number. Waits for a change set that is being applied.

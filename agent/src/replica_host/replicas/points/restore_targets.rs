@@ -30,10 +30,9 @@ impl Points {
     /// Pins `point` as the target of a restore. Each session of the restore renews the pin.
     pub(crate) async fn pin_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
         let listed = self.stores.stats(vm).await.map(|stats| stats.points).unwrap_or_default();
-        listed
-            .iter()
-            .find(|candidate| point_name(candidate) == point)
-            .ok_or_else(|| Refusal::not_found("point", &point.sequence.to_string()))?;
+        if listed.iter().all(|candidate| point_name(candidate) != point) {
+            return Err(Refusal::not_found("point", &point.sequence.to_string()));
+        }
         let state = self.node.state();
         if let Some(replica) =
             state.replicas.get(&vm).filter(|_| pinned_points(&state, vm).all(|pinned| pinned != point))

@@ -93,12 +93,9 @@ impl Space {
             return Ok(store);
         }
         let store = blocking(move || expire_points(&mut store).map(|()| store)).await?;
-        self.node
-            .state()
-            .replicas
-            .get(&vm)
-            .into_iter()
-            .for_each(|replica| self.stores.refresh_stats(vm, replica.epoch, &store));
+        if let Some(replica) = self.node.state().replicas.get(&vm) {
+            self.stores.refresh_stats(vm, replica.epoch, &store);
+        }
         Ok(store)
     }
 

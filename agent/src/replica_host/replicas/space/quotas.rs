@@ -279,14 +279,11 @@ impl Space {
     /// Returns the bytes that a replica uses or has reserved. For a replica on another node, returns its last committed
     /// size.
     fn used_bytes(&self, replica: &Replica) -> u64 {
+        let reserved_bytes = || self.reserved.lock().get(&replica.vm.id).copied().unwrap_or_default();
         match self.stores.folder(&replica.storage, replica.vm.id) {
-            Ok(folder) if replica.is_kept_at(self.node.me) => size_of(&folder) + self.reserved_bytes(replica.vm.id),
+            Ok(folder) if replica.is_kept_at(self.node.me) => size_of(&folder) + reserved_bytes(),
             _ => replica.allocated.0.unwrap_or_default(),
         }
-    }
-
-    fn reserved_bytes(&self, vm: VmId) -> u64 {
-        self.reserved.lock().get(&vm).copied().unwrap_or_default()
     }
 
     fn shortages(&self) -> MutexGuard<'_, BTreeMap<VmId, Shortage>> {

@@ -28,6 +28,7 @@ use super::record::LegacyPlan;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::required_headroom;
 use crate::failover::own_disks::fetch_session;
+use crate::failover::own_disks::restore::writing::is_restore_needed;
 use crate::failover::own_disks::restore::{Restores, restore_ended_error};
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::workers::blocking::blocking;
@@ -102,10 +103,7 @@ impl Restores {
         let plan = legacy_plan.clone();
         let writing = blocking(move || this.fill_log(vm, log, &plan, frames));
         // Half-written images need their remaining data even if the restore is gone from the committed state.
-        let is_wanted = |state: &State| {
-            state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == legacy_plan.token)
-                || state.site.half_restored.contains(&vm)
-        };
+        let is_wanted = |state: &State| is_restore_needed(state, vm, legacy_plan.token);
         let receiving = self.run_while(is_wanted, self.receive_frames(primary, legacy_plan.to, hello, frame_sender));
         let (written, received) = tokio::join!(writing, receiving);
         let next = written?;

@@ -5,8 +5,6 @@ use landfall_proto::id::VmId;
 use landfall_replica::evidence::Uses;
 use landfall_replica::image::durable;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_vm::service::Terms;
-use landfall_vm::site::Reservation;
 use parking_lot::Mutex;
 
 use super::record::{LegacyPlan, images_of};
@@ -21,16 +19,7 @@ use crate::node::workers::blocking::blocking;
 impl Restores {
     /// Blocks all VMs of the site from starting with the images, and opens them. Fails if anything but `vm` uses one.
     async fn hold_legacy_images(&self, vm: VmId, legacy_plan: &LegacyPlan) -> Result<(Uses, Volumes), Refusal> {
-        let mut terms = Terms::default();
-        terms.in_place = true;
-        self.disks
-            .hold_images(
-                vm,
-                legacy_plan.token,
-                Reservation { images: images_of(&legacy_plan.disks), terms },
-                Volumes::default(),
-            )
-            .await
+        self.disks.hold_images(vm, legacy_plan.token, images_of(&legacy_plan.disks), None, Volumes::default()).await
     }
 
     /// Checks all preconditions of the first write, and reserves the disk space for it.
