@@ -125,11 +125,8 @@ fn newly_stopped(before: &State, after: &State) -> Vec<NamedVm> {
 pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
     let (outcome, _) = node.proposer.commit(Command::Deauthorize(primary.clone())).await?;
-    let stopped = match outcome {
-        Outcome::Stopped(vms) => vms,
-        _ => Vec::new(),
-    };
-    let stopped: Vec<NamedVm> = stopped
+    let vms = if let Outcome::Stopped(vms) = outcome { vms } else { Vec::new() };
+    let stopped: Vec<NamedVm> = vms
         .into_iter()
         .filter_map(|vm| before.replicas.get(&vm))
         .map(|replica| NamedVm { uuid: replica.vm.id, name: replica.vm.name.to_string() })

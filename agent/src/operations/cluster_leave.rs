@@ -143,10 +143,7 @@ async fn drain_self(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusa
         return Ok(());
     }
     let was_drained = node.state().drained.contains(&node.me);
-    let wait = match wait {
-        Some(wait) => wait,
-        None => WaitSeconds::try_from(DRAIN_TIMEOUT_SECONDS)?,
-    };
+    let wait = wait.map_or_else(|| WaitSeconds::try_from(DRAIN_TIMEOUT_SECONDS), Ok)?;
     if let Err(refusal) = drain::drain(node, &node.name, Some(wait)).await {
         if !was_drained {
             drop(drain::restore(node, &node.name).await);

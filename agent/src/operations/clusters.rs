@@ -11,7 +11,7 @@ use landfall_api::shapes::node::{
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenKind, TokenRevoked, TokenStatus, ttl};
 use landfall_proto::id::{Fqdn, MemberId, NodeName};
 use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::model::{CapAddress, Command, HostAddress, IpAddr, Member, TicketKind};
+use landfall_proto::model::{Command, HostAddress, Member, TicketKind};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
 use landfall_vm::config::NodeConfig;
@@ -127,19 +127,15 @@ pub fn broker_status(node: &Node) -> Result<BrokerStatus, Refusal> {
     let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
     let owner = current_leader(node, &state);
     let claim = state.claim.as_ref().filter(|_| owner.is_some());
+    let cap_address = state.found.as_ref().and_then(|found| found.cap_address.as_ref());
     Ok(BrokerStatus {
         cap,
         owner_since: claim.map(|claim| claim.since.into()),
         term: claim.map(|claim| claim.term),
-        address: state.found.as_ref().and_then(|found| found.cap_address.as_ref()).and_then(first_address),
+        address: cap_address.and_then(|cap| cap.addresses().first()).map(HostAddress::ip),
         cap_address: cap_address::status(node, &state, owner.as_ref()),
         owner,
     })
-}
-
-/// Returns the site's first floating IP address, for the status field that holds only one.
-fn first_address(cap: &CapAddress) -> Option<IpAddr> {
-    cap.addresses().first().map(HostAddress::ip)
 }
 
 /// Returns true if this host takes part in consensus, knows a leader and hears from a majority of the voters.
@@ -148,7 +144,8 @@ pub(super) fn has_quorum(node: &Node) -> bool {
 }
 
 fn has_majority(node: &Node) -> bool {
-    count_live_voters(node) * 2 > node.consensus.status().voters.len()
+    let voters = node.consensus.status().voters;
+    voters.iter().filter(|voter| is_active_voter(node, **voter)).count() * 2 > voters.len()
 }
 
 /// Returns true if a majority of the remaining voters would be active after `leaving` is removed.
@@ -157,11 +154,6 @@ pub(super) fn has_quorum_without(node: &Node, leaving: MemberId) -> bool {
     let is_active = |voter: &&MemberId| is_active_voter(node, **voter);
     let remaining_voters = || voters.iter().filter(|voter| **voter != leaving);
     remaining_voters().filter(is_active).count() * 2 > remaining_voters().count()
-}
-
-/// Counts the voters that are reachable and take part in consensus.
-fn count_live_voters(node: &Node) -> usize {
-    node.consensus.status().voters.iter().filter(|voter| is_active_voter(node, **voter)).count()
 }
 
 /// Returns true if `voter` is reachable and its consensus log has not been rolled back.
@@ -254,8 +246,7 @@ fn count_replicas(state: &State, member: MemberId) -> u32 {
 }
 
 pub(super) fn find_member(state: &State, name: &NodeName) -> Result<Member, Refusal> {
-    let matching_member = state.members.values().find(|member| member.node == *name);
-    matching_member.cloned().ok_or_else(|| {
+    state.member_named(name).cloned().ok_or_else(|| {
         let host_names: Vec<&str> = state.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", name.as_str())
             .remedy(format!("choose one of this site's hosts: {}", host_names.join(", ")))

@@ -56,7 +56,6 @@ use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, 
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::Refusal;
-use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 use reverse_connections::stay_reachable;
@@ -225,9 +224,7 @@ impl Operations for Agent {
     }
 
     async fn peer_accept(&self, request: PeerAccept) -> Result<PeerStatus, Refusal> {
-        let node = self.context()?.node;
-        let endpoint = node.calls.endpoint(Alpn::Join).clone();
-        pairing::peer_accept(&node, &endpoint, request).await
+        pairing::peer_accept(&self.context()?.node, request).await
     }
 
     async fn peer_authorize(&self, cap: Fqdn, caller: Caller) -> Result<(), Refusal> {

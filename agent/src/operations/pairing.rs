@@ -50,7 +50,7 @@ pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<
 
 /// Fails unless the site has reached the format `level`, and waits briefly for a new site to reach it. `what` names the
 /// feature in the error.
-async fn await_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
+pub(super) async fn await_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
     drop(timeout(SETTLE_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
     require_level(node, what, level)
 }
@@ -64,7 +64,7 @@ async fn create_code(node: &Node, request: PeerInvite, kind: TicketKind) -> Resu
 
 /// Pairs with the site that created the code. `peer connect` passes a code without a ticket (the secret that permits
 /// pairing), which reconnects to an existing peer.
-pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) -> Result<PeerStatus, Refusal> {
+pub async fn peer_accept(node: &Node, request: PeerAccept) -> Result<PeerStatus, Refusal> {
     let invitation = invitation::from_text(Purpose::Pair, &request.code)?;
     if node.state().cap() == Some(&invitation.cap) {
         return Err(Refusal::new(
@@ -81,7 +81,7 @@ pub async fn peer_accept(node: &Node, endpoint: &Endpoint, request: PeerAccept) 
     wait_until_announced(node).await?;
     let own_record = Box::new(join::own_peer_record(node)?);
     let (JoinAnswer::Paired(mut peer), key) =
-        ask_with_tcp_fallback(endpoint, &invitation, &Ask::Pair { peer: own_record }).await?
+        ask_with_tcp_fallback(node.calls.endpoint(Alpn::Join), &invitation, &Ask::Pair { peer: own_record }).await?
     else {
         return Err(unexpected_response_error("the peer"));
     };

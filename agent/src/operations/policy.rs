@@ -1,6 +1,5 @@
 //! Implements the `settings` commands, `peer list` and `peer remove`.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -41,11 +40,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Pause before retrying a host that has not applied the settings or did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns all settings.
-pub fn settings_show(node: &Node) -> Settings {
-    settings_json(&node.state())
-}
-
 /// Returns the effective settings as strings, the form that a VM service receives. Omits settings without a value.
 fn settings_view(state: &State) -> SettingsView {
     let values = state.settings_values();
@@ -54,7 +48,9 @@ fn settings_view(state: &State) -> SettingsView {
     SettingsView { revision: state.revision(), settings: DECLARATIONS.iter().filter_map(value).collect() }
 }
 
-fn settings_json(state: &State) -> Settings {
+/// Returns all settings.
+pub fn settings_show(node: &Node) -> Settings {
+    let state = node.state();
     let value = |(key, shown): (&str, Shown)| {
         let value = match shown {
             Shown::Flag(flag) => Value::Bool(flag),
@@ -82,7 +78,7 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
     if let Some(wait) = request.wait_seconds {
         wait_for_all_hosts(node, revision, wait).await?;
     }
-    Ok(settings_json(&node.state()))
+    Ok(settings_show(node))
 }
 
 /// Waits until the VM service of every live host has acknowledged `revision`. Asks each host directly, because gossip
@@ -186,50 +182,28 @@ pub fn settings_history(node: &Node) -> Vec<SettingsRevision> {
 /// Streams the settings changes since revision `from`. Without `from`, the stream starts with a snapshot.
 pub fn settings_watch(node: &Node, from: Option<Revision>) -> Stream<SettingsEvent> {
     let state = node.state();
-    let (begins_at, first) = match from {
-        Some(from) => (from, VecDeque::new()),
-        None => (state.revision(), VecDeque::from([SettingsEvent::Settings(settings_view(&state))])),
-    };
-    let events =
-        SettingsStream { node: node.clone(), watcher: node.consensus.settings_feed().watch(begins_at), queued: first };
-    stream::unfold(events, |mut events| async move {
-        let event = events.next().await?;
-        Some((Ok(event), events))
-    })
-    .boxed()
+    let snapshot = from.is_none().then(|| SettingsEvent::Settings(settings_view(&state)));
+    let watcher = node.consensus.settings_feed().watch(from.unwrap_or(state.revision()));
+    let batches = stream::unfold((node.clone(), watcher), |(node, mut watcher)| async move {
+        let events = next_events(&node, &mut watcher).await?;
+        Some((stream::iter(events), (node, watcher)))
+    });
+    stream::iter(snapshot).chain(batches.flatten()).map(Ok).boxed()
 }
 
-struct SettingsStream {
-    node: Node,
-    watcher: Watcher,
-    /// Events to send before the feed is read again: at most one revision's changes.
-    queued: VecDeque<SettingsEvent>,
-}
-
-impl SettingsStream {
-    async fn next(&mut self) -> Option<SettingsEvent> {
-        loop {
-            if let Some(event) = self.queued.pop_front() {
-                return Some(event);
-            }
-            match self.watcher.next().await.ok()? {
-                Notice::Changed(changed) => {
-                    let revision = changed.revision;
-                    let mut changes = vec![changed];
-                    changes.extend(self.watcher.rest());
-                    let changes = changes
-                        .into_iter()
-                        .map(|change| SettingChange { key: change.key, old: change.old, new: change.new })
-                        .collect();
-                    self.queued.extend(SettingsEvent::of_revision(revision, changes));
-                }
-                Notice::Resync { from } => {
-                    self.queued.push_back(SettingsEvent::Resync { from });
-                    self.queued.push_back(SettingsEvent::Settings(settings_view(&self.node.state())));
-                }
-            }
+/// Waits for the changes of the next revision, or for a resync. Returns `None` once the feed has ended.
+async fn next_events(node: &Node, watcher: &mut Watcher) -> Option<Vec<SettingsEvent>> {
+    Some(match watcher.next().await.ok()? {
+        Notice::Changed(changed) => {
+            let revision = changed.revision;
+            let changes = std::iter::once(changed).chain(watcher.rest());
+            let changes = changes.map(|change| SettingChange { key: change.key, old: change.old, new: change.new });
+            SettingsEvent::of_revision(revision, changes.collect()).collect()
         }
-    }
+        Notice::Resync { from } => {
+            vec![SettingsEvent::Resync { from }, SettingsEvent::Settings(settings_view(&node.state()))]
+        }
+    })
 }
 
 /// Returns the status of all paired sites, ordered by DNS name.

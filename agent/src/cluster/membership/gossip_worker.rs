@@ -9,7 +9,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Direction, Link, Target};
 use landfall_proto::id::MemberId;
-use landfall_proto::model::Member;
 use landfall_store::State;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -18,6 +17,7 @@ use super::own_status::build_own_status;
 use crate::gossip::{ContactSchedule, Gossip, GossipInbox, GossipLinks, View};
 use crate::latest::Latest;
 use crate::node::Node;
+use crate::node::network::targets::control_target;
 
 /// The delay before gossip is restarted after it stops.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -94,10 +94,5 @@ async fn exchange_status(
 }
 
 fn gossip_targets(state: &State) -> BTreeMap<SocketAddr, Target> {
-    let Some(cap) = state.cap() else { return BTreeMap::new() };
-    let target = |member: &Member| {
-        let target = Target { cap: cap.clone(), address: member.control, key: Some(member.key) };
-        (member.control, target)
-    };
-    state.members.values().map(target).collect()
+    state.members.values().filter_map(|member| Some((member.control, control_target(state, member.id)?))).collect()
 }

@@ -10,14 +10,12 @@ use std::time::Duration;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::certificate;
-use landfall_proto::id::{Fqdn, MemberId, Position, UnixMillis};
+use landfall_proto::id::{Fqdn, MemberId, UnixMillis};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::join::Welcome;
 use landfall_proto::model::{CaLine, Command, Member};
 use landfall_proto::tls::Identity;
 use landfall_proto::{Class, Refusal, trust};
-use landfall_store::State;
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::cluster::membership::enrolment::{Enrolment, IdentityFiles};
@@ -56,10 +54,11 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
     let (mut is_failing, mut rotation_done) = (false, true);
     loop {
         let last_ca_change = node.stored_ca_chain.load().changed;
+        let ca_changed = async { states.wait_for(|state| state.ca.line.changed > last_ca_change).await.is_ok() };
         tokio::select! {
             _ = interval.tick() => {}
             // This branch never completes once consensus has stopped.
-            () = wait_for_ca_change(&mut states, last_ca_change) => sleep(rotation_jitter(&node)).await,
+            true = ca_changed => sleep(rotation_jitter(&node)).await,
             () = sleep(ROTATION_RETRY), if !rotation_done => {}
             () = sleep(EXPIRED_RETRY), if has_expired(&node) => {}
         }
@@ -100,13 +99,6 @@ async fn renew_if_ca_retired(node: &Node, identity_files: &IdentityFiles) -> Res
     match welcome.line.changed > node.ca_chain().changed {
         true => rejoin::apply_welcome(node, identity_files, welcome),
         false => Ok(()),
-    }
-}
-
-/// Waits until a CA change is committed after the log position `last_ca_change`.
-async fn wait_for_ca_change(states: &mut watch::Receiver<Arc<State>>, last_ca_change: Position) {
-    if states.wait_for(|state| state.ca.line.changed > last_ca_change).await.is_err() {
-        std::future::pending::<()>().await;
     }
 }
 

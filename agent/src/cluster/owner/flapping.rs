@@ -87,16 +87,10 @@ fn report_change(node: &Node, change: QuarantineEvent) {
 pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
     let state = node.state();
     let Some(owner) = state.claim.map(|claim| claim.member) else { return Vec::new() };
-    let reports = match owner == node.me {
-        true => node.quarantines.announcements(node.owner.active_term().is_some()),
-        false => {
-            let view = node.view.latest();
-            let leader_status = view.get(&owner).filter(|status| status.live);
-            leader_status
-                .and_then(|status| status.facts.as_ref())
-                .map(|facts| facts.quarantined.clone())
-                .unwrap_or_default()
-        }
+    let view = node.view.latest();
+    let reports = match view.get(&owner).filter(|status| status.live).and_then(|status| status.facts.as_ref()) {
+        _ if owner == node.me => node.quarantines.announcements(node.owner.active_term().is_some()),
+        facts => facts.map(|facts| facts.quarantined.clone()).unwrap_or_default(),
     };
     let with_name = |entry: QuarantineReport| Some((state.members.get(&entry.member)?.node.clone(), entry));
     reports.into_iter().filter_map(with_name).collect()

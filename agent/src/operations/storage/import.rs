@@ -10,27 +10,22 @@ use landfall_proto::internal::{FoundFolder, ImportRequest, ImportStep, is_selfte
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
-use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
-use crate::node::members::levels::require_level;
 use crate::node::{Node, quorum::confirm};
+use crate::operations::pairing::await_level;
 use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
 use crate::vms::status::census::member_name;
 
 /// How long a host may take to list one page of folders, which reads two small files of each.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a site that was just created to raise its level.
-const LEVEL_WAIT: Duration = Duration::from_secs(5);
 
 /// Imports the requested VMs, or all that are not stale. A folder that fails does not stop the others.
 pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<StorageImported, Refusal> {
     confirm::catch_up(node).await?;
-    let mut states = node.consensus.watch_state();
-    drop(timeout(LEVEL_WAIT, states.wait_for(|state| state.level >= feature::STORAGE_IMPORTS)).await);
-    require_level(node, "`storage import`", feature::STORAGE_IMPORTS)?;
+    await_level(node, "`storage import`", feature::STORAGE_IMPORTS).await?;
     let state = node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
     let mut found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;

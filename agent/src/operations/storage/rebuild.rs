@@ -21,7 +21,7 @@ use crate::decide::vms::next_step::lost_images_remedy;
 use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::quorum::no_quorum::no_quorum_error;
-use crate::node::{Node, members::member_view, network::peers, network::rpc, quorum::confirm, replication::assignment};
+use crate::node::{Node, members::member_view, network::peers, quorum::confirm};
 use crate::vms::actions::rewind_points::send_to_member;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
@@ -132,7 +132,8 @@ async fn rebuild_replica(context: &AgentContext, state: &State, replica: &Replic
     }
     let message = format!("an operator has started to rebuild the replica of {}: {detail}", replica.vm.name);
     node.events.record(Happening::warning("replica_rebuilding", message).vm(vm));
-    announce_assignment(node, vm);
+    // Notify the primary site in the background, so that its sender does not wait for its next retry.
+    node.tasks.spawn(peers::announce_holder(node.clone(), vm, epoch));
     row(action, detail)
 }
 
@@ -158,17 +159,6 @@ async fn inspect_copy(context: &AgentContext, member: MemberId, vm: VmId) -> Cop
         RewindAnswer::Holds(_, points) => Ok(points.len()),
         _ => Err(unexpected_response_error("the replica host")),
     }))
-}
-
-/// Notifies the primary site in the background, so that its sender does not wait for its next retry.
-fn announce_assignment(node: &Node, vm: VmId) {
-    let state = node.state();
-    let Some(replica) = state.replicas.get(&vm) else { return };
-    let Ok(location) = assignment::receiver_location(&state, replica) else { return };
-    let primary = replica.primary.clone();
-    let task_node = node.clone();
-    node.tasks
-        .spawn(async move { peers::notify_primary(&task_node, &state, &primary, rpc::moved(vm, location)).await });
 }
 
 fn host_name(state: &State, member: MemberId) -> String {
