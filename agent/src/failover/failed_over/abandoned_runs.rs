@@ -66,10 +66,8 @@ impl FailedOverVms {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
         let Some(ended) = state.ended_run(vm, &self.node.name) else { return Ok(()) };
-        let reports = self.node.vms.service()?.list_vm(vm).await?;
-        let local_vm = reports.iter().find(|report| report.role == VmRole::FailedOver);
-        if let Some(report) = local_vm
-            && !self.is_current_run(&state, report, ended.id).await?
+        if let Some(report) = self.local.report_as(vm, VmRole::FailedOver).await?
+            && !self.is_current_run(&state, &report, ended.id).await?
         {
             if state.replicas.contains(&vm) {
                 // Stop the VM even if this host cannot lock it.
@@ -130,12 +128,8 @@ impl FailedOverVms {
     /// Stops a VM whose failover was cancelled or moved, but that is not listed as ended here. This happens if the VM
     /// was migrated here, or if the site has a host with an older version.
     pub(in crate::failover) async fn stop_superseded_vm(&self, vm: VmId) -> Result<(), Refusal> {
-        let service = self.node.vms.service()?;
         // Query the VM again: the report that triggered this task may predate a cancel that this host has carried out.
-        let reports = service.list_vm(vm).await?;
-        let Some(report) = reports.iter().find(|report| report.role == VmRole::FailedOver) else {
-            return Ok(());
-        };
+        let Some(report) = self.local.report_as(vm, VmRole::FailedOver).await? else { return Ok(()) };
         let mut arrival = self.read_arrival(vm).await?;
         // Removing a VM that is off loses nothing.
         arrival.may_be_forgotten &= report.state == VmState::Running;

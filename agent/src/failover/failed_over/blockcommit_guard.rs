@@ -44,16 +44,6 @@ impl PointGuards {
     }
 }
 
-/// A recovery point's file that a VM uses as its active image.
-struct OverwrittenFile {
-    /// The VM that the replica belongs to.
-    replica_vm: VmId,
-    /// The VM that uses the file: the failed-over VM or its test copy.
-    used_by: VmId,
-    target: DiskTarget,
-    name: String,
-}
-
 /// Returns the VM whose replica folder contains `path`, judging by the path alone.
 fn replica_from_path(path: &Path) -> Option<VmId> {
     path.iter().rev().find_map(|part| part.to_str()?.parse().ok())
@@ -140,24 +130,23 @@ impl FailedOverVms {
                 let folder = links::identity(durable::folder_of(&image.path))?;
                 let folder = folders.iter().find(|candidate| links::identity(candidate) == Some(folder))?;
                 let name = image.path.file_name()?.to_str()?.to_owned();
-                (!marked_in(folder).contains(&name)).then_some(OverwrittenFile {
-                    replica_vm,
-                    used_by,
-                    target: image.target,
-                    name,
-                })
+                (!marked_in(folder).contains(&name)).then_some((replica_vm, used_by, image.target, name))
             });
             Ok(Vec::from_iter(overwritten))
         });
-        for overwritten in overwritten_files.await? {
-            self.mark_overwritten_file(overwritten).await?;
+        for (vm, used_by, target, name) in overwritten_files.await? {
+            self.mark_overwritten_file(vm, used_by, target, name).await?;
         }
         Ok(())
     }
 
+    /// Marks the file `name` in the replica of `vm`, which `used_by` (that VM or its test copy) uses as disk `target`.
     async fn mark_overwritten_file(
         &self,
-        OverwrittenFile { replica_vm: vm, used_by, target, name }: OverwrittenFile,
+        vm: VmId,
+        used_by: VmId,
+        target: DiskTarget,
+        name: String,
     ) -> Result<(), Refusal> {
         let _reading = self.replicas.read_guard(vm);
         let replica = self.replicas.find_replica(vm).await?;

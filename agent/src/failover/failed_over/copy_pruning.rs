@@ -5,7 +5,6 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_proto::id::Root;
 use landfall_proto::model::{Command, PointName, PromotionId, Replica};
 use landfall_replica::folder::{Manifest, ReplicaStore};
 use landfall_store::State;
@@ -13,6 +12,7 @@ use landfall_store::state::VmRecord;
 
 use crate::failover::failed_over::FailedOverVms;
 use crate::node::workers::blocking::blocking;
+use crate::replica_host::replicas::has_point;
 
 impl FailedOverVms {
     /// Returns true if this host has already pruned its copy of the replica for the current failover of `vm`.
@@ -67,10 +67,9 @@ pub(super) fn prune_earlier_points(store: &mut ReplicaStore, sequence: u64, firs
 }
 
 /// Returns the number under which `manifest` lists a recovery point. The same content may have been renumbered.
-fn find_sequence(manifest: &Manifest, PointName { sequence, root }: PointName) -> Option<u64> {
-    let has_root = |wanted: &Root, listed: u64| manifest.point(listed).is_some_and(|point| point.root == *wanted);
-    let renumbered = || manifest.newest().filter(|newest| newest.root == root).map(|newest| newest.sequence);
-    if has_root(&root, sequence) { Some(sequence) } else { renumbered() }
+fn find_sequence(manifest: &Manifest, point: PointName) -> Option<u64> {
+    let renumbered = || manifest.newest().filter(|newest| newest.root == point.root).map(|newest| newest.sequence);
+    if has_point(manifest, &point) { Some(point.sequence) } else { renumbered() }
 }
 
 #[cfg(test)]

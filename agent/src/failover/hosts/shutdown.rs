@@ -51,10 +51,13 @@ impl LocalVms {
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await.map(|()| report)
     }
 
+    /// Asks the VM service for its current report on `vm` in `role`.
+    pub(in crate::failover) async fn report_as(&self, vm: VmId, role: VmRole) -> Result<Option<VmReport>, Refusal> {
+        Ok(self.node.vms.service()?.list_vm(vm).await?.into_iter().find(|report| report.role == role))
+    }
+
     pub(in crate::failover) async fn primary_report(&self, vm: VmId) -> Result<VmReport, Refusal> {
-        let mut reports = self.node.vms.service()?.list_vm(vm).await?.into_iter();
-        let report = reports.find(|report| report.role == VmRole::Primary);
-        report.ok_or_else(|| {
+        self.report_as(vm, VmRole::Primary).await?.ok_or_else(|| {
             Refusal::not_found("vm", &vm.to_string())
                 .remedy("the VM is no longer on this host; run `landfall vm list` to find it")
         })

@@ -90,7 +90,7 @@ impl OwnImages {
             return Err(why);
         };
         self.update_state(vm, |write_state| {
-            _ = write_state.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why))
+            write_state.unreadable.insert(disk.image.path.clone(), disk_damaged_error(&why))
         });
         Err(Refusal { class: Class::Failed, ..why })
     }

@@ -41,14 +41,13 @@ pub(in crate::failover) struct WriteState {
 impl OwnImages {
     /// Reports the progress of a restore of `vm`, and clears its last error if `percent` has increased.
     pub(super) fn report_restore_percent(&self, vm: VmId, percent: u8) {
-        let mut previous = None;
-        self.update_state(vm, |write_state| previous = write_state.status.written_percent.replace(percent));
+        let previous = self.update_state(vm, |write_state| write_state.status.written_percent.replace(percent));
         if previous < Some(percent) {
             self.tasks.set_error(vm, Task::Restore, None);
         }
     }
 
-    pub(super) fn update_state(&self, vm: VmId, change: impl FnOnce(&mut WriteState)) {
-        change(self.write_states.lock().entry(vm).or_default());
+    pub(super) fn update_state<T>(&self, vm: VmId, change: impl FnOnce(&mut WriteState) -> T) -> T {
+        change(self.write_states.lock().entry(vm).or_default())
     }
 }

@@ -189,10 +189,9 @@ impl Failbacks {
             return Ok(OwnDisks::default());
         }
         let source = self.pin_source(replica, pass).await?;
-        let mut volumes = Volumes::default();
-        self.disks.update_state(vm, |write_state| {
+        let volumes = self.disks.update_state(vm, |write_state| {
             write_state.status.branch = (source.old.is_held && !source.old.was_sent).then_some(source.old.left_by);
-            volumes = std::mem::take(&mut write_state.volumes);
+            std::mem::take(&mut write_state.volumes)
         });
         let (mut source, mut planned) = self.plan_write_back(replica, source, objections, volumes).await?;
         if planned.plan.has_new_images() {

@@ -77,8 +77,7 @@ impl Reversals {
         self.local.lock(vm, true).await?;
         self.tasks.set_step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
-        let reports = service.list_vm(vm).await?;
-        let old_copy = reports.into_iter().find(|report| report.role == VmRole::Primary);
+        let old_copy = self.local.report_as(vm, VmRole::Primary).await?;
         if old_copy.is_some() && self.node.state().rewinds_to(vm).is_none() {
             Box::pin(fetch_kept_points(&self.replicas, &replica)).await?;
         }

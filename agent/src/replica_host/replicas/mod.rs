@@ -39,7 +39,7 @@ use self::inventory::Inventory;
 use self::points::Points;
 pub use self::points::history::ExportSummary;
 use self::space::Space;
-pub(super) use self::stores::has_point;
+pub(crate) use self::stores::has_point;
 pub use self::stores::{SharedStore, Stores};
 use crate::node::Node;
 

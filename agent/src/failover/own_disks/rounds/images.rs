@@ -8,7 +8,7 @@ use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::{DiskSpec, HomeContent, Replica, RunStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{IN_USE, Uses};
-use landfall_replica::home::{HomeDisk, Scope};
+use landfall_replica::home::{HomeDisk, HomeDisks, Scope};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::{links, room};
 use landfall_replica::pack::Packer;
@@ -136,8 +136,7 @@ impl Failbacks {
 
     /// Returns the report of this host's old copy of `vm`, or `None` if its definition is archived or missing.
     pub(in crate::failover::own_disks) async fn old_copy_report(&self, vm: VmId) -> Result<Option<VmReport>, Refusal> {
-        let reports = self.node.vms.service()?.list_vm(vm).await?;
-        Ok(reports.into_iter().find(|report| report.role == VmRole::Primary))
+        self.local.report_as(vm, VmRole::Primary).await
     }
 
     /// Ensures that each disk of the round has an image whose content is hashed and saved at the other site.
@@ -163,19 +162,17 @@ impl Failbacks {
         let mut packer = Packer::new(self.node.state().resolved_settings().compression);
         let preparing = failback.with_disks(move |disks| {
             let vm = round.rounds.vm;
-            for disk in &wanted {
-                this.disks.read_image(vm, disks, &disk.target, &mut |offset| {
-                    this.report_progress(&round, offset, disk.bytes)
-                })?;
-            }
+            let read = |disks: &mut HomeDisks, round: &ActiveRound, disk: &DiskSpec| {
+                this.disks
+                    .read_image(vm, disks, &disk.target, &mut |offset| this.report_progress(round, offset, disk.bytes))
+            };
+            wanted.iter().try_for_each(|disk| read(disks, &round, disk))?;
             let guest_disks =
                 wanted.iter().map(|disk| disk.target.clone()).filter(|target| is_disk_of_guest(target.as_str()));
             disks.keep_old_copy(&guest_disks.collect::<Vec<_>>(), &mut round.session, &mut packer)?;
             for disk in &wanted {
                 disks.grow(disk, &uses)?;
-                this.disks.read_image(vm, disks, &disk.target, &mut |offset| {
-                    this.report_progress(&round, offset, disk.bytes)
-                })?;
+                read(disks, &round, disk)?;
             }
             Ok(())
         });

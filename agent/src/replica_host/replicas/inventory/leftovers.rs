@@ -22,9 +22,9 @@ use landfall_vm::service::VmRole;
 use crate::decide::replica_host::leftover;
 use crate::decide::replica_host::leftover::ReplicaFiles;
 use crate::latest::Latest;
+use crate::node::quorum::confirm;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
-use crate::node::{Node, quorum::confirm};
 use crate::replica_host::replicas::stored::is_foreign_folder;
 use crate::replica_host::replicas::stores::Stores;
 
@@ -49,20 +49,19 @@ async fn remove_leftovers(stores: &Stores, superseded: &mut BTreeMap<VmId, Time>
             Err(refusal) => outcome = Err(refusal),
         }
     }
-    sweep(node, stores, superseded).await;
+    sweep(stores, superseded).await;
     outcome
 }
 
 /// Deletes the replica files whose grace period is over. `superseded` tracks when each was first found outdated.
-async fn sweep(node: &Node, stores: &Stores, superseded: &mut BTreeMap<VmId, Time>) {
+async fn sweep(stores: &Stores, superseded: &mut BTreeMap<VmId, Time>) {
+    let node = stores.node();
     let (state, now) = (node.state(), node.outside.clock.now());
     let mut previously_superseded = std::mem::take(superseded);
     for replica in state.replicas.values().filter(|replica| replica.receiver() != node.me) {
         let vm = replica.vm.id;
         let Some((manifest, has_branches)) = inspect_folder(stores, replica).await else { continue };
-        if leftover::keep_reason(Some(replica), node.me, file_usage(node, stores, vm, (&manifest, has_branches)))
-            .is_some()
-        {
+        if leftover::keep_reason(Some(replica), node.me, file_usage(stores, vm, &manifest, has_branches)).is_some() {
             continue;
         }
         let since = previously_superseded.remove(&vm).unwrap_or(now);
@@ -70,7 +69,7 @@ async fn sweep(node: &Node, stores: &Stores, superseded: &mut BTreeMap<VmId, Tim
         if !leftover::is_grace_over(since, now) {
             continue;
         }
-        match delete_if_unused(node, stores, vm, (manifest, has_branches)).await {
+        match delete_if_unused(stores, vm, manifest, has_branches).await {
             Ok(true) => drop(superseded.remove(&vm)),
             Ok(false) => {}
             Err(refusal) => tracing::warn!(%vm, %refusal, "failed to remove outdated replica files"),
@@ -92,29 +91,24 @@ async fn inspect_folder(stores: &Stores, replica: &Replica) -> Option<(Manifest,
     .flatten()
 }
 
-fn file_usage(node: &Node, stores: &Stores, vm: VmId, (manifest, has_branches): (&Manifest, bool)) -> ReplicaFiles {
-    let listed = node.vms.vms();
+fn file_usage(stores: &Stores, vm: VmId, manifest: &Manifest, has_branches: bool) -> ReplicaFiles {
+    let node = stores.node();
     // If the VM service is unreachable, assume that the replica is still registered.
-    let is_list_unavailable = listed.is_none();
     let is_listed =
-        listed.is_some_and(|vms| vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Replica));
-    let registered = is_list_unavailable || is_listed || node.registered.latest().contains_key(&vm);
+        node.vms.vms().is_none_or(|vms| vms.iter().any(|report| report.vm.id == vm && report.role == VmRole::Replica));
+    let registered = is_listed || node.registered.latest().contains_key(&vm);
     ReplicaFiles { epoch: manifest.epoch, registered, in_use: stores.has_readers(vm), has_branches }
 }
 
 /// Deletes a replica's files if the quorum-confirmed state still allows it. Returns true if they were deleted.
-async fn delete_if_unused(
-    node: &Node,
-    stores: &Stores,
-    vm: VmId,
-    (manifest, has_branches): (Manifest, bool),
-) -> Result<bool, Refusal> {
+async fn delete_if_unused(stores: &Stores, vm: VmId, manifest: Manifest, has_branches: bool) -> Result<bool, Refusal> {
+    let node = stores.node();
     if !confirm::is_current(node).await {
         return Ok(false);
     }
     let state = node.state();
     let replica = state.replicas.get(&vm);
-    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(node, stores, vm, (&manifest, has_branches)));
+    let keep_reason = leftover::keep_reason(replica, node.me, file_usage(stores, vm, &manifest, has_branches));
     let Some(replica) = replica.filter(|_| keep_reason.is_none()) else { return Ok(false) };
     let (epoch, points) = (manifest.epoch, manifest.points.len());
     let folder = stores.folder(&replica.storage, vm)?;

@@ -50,20 +50,12 @@ impl TemporaryPins {
 
     /// Returns the unexpired pins on the point `sequence` as reasons to retain it. `wall` is the wall time at `now`.
     pub(crate) fn holds(&self, vm: VmId, sequence: u64, now: Instant, wall: UnixMillis) -> Vec<Hold> {
-        let requested = self
-            .1
-            .lock()
-            .get(&vm)
-            .into_iter()
-            .flatten()
-            .find(|(point, until)| *point == sequence && now < *until)
-            .copied();
+        let is_active = |(point, until): &(u64, Instant)| *point == sequence && now < *until;
+        let requested = self.1.lock().get(&vm).and_then(|pins| pins.iter().copied().find(is_active));
         let requested =
             requested.map(|(_, until)| HoldReason::Asked.until(UnixMillis(wall.0 + (until - now).as_millis() as u64)));
-        requested
-            .into_iter()
-            .chain(self.has_failover_pin(vm, sequence, now).then_some(HoldReason::Chosen.undated()))
-            .collect()
+        let chosen = self.has_failover_pin(vm, sequence, now).then_some(HoldReason::Chosen.undated());
+        requested.into_iter().chain(chosen).collect()
     }
 
     fn has_failover_pin(&self, vm: VmId, sequence: u64, now: Instant) -> bool {
