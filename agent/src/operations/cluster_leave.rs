@@ -15,7 +15,6 @@ use landfall_proto::endpoint::DialError;
 use landfall_proto::id::RequestId;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
-use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use super::{broker_move, clusters, drain};
@@ -104,7 +103,8 @@ fn leave_blockers(node: &Node) -> Vec<Refusal> {
              anyway",
         ));
     }
-    let sent_vms = replicated_vm_names(&state, node);
+    let sent = state.primaries.values().filter(|primary| primary.sender == Some(node.me));
+    let sent_vms: Vec<String> = sent.map(|primary| primary.vm.name.to_string()).collect();
     if !sent_vms.is_empty() {
         blockers.push(refused(
             codes::SENDS_VMS,
@@ -130,11 +130,6 @@ fn leave_blockers(node: &Node) -> Vec<Refusal> {
         ));
     }
     blockers
-}
-
-fn replicated_vm_names(state: &State, node: &Node) -> Vec<String> {
-    let sent = state.primaries.values().filter(|primary| primary.sender == Some(node.me));
-    sent.map(|primary| primary.vm.name.to_string()).collect()
 }
 
 /// Moves all replicas and the leader role off this host. On failure, restores the previous drain state.

@@ -217,6 +217,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let status = clusters::status(node)?;
     let live = member_view::liveness(node);
     let is_live = |member: &MemberId| live.get(member).copied().unwrap_or_default();
+    let is_host_live = |name: &NodeName| state.member_named(name).is_some_and(|member| is_live(&member.id));
     let voters = node.consensus.status().voters;
     let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     let own_expiry = certificate_expiry(node);
@@ -244,11 +245,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
         rotation: status.ca.rotation.as_ref().map(|rotation| RotationFact {
             begun_at: rotation.begun_at.0,
             ends_by: rotation.ends_by.to_string(),
-            nodes: rotation
-                .waits_for_nodes
-                .iter()
-                .map(|name| (name.to_string(), is_host_live(state, name, is_live)))
-                .collect(),
+            nodes: rotation.waits_for_nodes.iter().map(|name| (name.to_string(), is_host_live(name))).collect(),
             peers: rotation.waits_for_peers.iter().map(ToString::to_string).collect(),
         }),
         cap_address: cap_address::doctor_fact(node, state, status.owner.as_ref()),
@@ -284,10 +281,6 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
 pub(super) fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
     let identity = node.calls.endpoint(Alpn::Control).identity();
     identity.certificate().and_then(|certificate| node.trust.view().expires_at(certificate))
-}
-
-fn is_host_live(state: &State, name: &NodeName, live: impl Fn(&MemberId) -> bool) -> bool {
-    state.member_named(name).is_some_and(|member| live(&member.id))
 }
 
 fn node_fact(

@@ -86,13 +86,11 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
 async fn wait_for_all_hosts(node: &Node, revision: Revision, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     let state = node.state();
-    let data_nodes: Vec<Member> = state.members.values().filter(|member| !member.witness).cloned().collect();
-    let waits = data_nodes.iter().map(|member| wait_for_host(node, member, revision, deadline));
-    let lagging_hosts: Vec<String> = data_nodes
-        .iter()
-        .zip(join_all(waits).await)
-        .filter_map(|(member, outcome)| outcome.err().map(|why| format!("{} ({why})", member.node)))
-        .collect();
+    let hosts = state.members.values().filter(|member| !member.witness);
+    let waits = hosts.map(|member| async {
+        wait_for_host(node, member, revision, deadline).await.err().map(|why| format!("{} ({why})", member.node))
+    });
+    let lagging_hosts: Vec<String> = join_all(waits).await.into_iter().flatten().collect();
     match lagging_hosts.is_empty() {
         true => Ok(()),
         false => Err(timed_out(
@@ -117,13 +115,10 @@ async fn wait_for_host(node: &Node, member: &Member, revision: Revision, deadlin
                 .unwrap_or_else(|| "the VM service has not acknowledged the settings".to_owned())),
         };
     }
-    let ask = |remaining: Duration| {
-        let (node, member) = (node.clone(), member.id);
-        async move {
-            let target = control_target(&node.state(), member)?;
-            let reply = rpc::await_settings(revision).ask(&node.calls, &target, remaining).await;
-            Some(reply.map_err(|error| error.to_string()))
-        }
+    let ask = |remaining: Duration| async move {
+        let target = control_target(&node.state(), member.id)?;
+        let reply = rpc::await_settings(revision).ask(&node.calls, &target, remaining).await;
+        Some(reply.map_err(|error| error.to_string()))
     };
     let gone_after = node.state().resolved_settings().node_down_after;
     let is_alive = || {

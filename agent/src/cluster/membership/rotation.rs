@@ -131,9 +131,7 @@ pub fn handle_new_key(
 pub fn handle_key_request(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -> ControlAnswer {
     let state = node.state();
     let certificate = state.ca.line.trusted().into_iter().find(|trusted| ca_fingerprint(trusted) == *ca);
-    let authority =
-        certificate.map(|certificate| identity_files.authority(&certificate)).transpose().map(Option::flatten);
-    match authority {
+    match certificate.map_or(Ok(None), |certificate| identity_files.authority(&certificate)) {
         Ok(Some(authority)) => ControlAnswer::CaKey(CaKey(authority.pkcs8().to_vec())),
         Ok(None) => {
             let message = "this host does not have the key of that CA";

@@ -7,7 +7,6 @@
 //! host that cannot write is replaced in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -224,44 +223,37 @@ async fn reassign_replica(
         },
     };
     let Some(term) = node.owner.active_term() else { return };
-    match node.proposer.commit_as_leader(None, term, command).await {
-        Ok((Ok(_), position)) => {
-            let Ok(state) = node.proposer.wait_applied(position, tokio::time::Instant::now() + PROBE_DEADLINE).await
-            else {
-                return;
-            };
-            let Some(replica) = state.replicas.get(&vm) else { return };
-            let Ok(location) = assignment::receiver_location(&state, replica) else { return };
-            let message = match reassignment {
-                Reassignment::Assign(_) => {
-                    format!(
-                        "the replica of {} was taken over by {}; check the former replica host with `landfall node \
-                         list`",
-                        replica.vm.name, location.node
-                    )
-                }
-                Reassignment::Seed { .. } => format!(
-                    "no host with a replica of {} is reachable, so the primary site will send a full copy to {}; \
-                     check the lost hosts with `landfall node list`",
-                    replica.vm.name, location.node
-                ),
-            };
-            node.events.record(Happening::warning("replica_rehomed", message).vm(vm).node(&location.node));
-            if !node.config.testing.drop_moved_notices {
-                // Notify in the background. An unreachable peer would delay this loop, which suspends failure
-                // detection.
-                let (node, primary) = (node.clone(), replica.primary.clone());
-                let state_snapshot = Arc::clone(&state);
-                let is_queued = notices.send(async move {
-                    peers::notify_primary(&node, &state_snapshot, &primary, rpc::moved(vm, location)).await;
-                });
-                if !is_queued {
-                    tracing::info!(%vm, "too many notifications are pending: the primary will ask the CAP instead");
-                }
-            }
-        }
+    let position = match node.proposer.commit_as_leader(None, term, command).await {
+        Ok((Ok(_), position)) => position,
         Ok((Err(refusal), _)) | Err(refusal) => {
-            tracing::info!(%vm, %refusal, "the change of replica host is not committed yet")
+            return tracing::info!(%vm, %refusal, "the change of replica host is not committed yet");
+        }
+    };
+    let Ok(state) = node.proposer.wait_applied(position, tokio::time::Instant::now() + PROBE_DEADLINE).await else {
+        return;
+    };
+    let Some(replica) = state.replicas.get(&vm) else { return };
+    let Ok(location) = assignment::receiver_location(&state, replica) else { return };
+    let message = match reassignment {
+        Reassignment::Assign(_) => format!(
+            "the replica of {} was taken over by {}; check the former replica host with `landfall node list`",
+            replica.vm.name, location.node
+        ),
+        Reassignment::Seed { .. } => format!(
+            "no host with a replica of {} is reachable, so the primary site will send a full copy to {}; \
+             check the lost hosts with `landfall node list`",
+            replica.vm.name, location.node
+        ),
+    };
+    node.events.record(Happening::warning("replica_rehomed", message).vm(vm).node(&location.node));
+    if !node.config.testing.drop_moved_notices {
+        // Notify in the background. An unreachable peer would delay this loop, which suspends failure detection.
+        let (node, primary) = (node.clone(), replica.primary.clone());
+        let is_queued = notices.send(async move {
+            peers::notify_primary(&node, &state, &primary, rpc::moved(vm, location)).await;
+        });
+        if !is_queued {
+            tracing::info!(%vm, "too many notifications are pending: the primary will ask the CAP instead");
         }
     }
 }

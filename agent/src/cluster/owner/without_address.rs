@@ -63,10 +63,8 @@ pub(super) async fn step_down_on_failure(mut address_state: watch::Receiver<Addr
 
 /// Returns the possible successors that report that they can hold the CAP address.
 async fn capable_successors(node: &Node) -> Vec<LeaderCandidate> {
-    let candidates: Vec<_> = owner::successor_candidates(node)
-        .into_iter()
-        .filter(|successor| leader_transfer::check_can_lead(successor).is_ok())
-        .collect();
+    let mut candidates = owner::successor_candidates(node);
+    candidates.retain(|successor| leader_transfer::check_can_lead(successor).is_ok());
     let requests = candidates.iter().map(|successor| async {
         rpc::could_hold_address().try_ask_member(node, successor.member, QUERY_TIMEOUT).await.is_some()
     });
