@@ -44,7 +44,9 @@ impl SocketClient {
         body: Option<&(impl Serialize + Sync)>,
         deadline: Duration,
     ) -> Result<T, Refusal> {
-        let exchange = self.exchange(method, route, self.encode_body(body)?);
+        let body =
+            body.map(serde_json::to_vec).transpose().map_err(|error| self.unreachable_error(&error.to_string()))?;
+        let exchange = self.exchange(method, route, body.unwrap_or_default().into());
         let (status, bytes) = timeout(deadline, exchange)
             .await
             .unwrap_or(Err(Fault::Silent(deadline)))
@@ -53,12 +55,6 @@ impl SocketClient {
             return Err(self.response_error(status, &bytes));
         }
         serde_json::from_slice(&bytes).map_err(|error| self.unreachable_error(&format!("invalid response ({error})")))
-    }
-
-    fn encode_body(&self, body: Option<&impl Serialize>) -> Result<Bytes, Refusal> {
-        let encoded =
-            body.map(serde_json::to_vec).transpose().map_err(|error| self.unreachable_error(&error.to_string()))?;
-        Ok(encoded.unwrap_or_default().into())
     }
 
     async fn exchange(&self, method: Method, route: &str, body: Bytes) -> Result<(StatusCode, Bytes), Fault> {

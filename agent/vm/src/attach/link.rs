@@ -149,18 +149,15 @@ impl Link {
 
     async fn collect_status(&self) -> Status {
         let (probe, vms, storage) = tokio::join!(self.service.probe(), self.service.list(), self.service.storage());
-        let mut reason = probe.err();
-        let vms = vms.unwrap_or_else(|refusal| {
-            reason.get_or_insert(refusal);
-            Vec::new()
-        });
-        let storage = storage.unwrap_or_else(|refusal| {
-            reason.get_or_insert(refusal);
-            Vec::new()
-        });
+        let reason = probe.as_ref().err().or(vms.as_ref().err()).or(storage.as_ref().err()).map(Refusal::to_string);
         let state = if reason.is_some() { Health::Degraded } else { Health::Running };
-        let reason = reason.map(|refusal| refusal.to_string());
-        Status { state, reason, vms, storage, pid: std::process::id() }
+        Status {
+            state,
+            reason,
+            vms: vms.unwrap_or_default(),
+            storage: storage.unwrap_or_default(),
+            pid: std::process::id(),
+        }
     }
 }
 

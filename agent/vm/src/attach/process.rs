@@ -84,16 +84,7 @@ async fn run_configured_service(
             let node_file = file.as_deref().and_then(|file| NodeFile::load(file).ok());
             let service =
                 Arc::new(Libvirt::open_with(options, node_file.is_none_or(|node_file| node_file.qemu_monitor)).await?);
-            let service_handle = service.clone();
-            serve_attached(
-                config,
-                file,
-                &path,
-                service,
-                async move { service_handle.wait_until_displaced().await },
-                stop,
-            )
-            .await
+            serve_attached(config, file, &path, service.clone(), service.wait_until_displaced(), stop).await
         }
     }
 }
@@ -108,9 +99,7 @@ pub(super) async fn run_directory_service(
     leave_session();
     let path = options.path.clone();
     let directory = Arc::new(Directory::open(options).await?);
-    let service_handle = directory.clone();
-    serve_attached(config, file, &path, directory, async move { service_handle.wait_until_replaced().await }, stop)
-        .await
+    serve_attached(config, file, &path, directory.clone(), directory.wait_until_replaced(), stop).await
 }
 
 /// Detaches from the parent's Unix session. `setsid` fails for a process group leader, such as a shell job. The error

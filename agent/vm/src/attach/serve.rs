@@ -15,6 +15,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use axum::serve::Listener;
+use futures_util::TryFutureExt;
+use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,9 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::wire::{
     self, ErrorBody, FreezeBody, InstantBody, NoteList, RegisterBody, RehearseBody, StorageList, ThawBody, VmList,
 };
-use crate::admission::Verdict;
 use crate::codes;
-use crate::instant::{Abilities, DiskWaits, DiskWrites, Instant};
 use crate::service::{FreezeId, KnownImage, VmService};
 use crate::steps::HookRunner;
 
@@ -94,38 +94,61 @@ pub(super) async fn serve_with_hooks(
     })
 }
 
+/// Builds the handler of a route with a `{vm}` segment. The call gets the VM and, if it names a third parameter, the
+/// JSON body.
+macro_rules! on_vm {
+    (|$service:ident, $vm:ident $(, $body:ident $(: $shape:ty)?)?| $call:expr) => {
+        async |State($service): Service, Segment($vm): Segment<String> $(, $body: Bytes)?| {
+            let answer = async {
+                let $vm = $vm.parse::<VmId>()?;
+                $(let $body $(: $shape)? = parse_body(&$body)?;)?
+                $call.await
+            };
+            Reply(answer.await)
+        }
+    };
+}
+
 fn router() -> Router<Arc<dyn VmService>> {
+    let rehearse = on_vm!(|service, vm, body: RehearseBody| service.can_run_with(vm, &body.command, &body.terms));
+    let retire = on_vm!(|service, vm, promotion: String| service.retire(vm, promotion.parse()?));
+    let freeze = on_vm!(|service, vm, body: FreezeBody| service.freeze(vm, Duration::from_millis(body.hold_ms)));
+    let instant =
+        on_vm!(|service, vm, body: InstantBody| service.instant(vm, Duration::from_millis(body.hold_ms), &body.asked));
     Router::new()
-        .route(wire::PROBE, post(probe))
+        .route(wire::PROBE, post(async |State(service): Service| Reply(service.probe().await)))
         .route(wire::VMS, get(list).put(register))
-        .route(wire::VM, delete(unregister))
-        .route(wire::START, post(start))
-        .route(wire::STOP, post(stop))
-        .route(wire::CAN_RUN, post(can_run))
+        .route(wire::VM, delete(on_vm!(|service, vm| service.unregister(vm))))
+        .route(wire::START, post(on_vm!(|service, vm| service.start(vm))))
+        .route(wire::STOP, post(on_vm!(|service, vm| service.stop(vm))))
+        .route(wire::CAN_RUN, post(on_vm!(|service, vm, command: Vec<String>| service.can_run(vm, &command))))
         .route(wire::REHEARSE, post(rehearse))
-        .route(wire::ADMIT, post(admit))
-        .route(wire::FORMATS, put(retain_formats))
-        .route(wire::SHUTDOWN, post(shut_down))
-        .route(wire::MARKS, delete(forget_marks))
-        .route(wire::LOCK, put(lock).delete(unlock))
-        .route(wire::ADOPT, post(adopt))
+        .route(wire::ADMIT, post(on_vm!(|service, vm, candidate| service.admit(vm, &candidate))))
+        .route(wire::FORMATS, put(on_vm!(|service, vm, images: Vec<KnownImage>| service.retain_formats(vm, &images))))
+        .route(wire::SHUTDOWN, post(on_vm!(|service, vm| service.shut_down(vm))))
+        .route(wire::MARKS, delete(on_vm!(|service, vm| service.forget_marks(vm))))
+        .route(wire::LOCK, put(on_vm!(|service, vm| service.lock(vm, true))))
+        .route(wire::LOCK, delete(on_vm!(|service, vm| service.lock(vm, false))))
+        .route(wire::ADOPT, post(on_vm!(|service, vm| service.adopt(vm))))
         .route(wire::RETIRE, put(retire))
         .route(wire::FREEZE, post(freeze))
-        .route(wire::ABILITIES, get(abilities))
+        .route(wire::ABILITIES, get(async |State(service): Service| Reply(service.abilities().await)))
         .route(wire::INSTANT, post(instant))
         .route(wire::NOTES, get(notes))
-        .route(wire::OBSTACLES, get(obstacles))
-        .route(wire::DISK_WAITS, get(disk_waits))
-        .route(wire::DISK_WRITES, get(disk_writes))
-        .route(wire::RELEASED, get(check_released))
+        .route(wire::OBSTACLES, get(on_vm!(|service, vm| service.obstacles(vm).map_ok(|notes| NoteList { notes }))))
+        .route(wire::DISK_WAITS, get(on_vm!(|service, vm| service.disk_waits(vm))))
+        .route(wire::DISK_WRITES, get(on_vm!(|service, vm| service.disk_writes(vm))))
+        .route(wire::RELEASED, get(on_vm!(|service, vm| service.check_released(vm))))
         .route(wire::RESOURCES, get(async |State(service): Service| Reply(service.resources().await)))
-        .route(wire::GUEST, post(guest))
-        .route(wire::NETWORK, get(guest_network).post(give_addresses))
-        .route(wire::RESERVATION, put(reserve_images))
-        .route(wire::OPEN_IMAGES, put(open_image).delete(close_images))
-        .route(wire::GENERATION, put(set_generation))
-        .route(wire::REPLACED_IMAGE, put(replace_image))
-        .route(wire::DISK_ORIGINS, get(disk_origins))
+        .route(wire::GUEST, post(on_vm!(|service, vm, question| service.guest(vm, &question))))
+        .route(wire::NETWORK, get(on_vm!(|service, vm| service.guest_network(vm))))
+        .route(wire::NETWORK, post(on_vm!(|service, vm| service.give_addresses(vm))))
+        .route(wire::RESERVATION, put(on_vm!(|service, vm, reservation| service.reserve_images(vm, &reservation))))
+        .route(wire::OPEN_IMAGES, put(on_vm!(|service, vm, opening| service.open_image(vm, &opening))))
+        .route(wire::OPEN_IMAGES, delete(on_vm!(|service, vm| service.close_images(vm))))
+        .route(wire::GENERATION, put(on_vm!(|service, vm, generation| service.set_generation(vm, generation))))
+        .route(wire::REPLACED_IMAGE, put(on_vm!(|service, vm, image| service.replace_image(vm, &image))))
+        .route(wire::DISK_ORIGINS, get(on_vm!(|service, vm| service.disk_origins(vm))))
         .route(wire::BARS, get(async |State(service): Service| Reply(service.bars().await)))
         .route(wire::FILE_USES, get(async |State(service): Service| Reply(service.file_uses().await)))
         .route(wire::IMAGE_FOLDER, get(async |State(service): Service| Reply(service.image_folder().await)))
@@ -163,10 +186,6 @@ fn parse_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     })
 }
 
-async fn probe(State(service): Service) -> Reply<()> {
-    Reply(service.probe().await)
-}
-
 async fn list(State(service): Service, RawQuery(query): RawQuery) -> Reply<VmList> {
     let vms = match query.as_deref().and_then(|query| query.strip_prefix("vm=")) {
         Some(vm) => async { service.list_vm(vm.parse()?).await }.await,
@@ -182,137 +201,8 @@ async fn register(State(service): Service, bytes: Bytes) -> Reply<()> {
     }
 }
 
-async fn unregister(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.unregister(vm.parse()?).await }.await)
-}
-
-async fn start(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.start(vm.parse()?).await }.await)
-}
-
-async fn can_run(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    Reply(async { service.can_run(vm.parse()?, &parse_body::<Vec<String>>(&bytes)?).await }.await)
-}
-
-async fn rehearse(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    match vm.parse().and_then(|vm| Ok((vm, parse_body(&bytes)?))) {
-        Ok((vm, RehearseBody { command, terms })) => Reply(service.can_run_with(vm, &command, &terms).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
-}
-
-async fn admit(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<Verdict> {
-    Reply(async { service.admit(vm.parse()?, &parse_body(&bytes)?).await }.await)
-}
-
-async fn retain_formats(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    Reply(async { service.retain_formats(vm.parse()?, &parse_body::<Vec<KnownImage>>(&bytes)?).await }.await)
-}
-
-async fn forget_marks(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.forget_marks(vm.parse()?).await }.await)
-}
-
-async fn shut_down(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.shut_down(vm.parse()?).await }.await)
-}
-
-async fn stop(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.stop(vm.parse()?).await }.await)
-}
-
-async fn lock(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.lock(vm.parse()?, true).await }.await)
-}
-
-async fn unlock(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.lock(vm.parse()?, false).await }.await)
-}
-
-async fn adopt(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.adopt(vm.parse()?).await }.await)
-}
-
-async fn retire(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    Reply(async { service.retire(vm.parse()?, parse_body::<String>(&bytes)?.parse()?).await }.await)
-}
-
-async fn freeze(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
-    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<FreezeBody>(&bytes)?)));
-    match parsed {
-        Ok((vm, body)) => Reply(service.freeze(vm, Duration::from_millis(body.hold_ms)).await),
-        Err(refusal) => Reply(Err(refusal)),
-    }
-}
-
-async fn disk_waits(State(service): Service, Segment(vm): Segment<String>) -> Reply<Option<DiskWaits>> {
-    Reply(async { service.disk_waits(vm.parse()?).await }.await)
-}
-
-async fn disk_writes(State(service): Service, Segment(vm): Segment<String>) -> Reply<Option<DiskWrites>> {
-    Reply(async { service.disk_writes(vm.parse()?).await }.await)
-}
-
-async fn check_released(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.check_released(vm.parse()?).await }.await)
-}
-
-async fn obstacles(State(service): Service, Segment(vm): Segment<String>) -> Reply<NoteList> {
-    Reply(async { service.obstacles(vm.parse()?).await.map(|notes| NoteList { notes }) }.await)
-}
-
-async fn guest(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
-    Reply(async { service.guest(vm.parse()?, &parse_body(&bytes)?).await }.await)
-}
-
-async fn guest_network(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
-    Reply(async { service.guest_network(vm.parse()?).await }.await)
-}
-
-async fn give_addresses(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
-    Reply(async { service.give_addresses(vm.parse()?).await }.await)
-}
-
-async fn reserve_images(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    Reply(async { service.reserve_images(vm.parse()?, &parse_body(&bytes)?).await }.await)
-}
-
-async fn open_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> impl IntoResponse {
-    Reply(async { service.open_image(vm.parse()?, &parse_body(&bytes)?).await }.await)
-}
-
-async fn close_images(State(service): Service, Segment(vm): Segment<String>) -> Reply<()> {
-    Reply(async { service.close_images(vm.parse()?).await }.await)
-}
-
-async fn set_generation(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    Reply(async { service.set_generation(vm.parse()?, parse_body(&bytes)?).await }.await)
-}
-
-async fn replace_image(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<()> {
-    Reply(async { service.replace_image(vm.parse()?, &parse_body(&bytes)?).await }.await)
-}
-
 async fn files(State(service): Service, bytes: Bytes) -> impl IntoResponse {
     Reply(async { service.files(&parse_body(&bytes)?).await }.await)
-}
-
-async fn disk_origins(State(service): Service, Segment(vm): Segment<String>) -> impl IntoResponse {
-    Reply(async { service.disk_origins(vm.parse()?).await }.await)
-}
-
-async fn abilities(State(service): Service) -> Reply<Abilities> {
-    Reply(service.abilities().await)
-}
-
-async fn instant(State(service): Service, Segment(vm): Segment<String>, bytes: Bytes) -> Reply<Instant> {
-    let parsed = vm.parse().and_then(|vm| Ok((vm, parse_body::<InstantBody>(&bytes)?)));
-    match parsed {
-        Ok((vm, InstantBody { hold_ms, asked })) => {
-            Reply(service.instant(vm, Duration::from_millis(hold_ms), &asked).await)
-        }
-        Err(refusal) => Reply(Err(refusal)),
-    }
 }
 
 async fn notes(State(service): Service) -> Reply<NoteList> {

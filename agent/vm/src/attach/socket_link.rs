@@ -44,9 +44,8 @@ impl AgentLink for SocketLink {
         };
         let open_result = timeout(RESPONSE_TIMEOUT, self.socket.events(&route)).await;
         let events = open_result.map_err(|_| self.socket.unreachable_error("no answer in time"))??;
-        let reader = FeedReader { socket: self.socket.clone(), events };
-        Ok(Box::pin(stream::try_unfold(reader, |mut reader| async move {
-            Ok(reader.next().await?.map(|event| (event, reader)))
+        Ok(Box::pin(stream::try_unfold((self.socket.clone(), events), |(socket, mut events)| async move {
+            Ok(next_event(&socket, &mut events).await?.map(|event| (event, (socket, events))))
         })))
     }
 
@@ -60,24 +59,14 @@ impl AgentLink for SocketLink {
     }
 }
 
-/// Decodes settings events from an open event stream.
-struct FeedReader {
-    socket: SocketClient,
-    events: EventStream,
-}
-
-impl FeedReader {
-    async fn next(&mut self) -> Result<Option<FeedEvent>, Refusal> {
-        while let Some(event) =
-            self.events.next(STREAM_IDLE_TIMEOUT).await.map_err(|fault| self.socket.transport_error(&fault))?
-        {
-            let decoded = FeedEvent::decode(&event.name, &event.data);
-            let decoded =
-                decoded.map_err(|error| self.socket.unreachable_error(&format!("invalid event ({error})")))?;
-            if decoded.is_some() {
-                return Ok(decoded);
-            }
+/// Returns the next settings event of `events`, skipping unknown kinds.
+async fn next_event(socket: &SocketClient, events: &mut EventStream) -> Result<Option<FeedEvent>, Refusal> {
+    while let Some(event) = events.next(STREAM_IDLE_TIMEOUT).await.map_err(|fault| socket.transport_error(&fault))? {
+        let decoded = FeedEvent::decode(&event.name, &event.data);
+        let decoded = decoded.map_err(|error| socket.unreachable_error(&format!("invalid event ({error})")))?;
+        if decoded.is_some() {
+            return Ok(decoded);
         }
-        Ok(None)
     }
+    Ok(None)
 }
